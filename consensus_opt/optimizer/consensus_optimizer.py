@@ -545,6 +545,15 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
+    def reset_memory(self) -> None:
+        """Go on from weights that were loaded without this optimizer's state; on all ranks.
+
+        The method drops what it remembers of the weights before: the outer optimizer and its
+        start, the centre, references of compression, control variates, and a round in flight.
+        The clock and the inner optimizer stay. It sends no message.
+        """
+        self._rounds.begin_anew()
+
     def __getstate__(self) -> dict[str, Any]:
         return {
             "held": (self._inner, self.method, self.models),

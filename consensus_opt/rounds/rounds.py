@@ -14,7 +14,7 @@ from torch.profiler import record_function
 from consensus_opt.rounds import control_variates
 from consensus_opt.rounds.handshake import Agreement, Call
 from consensus_opt.rounds.history import History
-from consensus_opt.rounds.kept import Kept
+from consensus_opt.rounds.kept import Kept, OuterStep
 from consensus_opt.rounds.optimizer_state import averaged_state, common_state
 from consensus_opt.rounds.round import Round
 from consensus_opt.rounds.telemetry import Sink, tell
@@ -124,7 +124,8 @@ class Rounds:
     def begin_anew(self) -> None:
         """Take note that the parameters come from elsewhere, without what belongs to them."""
         self.forget()
-        self.history.kept = Kept()
+        self.history.kept, self.history.outer, self.history.compressions = Kept(), OuterStep(), []
+        control_variates.forget(self._workers.engine.state)
         self._begun = False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
