@@ -13,7 +13,7 @@ from benchmarks.launch import ENGINES
 from benchmarks.models import MODELS, NORMS
 from benchmarks.recipes import recipe
 from benchmarks.sharding import SHARDINGS
-from consensus_opt.methods.recipes import POLICIES
+from consensus_opt.methods.method import POLICIES
 
 Number = TypeVar("Number", int, float)
 

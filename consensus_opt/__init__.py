@@ -5,14 +5,15 @@ forms an *average* with other workers over a *transport* and lets a *force* move
 *method* is a value that names these parts.
 """
 
-from consensus_opt.errors import EndOfDataError, PeerError, RankMismatchError
+from consensus_opt import sharpness
+from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.methods.averaging import AllReduce, FlatMean, Gossip, Leader, MovingCentre
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow
 from consensus_opt.methods.force import Force
+from consensus_opt.methods.method import Method
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.recipes import (
-    Method,
     consensus_control,
     diloco,
     dppf,
@@ -27,7 +28,7 @@ from consensus_opt.methods.recipes import (
     slowmo,
 )
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
-from consensus_opt.optimizer import ConsensusOptimizer, Recompute, sharpness
+from consensus_opt.optimizer import ConsensusOptimizer, Recompute
 from consensus_opt.rounds.telemetry import JsonLines, RoundRecord, TensorBoard
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
@@ -51,6 +52,7 @@ __all__ = [
     "Method",
     "MixingMatrix",
     "MovingCentre",
+    "NotFiniteError",
     "Outer",
     "PeerError",
     "PostLocal",

@@ -36,6 +36,18 @@ class PeerError(RuntimeError):
         self.ranks = ranks
 
 
+class NotFiniteError(RuntimeError):
+    """A worker's parameters hold NaN or infinity; no round has spread them.
+
+    Attributes:
+        ranks: The workers whose parameters are not finite.
+    """
+
+    def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
+        super().__init__(message)
+        self.ranks = ranks
+
+
 def whole(value: object, name: str, example: str = "", minimum: int = 1) -> int:
     """Return ``value`` as a plain int; raise ``ValueError`` if it is below ``minimum``."""
     message = (

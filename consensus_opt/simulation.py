@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 from torch.nn.functional import cross_entropy
 
-from consensus_opt.methods.recipes import Method
+from consensus_opt.methods.method import Method
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 from consensus_opt.rounds.telemetry import Sink
 from consensus_opt.transports.stacked import StackedTransport

@@ -1,5 +1,5 @@
 """What the workers do, as frozen values: timing + average + force + control."""
 
-from consensus_opt.methods.recipes import Method
+from consensus_opt.methods.method import Method
 
 __all__ = ["Method"]

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.methods.recipes import Method
+from consensus_opt.methods.method import Method
 from consensus_opt.transports.transport import Transport
 
 

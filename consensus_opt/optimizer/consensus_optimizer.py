@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.errors import TIMEOUT, EndOfDataError, seconds, whole
-from consensus_opt.methods.recipes import Method
+from consensus_opt.methods.method import Method
 from consensus_opt.optimizer.arguments import (
     check_kinds,
     warn_of_lost_state,

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.methods.force import Force
-from consensus_opt.methods.recipes import Method
+from consensus_opt.methods.method import Method
 from consensus_opt.rounds import control_variates
 from consensus_opt.rounds.diagnostics import Diagnostics
 from consensus_opt.rounds.engine import Engine

@@ -11,18 +11,20 @@ ROOMS = (
     "cli",
     "simulation",
     "checkpoint",
+    "sharpness",
     "optimizer",
     "rounds",
     "methods",
     "transports",
     "topology",
     "errors",
+    "deprecation",
 )
 """From the top down."""
 HOUSE = Path(consensus_opt.__file__).parent
 
 
-def test_there_are_nine_rooms_beside_the_adapters() -> None:
+def test_there_are_only_these_rooms_beside_the_adapters() -> None:
     found = {path.stem for path in HOUSE.iterdir() if path.suffix == ".py" or path.is_dir()}
     assert found - {"__init__", "__pycache__", "integrations"} == set(ROOMS)
 

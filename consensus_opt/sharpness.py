@@ -1,0 +1,364 @@
+"""How flat the training loss is around the mean model x_A.
+
+Each function is a collective call outside of ``averaged()``: it puts the mean in place, moves it
+about, and restores every bit. ``loss()`` returns the training loss of the model as it is then: on
+the same data on all workers, in ``eval()`` mode; for stacked workers, one for each row. Workers
+evaluate different points side by side, so there is no ``mean_of()`` in it, which would mix them.
+``buffers`` are those of the mean model, as for ``averaged()``.
+
+Flatness depends on the scale of the parameters, so compare models whose norms are alike.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt.errors import positive, whole
+from consensus_opt.optimizer.batch_norm import Buffers
+from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.transport import total
+
+Loss: TypeAlias = Callable[[], Any]
+Rows: TypeAlias = list[Tensor]
+_TRIES = 40
+
+
+@dataclass(frozen=True)
+class Sharpness:
+    """A measured sharpness; larger is sharper.
+
+    Attributes:
+        value: The measure.
+        loss: ``L(x_A)``, the mean over the workers.
+        norm: ``||x_A||``.
+        settings: What it was measured with.
+        radius: Mean distance of the workers, or of the ends of a probe, from x_A.
+        distances: How far each worker went until the loss had risen, where that was looked for.
+    """
+
+    value: float
+    loss: float
+    norm: float
+    settings: Mapping[str, Any]
+    radius: float
+    distances: tuple[float, ...] = ()
+
+
+def inverse_mean_valley(
+    optimizer: ConsensusOptimizer,
+    loss: Loss,
+    kappa: float = 2.0,
+    rise: float | None = None,
+    probe: Callable[[], Any] | None = None,
+    buffers: Buffers = "average",
+) -> Sharpness:
+    """Return ``1 / mean_m s_m``: how soon the loss rises along the workers' own directions.
+
+    s_m is the distance from x_A, along ``u_m = (x_m - x_A) / ||x_m - x_A||``, at which the loss
+    reaches ``kappa L(x_A)``, to a hundredth.
+
+    Source: Dimlioglu & Choromanska, DPPF, UAI 2026, who name the measure; the definition is ours.
+
+    Args:
+        optimizer: Of the workers.
+        loss: See above.
+        kappa: Factor by which the loss rises.
+        rise: Amount by which it rises, in place of ``kappa``; for losses near 0.
+        probe: Takes local steps from x_A, on this worker's own data and with an optimizer of its
+            own. Their ends give the directions in place of the workers, which makes models
+            comparable, also those whose workers are equal: after synchronous SGD, for example.
+        buffers: Of the mean model, as for ``averaged()``; they stay the same on the way.
+    """
+    above = positive(kappa - 1 if rise is None else rise, "the rise of the loss", "kappa=2.0")
+    with _Mean(optimizer, loss).in_place(buffers, probe) as mean:
+        radii = mean.of_all(mean.radii)
+        if not (radii > 1e-6 * mean.norm).all():
+            raise ValueError(
+                f"workers, or the ends of their probes, are at distances of {radii.tolist()} from "
+                "their mean, and the directions to them are looked at: after a round of local SGD "
+                "all are equal. Measure between rounds, or on several processes with a probe= that "
+                "takes some steps from the mean, on batches and with an optimizer of its own"
+            )
+        settings = {"kappa": kappa} if rise is None else {"rise": rise}
+        return mean.first_rise(
+            mean.directions,
+            lambda start: start + (start * above if rise is None else above),
+            settings | {"probe": probe is not None},
+        )
+
+
+def epsilon_sharpness(
+    optimizer: ConsensusOptimizer, loss: Loss, rise: float = 0.1, buffers: Buffers = "average"
+) -> Sharpness:
+    """Return ``1 / s``, where the loss has risen by ``rise`` at distance s along the gradient.
+
+    Here ``loss()`` is differentiated once. Source: Keskar et al., ICLR 2017, as Bisla et al.,
+    AISTATS 2022, measure it.
+    """
+    rise = positive(rise, "rise", "rise=0.1")
+    with _Mean(optimizer, loss).in_place(buffers) as mean:
+        return mean.first_rise(mean.gradient(), lambda start: start + rise, {"rise": rise})
+
+
+def low_pass(
+    optimizer: ConsensusOptimizer,
+    loss: Loss,
+    sigma: float = 0.01,
+    draws: int = 100,
+    buffers: Buffers = "average",
+) -> Sharpness:
+    """Return LPF, the expected loss ``E L(x_A + n)`` under noise ``n ~ N(0, sigma^2)``.
+
+    The workers share the draws. Source: Bisla et al., "Low-Pass Filtering SGD for Recovering Flat
+    Optima in the Deep Learning Optimization Landscape", AISTATS 2022.
+    """
+    sigma, draws = positive(sigma, "sigma", "sigma=0.01"), whole(draws, "draws", "draws=100")
+    with _Mean(optimizer, loss).in_place(buffers) as mean:
+        each = -(-draws // mean.workers)
+        found = [mean.losses((mean.noise(i), mean.zeros + sigma)) for i in range(each)]
+        value = mean.of_all(torch.stack(found).mean(0)).mean().item()
+        settings = {"sigma": sigma, "draws": each * mean.workers}
+        return mean.result(value, mean.losses(), settings)
+
+
+def along(
+    optimizer: ConsensusOptimizer,
+    loss: Loss,
+    distances: Sequence[float],
+    buffers: Buffers = "average",
+) -> Tensor:
+    """Return the loss at these distances from x_A on the way to each worker, shape (n, K).
+
+    Distances are in units of the worker's own: 0 is x_A, and 1 the worker.
+    """
+    with _Mean(optimizer, loss).in_place(buffers) as mean:
+        found = [mean.losses((mean.directions, mean.radii * s)) for s in distances]
+        return mean.of_all(torch.stack(found, dim=-1))
+
+
+def plane(
+    optimizer: ConsensusOptimizer,
+    loss: Loss,
+    points: int = 15,
+    reach: float = 1.6,
+    buffers: Buffers = "average",
+) -> tuple[Tensor, Tensor]:
+    """Return the loss over the plane through x_A that is parallel to that of the first 3 workers.
+
+    Half a side of it is ``reach`` times the largest distance of the three from x_A. Memory: three
+    more models.
+
+    Returns:
+        The losses, shape (points, points), and where the three workers lie in the grid, shape
+        (3, 2), in units in which its sides go from -1 to 1; first the row, then the column.
+    """
+    with _Mean(optimizer, loss).in_place(buffers) as mean:
+        if mean.workers < 3:
+            raise ValueError(
+                f"there are {mean.workers} workers, and a plane needs three; write "
+                "sharpness.along(optimizer, loss, [0.0, 0.5, 1.0]) for fewer"
+            )
+        gaps = [mean.gap_of(worker) for worker in range(3)]
+        products = torch.tensor([[mean.dots(a, b).flatten()[0] for b in gaps] for a in gaps])
+        values, vectors = torch.linalg.eigh(products.double())
+        spread = values[-2:].clamp(min=1e-30).sqrt()  # two axes hold three gaps, or most of them
+        places = vectors[:, -2:] * spread
+        half = reach * places.norm(dim=1).max().item()
+        axes = vectors[:, -2:] / spread
+        ticks = torch.linspace(-half, half, points, dtype=torch.float64)
+        grid = torch.cartesian_prod(ticks, ticks) @ axes.T
+        found = []
+        for first in range(0, len(grid), mean.workers):
+            index = torch.arange(first, first + mean.workers).clamp(max=len(grid) - 1)
+            weights = optimizer.workers.own(grid[index]).unbind(-1)
+            found.append(mean.of_all(mean.losses(*zip(gaps, weights, strict=True))))
+        return torch.cat(found)[: len(grid)].view(points, points), places / half
+
+
+def hessian(
+    model: nn.Module,
+    loss_function: Callable[[Tensor, Tensor], Tensor],
+    batches: Iterable[tuple[Tensor, Tensor]],
+    products: int = 99,
+) -> tuple[float, float]:
+    """Return the largest eigenvalue and the trace of the Hessian of the loss.
+
+    Of the mean model inside ``with optimizer.averaged():``, over all ``batches`` of inputs and
+    targets. Each of the two is estimated from as many ``products`` of the Hessian and a vector.
+    Needs the package hessian-eigenthings, ``pip install 'consensus-opt[hessian]'``, which has more
+    of the kind.
+    """
+    import hessian_eigenthings as library
+
+    data = list(batches)
+    usual = sum(len(y) for _, y in data) / len(data)  # the library counts all batches alike
+    one = library.supervised_loss(lambda x, y: loss_function(x, y) * (len(y) / usual))
+    operator = library.HessianOperator(model, data, one)
+    steps = min(products, operator.size - 1)
+    largest = library.lanczos(operator, k=1, max_iter=steps, which="LA", seed=0).eigenvalues[0]
+    return float(largest), float(library.trace(operator, num_matvecs=products, seed=0).estimate)
+
+
+class _Mean:
+    """The mean model in place, and points around it; one point for each worker of this process.
+
+    Attributes:
+        workers: Number of workers.
+        norm: ``||x_A||``.
+        radii: ``||x_m - x_A||``, shape ``batch``.
+        directions: u_m.
+        zeros: A zero for each worker of this process.
+    """
+
+    def __init__(self, optimizer: ConsensusOptimizer, loss: Loss) -> None:
+        optimizer.mean_model.check_absent("a measure of sharpness")
+        self._optimizer, self._loss, self._way = optimizer, loss, optimizer.connect()
+        self.workers = self._way.size
+        self.zeros = torch.zeros(self._way.batch, dtype=torch.float64)
+
+    @property
+    def _x(self) -> Buckets:
+        """The parameters, where they lie now: a probe may put them elsewhere."""
+        return self._optimizer.workers.parameters()
+
+    @contextmanager
+    def in_place(self, buffers: Buffers, probe: Callable[[], Any] | None = None) -> Iterator[_Mean]:
+        """Put the mean model in place, without gradients, and look where the workers are."""
+        gap, models = self._gap() if probe is None else [], self._optimizer.models
+        with self._optimizer.averaged(buffers), ExitStack() as restored, torch.no_grad():
+            held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
+            for tensor in held:
+                restored.callback(setattr, tensor, "grad", tensor.grad)
+                tensor.grad = None
+            for module in (each for model in models for each in model.modules()):
+                restored.callback(setattr, module, "training", module.training)
+            self._centre = self._values()
+            self.norm = float(self._length(self._centre).flatten()[0])
+            if probe is not None:
+                restore = self._optimizer.mean_model.remember(p for p in held if p.requires_grad)
+                with torch.enable_grad():
+                    probe()
+                gap = self._gap()
+                restore()
+            self.radii = self._length(gap)
+            self.directions = self._normalised(gap)
+            yield self
+
+    def first_rise(
+        self, direction: Rows, limit: Callable[[Tensor], Tensor], settings: dict[str, Any]
+    ) -> Sharpness:
+        """Return how soon the loss rises from that of x_A to a limit.
+
+        Steps are five times the last; then come bisections, to a hundredth.
+        """
+        start = self.losses()
+        highest = limit(start)
+        if not (self.of_all(highest) > self.of_all(start)).all():
+            raise ValueError(
+                f"the loss of the mean model is {self.of_all(start).tolist()}, and no multiple of "
+                "that is higher; write rise=0.1 in place of kappa"
+            )
+        low, high = self.zeros, torch.full_like(self.zeros, torch.inf)
+        at = self.zeros + self.norm * 1e-3
+        for _ in range(_TRIES):
+            risen = ~(self.losses((direction, at)) < highest)  # also where it is no number
+            low, high = torch.where(risen, low, at), torch.where(risen, at, high)
+            if bool((high - low <= 0.01 * high).all()) and bool(high.isfinite().all()):
+                break
+            at = torch.where(high.isfinite(), (low + high) / 2, 5 * at)
+        distances = self.of_all(high)
+        found = self.result(1 / distances.mean().item(), start, settings)
+        return replace(found, distances=tuple(distances.tolist()))
+
+    def result(self, value: float, start: Tensor, settings: dict[str, Any]) -> Sharpness:
+        """Return a measure with what stands beside it; ``start`` is the loss at x_A."""
+        loss, radius = (self.of_all(each).mean().item() for each in (start, self.radii))
+        return Sharpness(value, loss, self.norm, settings, radius)
+
+    @torch.no_grad()
+    def losses(self, *steps: tuple[Rows, Tensor]) -> Tensor:
+        """Return the loss, shape ``batch``, after steps from x_A: directions, and how far."""
+        torch._foreach_copy_(self._x.rows, self._centre)
+        for direction, distance in steps:
+            for row, part in zip(self._x.rows, direction, strict=True):
+                row.addcmul_(part, distance.to(row).unsqueeze(-1))
+        self._x.store()
+        self._optimizer.workers.engine.refresh()
+        found = torch.as_tensor(self._loss(), dtype=torch.float64, device="cpu")
+        shards = self._optimizer.workers.shards
+        return total(found.expand(self.zeros.shape).unsqueeze(-1), shards)[..., 0] / shards.size
+
+    def gradient(self) -> Rows:
+        """Return the direction of the gradient at x_A."""
+        with torch.enable_grad():
+            loss = self._loss()
+            if not getattr(loss, "requires_grad", False):
+                raise TypeError(
+                    f"loss() returned {loss!r}, and its gradient is needed; leave torch.no_grad() "
+                    "and .item() out of it"
+                )
+            loss.sum().backward()
+        with torch.no_grad():
+            for tensor in self._x.tensors:
+                tensor.copy_(torch.zeros_like(tensor) if tensor.grad is None else tensor.grad)
+                tensor.grad = None
+            found = self._values()
+            if not self.of_all(self._length(found)).all():
+                raise ValueError(
+                    "loss() has no gradient in the parameters of the optimizer: they are copies of "
+                    "the model's under ZeRO. Write sharpness.low_pass(optimizer, loss)"
+                )
+            return self._normalised(found)
+
+    def noise(self, draw: int) -> Rows:
+        """Return a normal number for each parameter, others on each worker and in each draw."""
+        found = []
+        for i, row in enumerate(self._x.rows):
+            piece = 0 if i in self._x.uncounted else self._optimizer.workers.shards.rank
+            generator = torch.Generator(row.device)
+            own = ((draw * 100_003 + self._way.rank) * 10_007 + piece) * 10_007 + i
+            generator.manual_seed(own)
+            found.append(torch.empty_like(row).normal_(generator=generator))
+        return found
+
+    def gap_of(self, worker: int) -> Rows:
+        """Return ``x_m - x_A`` of one worker, on all."""
+        gap = [d * self.radii.to(d).unsqueeze(-1) for d in self.directions]
+        for row in gap:
+            self._way.broadcast(row, worker)
+        return gap
+
+    def of_all(self, values: Tensor) -> Tensor:
+        """Return the values of all workers, of shape ``batch`` or ``batch + (k,)`` on each."""
+        if values.dim() > self.zeros.dim():
+            return self._way.gather(values)
+        return self._way.gather(values.unsqueeze(-1))[:, 0]
+
+    def _gap(self) -> Rows:
+        with self._optimizer.averaged("local"):  # a round that is on its way lands first
+            means = self._values()
+        return [row.sub_(mean) for row, mean in zip(self._values(), means, strict=True)]
+
+    def _values(self) -> Rows:
+        self._x.load()
+        return [row.clone() for row in self._x.rows]
+
+    def _length(self, rows: Rows) -> Tensor:
+        return self.dots(rows, rows).sqrt()
+
+    def _normalised(self, rows: Rows) -> Rows:
+        length = self._length(rows).clamp(min=1e-30)
+        return [row.div_(length.to(row).unsqueeze(-1)) for row in rows]
+
+    def dots(self, a: Rows, b: Rows) -> Tensor:
+        """Return the product of two directions of each worker, shape ``batch``."""
+        counted = [i for i in range(len(a)) if i not in self._x.uncounted]
+        each = [(a[i].double() * b[i].double()).sum(-1).cpu() for i in counted]
+        return total(torch.stack(each).sum(0).unsqueeze(-1), self._optimizer.workers.shards)[..., 0]
