@@ -116,6 +116,7 @@ def train_with_a_loss(
     rank: int, folder: str, steps: list[int], save: bool = False, load: bool = False
 ) -> list[Tensor]:
     """Parameters of model and loss after some steps, and the means of both."""
+    torch.manual_seed(0)
     model, loss = nn.Linear(6, 3), WeighedLoss()
     inner = torch.optim.SGD([*model.parameters(), *loss.parameters()], lr=0.1, momentum=0.9)
     optimizer = ConsensusOptimizer(inner, gossip_sgd("ring", period=3), model=model, timeout=30)
@@ -132,15 +133,19 @@ def train_with_a_loss(
         return [*found, loss.weight.detach().clone(), flat(model)]
 
 
+def resume_with_a_loss(rank: int, folder: str) -> list[Tensor]:
+    at_stop = train_with_a_loss(rank, folder, [0, 1], save=True)
+    assert same(train_with_a_loss(rank, folder, [], load=True), at_stop)
+    whole = train_with_a_loss(rank, folder, [0, 1, 2, 3])
+    assert same(train_with_a_loss(rank, folder, [2, 3], load=True), whole)
+    return at_stop
+
+
 def test_parameters_of_a_loss_are_saved_and_loaded_with_the_model(tmp_path: Path) -> None:
-    folder = str(tmp_path)
-    at_stop = run_ranks(2, train_with_a_loss, folder, [0, 1], True)
+    at_stop = run_ranks(2, resume_with_a_loss, str(tmp_path))
     assert not same(at_stop[0][0], at_stop[1][0])
-    assert same(run_ranks(2, train_with_a_loss, folder, [], False, True), at_stop)
-    for found in run_ranks(3, train_with_a_loss, folder, [], False, True):
+    for found in run_ranks(3, train_with_a_loss, str(tmp_path), [], False, True):
         assert same(found[:2], at_stop[0][2:])
-    whole = run_ranks(2, train_with_a_loss, folder, [0, 1, 2, 3], False)
-    assert same(run_ranks(2, train_with_a_loss, folder, [2, 3], False, True), whole)
 
 
 def test_a_state_that_was_not_completed_is_not_there(
@@ -231,7 +236,7 @@ def test_an_extra_that_could_not_be_loaded_is_refused_before_anything_is_written
     tmp_path: Path,
 ) -> None:
     model, optimizer = make()
-    with pytest.raises(TypeError, match=r"extra is dict and holds objects .* give tensors"):
+    with pytest.raises(TypeError, match=r"extra\['model'\] is a Sequential, .* give tensors"):
         checkpoint.save(tmp_path, model, optimizer, extra={"model": model})
     assert list(tmp_path.iterdir()) == []
 

@@ -10,25 +10,31 @@ Each file is written under a temporary name and then renamed, so that a process 
 half file; and what a state is without its ``complete.pt`` is not loaded. The folder may lie on a
 disk that all workers share, or on each node's own.
 
+Frozen tensors that all workers have alike are in ``mean.pt`` alone. A node that does not see that
+file has them in a ``frozen.pt``.
+
 The functions are collective: call them on all ranks. When they return, all ranks are done.
 """
 
 from __future__ import annotations
 
 import copy
-import io
 import os
-import secrets
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import nn
 
-from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
+from consensus_opt.checkpoint import model_state
+from consensus_opt.checkpoint.files import check_readable, read, write
+from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.transport import SoloTransport, Transport
 
+__all__ = ["latest", "load", "members", "read", "save", "save_mean", "worker_name", "write"]
+
+_FROZEN = "frozen.pt"
 _COMPLETE = "complete.pt"
 _MEAN = "mean.pt"
 
@@ -43,29 +49,28 @@ def save(
         model: The module that is trained.
         optimizer: Its optimizer. Parameters that it holds beside the model's, such as the weights
             of a loss, are saved too.
-        extra: What this worker needs beside them: tensors and plain types.
+        extra: What this worker needs beside them: tensors, NumPy values and plain types.
 
     Returns:
         The folder of this state.
 
     Raises:
-        TypeError: If ``extra`` holds other objects.
+        TypeError: If ``extra`` or a state dict holds other objects; nothing is written then.
         ValueError: If replicas are sharded, or their engine saves them itself.
         RuntimeError: On every rank, if one could not write; chained to its own error on that rank.
     """
-    _check_extra(extra)
     _check(optimizer, "save")
     transport, others = optimizer.connect(), _others(model, optimizer)
+    _check_readable(
+        transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
+    )
     state = _place(folder, optimizer.clock)
-    with optimizer.averaged(), raise_on_all_ranks(transport, f"write {state}"):
-        state.mkdir(parents=True, exist_ok=True)
-        (state / _COMPLETE).unlink(missing_ok=True)
-        if transport.rank == 0:
-            write(state / _MEAN, model.state_dict())
+    with optimizer.averaged():
+        frozen = _write_shared(state, model.state_dict(), optimizer)
         mean = copy.deepcopy(others.state_dict())
     with raise_on_all_ranks(transport, f"write {state}"):
         worker = {
-            "model": model.state_dict(),
+            "model": model_state.omit(model.state_dict(), frozen),
             "others": others.state_dict(),
             "mean of others": mean,
             "optimizer": optimizer.state_dict(),
@@ -88,8 +93,8 @@ def load(
     cycle of a time-varying topology and the control's memory start anew.
 
     Args:
-        folder: What was given to :func:`save`.
-        model: The module, built as for the run that saved.
+        folder: What was given to :func:`save`, or the folder of one state, by any name.
+        model: The module, built as for the run that saved; DDP and ``torch.compile`` may differ.
         optimizer: Its optimizer.
         step: The clock of the state to load; the latest that all ranks see if not given.
 
@@ -99,12 +104,12 @@ def load(
     """
     _check(optimizer, "load")
     transport = optimizer.connect()
-    state = _place(folder, _latest_of_all(folder, transport) if step is None else step)
+    state = _find(folder, step, transport)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
-        worker = read(state / worker_name(transport.rank % saved, saved))
+        worker = _read_worker(state, transport.rank % saved, saved)
         same = saved == _files(transport)
-        model.load_state_dict(worker["model"] if same else read(state / _MEAN))
+        model_state.load_into(model, worker["model"] if same else read(state / _MEAN))
         others = worker["others" if same else "mean of others"]
         _others(model, optimizer).load_state_dict(others)
         optimizer.load_state_dict(worker["optimizer"])
@@ -113,9 +118,7 @@ def load(
 
 def latest(folder: str | Path) -> int | None:
     """Return the step of the latest complete state that this rank sees, or None; not collective."""
-    names = [path.parent.name for path in Path(folder).glob(f"step-*/{_COMPLETE}")]
-    steps = [name.removeprefix("step-") for name in names]
-    return max((int(step) for step in steps if step.isdecimal()), default=None)
+    return max(_states(folder), default=None)
 
 
 def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]:
@@ -125,15 +128,15 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
     ``optimizer.ensemble`` returns in training.
 
     Args:
-        folder: What was given to :func:`save`.
+        folder: What was given to :func:`save`, or the folder of one state, by any name.
         step: The clock of the state; the latest if not given.
 
     Raises:
         FileNotFoundError: If there is no complete state.
     """
-    state = _place(folder, _latest_of_all(folder, SoloTransport()) if step is None else step)
+    state = _find(folder, step, SoloTransport())
     workers = read(state / _COMPLETE)
-    return [read(state / worker_name(m, workers))["model"] for m in range(workers)]
+    return [_read_worker(state, m, workers)["model"] for m in range(workers)]
 
 
 def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
@@ -149,6 +152,40 @@ def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer)
         if transport.rank == 0:
             path.parent.mkdir(parents=True, exist_ok=True)
             write(path, model.state_dict())
+
+
+def _write_shared(
+    state: Path, mean: dict[str, Any], optimizer: ConsensusOptimizer
+) -> dict[str, int]:
+    """Write the mean model; return the fingerprints of the tensors that workers may omit."""
+    transport = optimizer.transport
+    trained = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
+    frozen = model_state.common(mean, transport, keep=trained)
+    with raise_on_all_ranks(transport, f"write {state}"):
+        state.mkdir(parents=True, exist_ok=True)
+        for name in (_COMPLETE, _MEAN, _FROZEN):
+            (state / name).unlink(missing_ok=True)
+    with raise_on_all_ranks(transport, f"write {state}"):
+        if transport.rank == 0:
+            write(state / _MEAN, mean)
+    with raise_on_all_ranks(transport, f"write {state}"), suppress(FileExistsError):
+        if frozen and _MEAN not in os.listdir(state):  # NFS would answer exists() from its cache
+            (state / _FROZEN).touch(exist_ok=False)  # the first rank of a node writes it
+            write(state / _FROZEN, {name: mean[name] for name in frozen})
+    return frozen
+
+
+def _read_worker(state: Path, worker: int, workers: int) -> Any:
+    """Read a worker's file, with the frozen tensors back in its model."""
+    saved = read(state / worker_name(worker, workers))
+    if model_state.omitted(saved["model"]):
+        path = state / (_FROZEN if (state / _FROZEN).exists() else _MEAN)
+        if wrong := model_state.fill(saved["model"], read(path) if path.exists() else {}):
+            raise RuntimeError(
+                f"{path} is missing or was replaced, and held frozen tensors of all workers, such "
+                f"as {wrong[0]!r}; copy or move the folder of a state as a whole"
+            )
+    return saved
 
 
 def _others(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.ParameterList:
@@ -167,42 +204,35 @@ def _place(folder: str | Path, step: int) -> Path:
     return Path(folder, f"step-{step:08d}")
 
 
-def _latest_of_all(folder: str | Path, transport: Transport) -> int:
-    own = latest(folder)
-    steps = gather_numbers(transport, [-1 if own is None else own]).flatten().tolist()
+def _states(folder: str | Path) -> dict[int, Path]:
+    """Return the complete states in a folder by their steps; the folder itself may be one."""
+    paths = sorted(path.parent for path in Path(folder).glob(f"step-*/{_COMPLETE}"))
+    named = {path.name.removeprefix("step-"): path for path in reversed(paths)}
+    states = {int(step): path for step, path in named.items() if step.isdecimal()}
+    if Path(folder, _COMPLETE).exists():
+        for worker in sorted(Path(folder).glob("worker-*.pt"))[:1]:
+            states.setdefault(read(worker)["optimizer"][KEY]["clock"], Path(folder))
+    return states
+
+
+def _find(folder: str | Path, step: int | None, transport: Transport) -> Path:
+    """Return the state of a step, or the latest one that all ranks have."""
+    with raise_on_all_ranks(transport, f"read {folder}"):
+        states = _states(folder)
+    if step is not None:
+        return states.get(step, _place(folder, step))
+    steps = gather_numbers(transport, [max(states, default=-1)]).flatten().tolist()
     if (chosen := int(min(steps))) < 0:
         raise FileNotFoundError(
             f"rank {steps.index(chosen)} finds no complete state in {folder}; give the folder that "
             "was given to consensus_opt.checkpoint.save, on a disk that every rank sees"
         )
-    return chosen
+    return states.get(chosen, _place(folder, chosen))
 
 
 def worker_name(worker: int, workers: int) -> str:
     """Return the name of a worker's file."""
     return f"worker-{worker}-of-{workers}.pt"
-
-
-def read(path: Path) -> Any:
-    """Read a file of tensors and plain types."""
-    return torch.load(path, map_location="cpu", weights_only=True)
-
-
-def write(path: Path, data: Any) -> None:
-    """Write a file of tensors and plain types: complete or not at all."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    try:
-        with temporary.open("wb") as file:
-            torch.save(data, file)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    except RuntimeError as error:
-        if isinstance(error.__context__, OSError):  # torch speaks of a position in its file
-            raise error.__context__ from None
-        raise
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def _check(optimizer: ConsensusOptimizer, call: str) -> None:
@@ -218,16 +248,13 @@ def _check(optimizer: ConsensusOptimizer, call: str) -> None:
         )
 
 
-def _check_extra(extra: Any) -> None:
-    """Load ``extra`` from memory: what a resumed run would refuse is better known now."""
-    file = io.BytesIO()
-    torch.save(extra, file)
-    file.seek(0)
+def _check_readable(transport: Transport, **parts: Any) -> None:
+    """Raise on all ranks if one could not read its state back: there a ``TypeError``."""
     try:
-        torch.load(file, weights_only=True)
-    except Exception as error:
-        raise TypeError(
-            f"extra is {type(extra).__name__} and holds objects that torch.load(weights_only=True) "
-            "refuses; give tensors, numbers, strings, and lists and dicts of them, for example "
-            "extra={'epoch': 3, 'scheduler': scheduler.state_dict()}"
-        ) from error
+        with raise_on_all_ranks(transport, "save"):
+            for name, part in parts.items():
+                check_readable(part, name)
+    except RuntimeError as error:
+        if isinstance(error.__cause__, TypeError):
+            raise error.__cause__ from None
+        raise

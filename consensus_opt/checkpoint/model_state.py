@@ -1,0 +1,146 @@
+"""A model's state dict on its way into a worker's file, and back into a model.
+
+A tensor that does not train and has the same bits on all workers is not written by each of them:
+its fingerprint stands in its place. Everything else is written, whatever ``requires_grad`` says.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.transport import Transport
+
+State: TypeAlias = dict[str, Any]
+_OMITTED = "frozen tensor, saved once for all workers: "
+_SMALL = 1024
+"""Bytes up to which omitting a tensor is not worth it."""
+_WRAPPERS = ("module", "_orig_mod")
+"""What DistributedDataParallel and torch.compile add to names."""
+
+
+def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
+    """Return the fingerprints of the tensors that all workers have alike, by name; collective.
+
+    Args:
+        state: This worker's state dict; its names and shapes may differ from the others'.
+        transport: Reaches the other workers.
+        keep: Tensors that each worker saves in any case, such as those that train.
+    """
+    kept = {tensor.data_ptr() for tensor in keep}
+    own = {
+        name: fingerprint(name, value)
+        for name, value in state.items()
+        if _is_dense(value) and value.nbytes > _SMALL and value.data_ptr() not in kept
+    }
+    longest = int(gather_numbers(transport, [len(own)]).max())
+    if not longest:
+        return {}
+    rows = gather_numbers(transport, [*own.values(), *[-1] * (longest - len(own))])
+    everywhere = set.intersection(*map(set, rows.tolist()))
+    return {name: number for name, number in own.items() if number in everywhere}
+
+
+def omit(state: State, fingerprints: Mapping[str, int]) -> State:
+    """Return a copy of a state dict with placeholders for the tensors of these fingerprints."""
+    state = copy.copy(state)  # with the versions of the modules, which are an attribute
+    for name, number in fingerprints.items():
+        if fingerprint(name, state.get(name)) == number:
+            state[name] = f"{_OMITTED}{number}"
+    return state
+
+
+def omitted(state: State) -> list[str]:
+    """Return the names of the tensors that :func:`omit` has left out."""
+    return [k for k, v in state.items() if isinstance(v, str) and v.startswith(_OMITTED)]
+
+
+def fill(state: State, source: State) -> list[str]:
+    """Put omitted tensors back from ``source``; return the names of those it lacks or changed."""
+    names, wrong = _match(state, source), []
+    for name in omitted(state):
+        placeholder, state[name] = state[name], source.get(names[name])
+        if placeholder != f"{_OMITTED}{fingerprint(name, state[name])}":
+            wrong.append(name)
+    return wrong
+
+
+def load_into(model: nn.Module, state: State) -> None:
+    """Load a state dict strictly, whichever wrappers the model had; buffers take its shapes."""
+    device = next((parameter.device for parameter in model.parameters()), None)
+    with ExitStack() as hooks:
+        for module in model.modules():
+            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                register: Any = module.register_load_state_dict_pre_hook
+                hooks.enter_context(register(partial(_resize_buffers, device)))
+        model.load_state_dict(renamed(state, model))
+
+
+def renamed(state: State, model: nn.Module) -> State:
+    """Return a state dict with the names that its entries have in this model."""
+    current = model.state_dict()
+    unset = (
+        f"{prefix}.{name}".lstrip(".")
+        for prefix, module in model.named_modules()
+        for name, buffer in module._buffers.items()
+        if buffer is None
+    )
+    names = _match(state, [*current, *unset])
+    if state.keys() == set(names.values()):
+        return state
+    result = OrderedDict((names[name], value) for name, value in state.items())
+    vars(result).update(getattr(current, "__dict__", {}))  # the versions of the modules
+    return result
+
+
+def fingerprint(name: str, value: Any) -> int:
+    """Hash a tensor's name, layout and bits into 52 bits, which a float64 holds; else -1."""
+    if not _is_dense(value):
+        return -1
+    header = f"{name} {value.dtype} {tuple(value.shape)}"
+    digest = hashlib.sha256(header.encode())
+    for part in value.detach().resolve_conj().contiguous().view(-1).split(1 << 22):
+        own = part.to("cpu", copy=True)  # numpy() would forbid resizing the original
+        digest.update(own.view(torch.uint8).numpy().data)
+    return int(digest.hexdigest()[:13], 16)
+
+
+def _is_dense(value: Any) -> bool:
+    plain = type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided
+    return plain and not (value.is_quantized or value.is_meta)
+
+
+def _match(saved: Iterable[str], current: Iterable[str]) -> dict[str, str]:
+    """Map saved names to current ones that differ only in wrappers; several such, in order."""
+    candidates = defaultdict(list)
+    for name in current:
+        candidates[_bare(name)].append(name)
+    return {name: (candidates[_bare(name)] or [name]).pop(0) for name in saved}
+
+
+def _bare(name: str) -> tuple[str, ...]:
+    return tuple(part for part in name.split(".") if part not in _WRAPPERS)
+
+
+def _resize_buffers(
+    device: torch.device | None, module: nn.Module, state: State, prefix: str, *_: Any
+) -> None:
+    """Make room for buffers that have grown, or were None, since the model was built."""
+    for name, buffer in module._buffers.items():
+        saved = state.get(prefix + name)
+        if not isinstance(saved, Tensor):
+            continue
+        if buffer is None:
+            setattr(module, name, saved.to(device, copy=True))
+        elif not is_lazy(buffer) and buffer.shape != saved.shape:
+            setattr(module, name, saved.to(buffer, copy=True))
