@@ -10,8 +10,6 @@ import copy
 import hashlib
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
-from contextlib import ExitStack
-from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -25,8 +23,8 @@ State: TypeAlias = dict[str, Any]
 _OMITTED = "frozen tensor, saved once for all workers: "
 _SMALL = 1024
 """Bytes up to which omitting a tensor is not worth it."""
-_WRAPPERS = ("module", "_orig_mod")
-"""What DistributedDataParallel and torch.compile add to names."""
+_WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module")
+"""What DistributedDataParallel, torch.compile and activation checkpointing add to names."""
 
 
 def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
@@ -77,25 +75,32 @@ def fill(state: State, source: State) -> list[str]:
 
 def load_into(model: nn.Module, state: State) -> None:
     """Load a state dict strictly, whichever wrappers the model had; buffers take its shapes."""
+    resize_buffers(model, state)
+    model.load_state_dict(renamed(state, model))
+
+
+def resize_buffers(model: nn.Module, state: State) -> None:
+    """Make room for saved buffers that have grown, or were None, since the model was built."""
     device = next((parameter.device for parameter in model.parameters()), None)
-    with ExitStack() as hooks:
-        for module in model.modules():
-            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-                register: Any = module.register_load_state_dict_pre_hook
-                hooks.enter_context(register(partial(_resize_buffers, device)))
-        model.load_state_dict(renamed(state, model))
+    places = {
+        f"{prefix}.{name}".lstrip("."): (module, name, buffer)
+        for prefix, module in model.named_modules()
+        for name, buffer in module._buffers.items()
+    }
+    for key, found in _match(places, state).items():
+        (module, name, buffer), saved = places[key], state.get(found)
+        if not isinstance(saved, Tensor):
+            continue
+        if buffer is None:
+            setattr(module, name, saved.to(device, copy=True))
+        elif not is_lazy(buffer) and buffer.shape != saved.shape:
+            setattr(module, name, saved.to(buffer, copy=True))
 
 
 def renamed(state: State, model: nn.Module) -> State:
     """Return a state dict with the names that its entries have in this model."""
     current = model.state_dict()
-    unset = (
-        f"{prefix}.{name}".lstrip(".")
-        for prefix, module in model.named_modules()
-        for name, buffer in module._buffers.items()
-        if buffer is None
-    )
-    names = _match(state, [*current, *unset])
+    names = _match(state, current)
     if state.keys() == set(names.values()):
         return state
     result = OrderedDict((names[name], value) for name, value in state.items())
@@ -130,17 +135,3 @@ def _match(saved: Iterable[str], current: Iterable[str]) -> dict[str, str]:
 
 def _bare(name: str) -> tuple[str, ...]:
     return tuple(part for part in name.split(".") if part not in _WRAPPERS)
-
-
-def _resize_buffers(
-    device: torch.device | None, module: nn.Module, state: State, prefix: str, *_: Any
-) -> None:
-    """Make room for buffers that have grown, or were None, since the model was built."""
-    for name, buffer in module._buffers.items():
-        saved = state.get(prefix + name)
-        if not isinstance(saved, Tensor):
-            continue
-        if buffer is None:
-            setattr(module, name, saved.to(device, copy=True))
-        elif not is_lazy(buffer) and buffer.shape != saved.shape:
-            setattr(module, name, saved.to(buffer, copy=True))

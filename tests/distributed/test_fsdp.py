@@ -11,6 +11,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -300,6 +301,7 @@ def test_a_replica_may_run_out_of_data_before_the_other() -> None:
 
 def resumed(rank: int, folder: Path) -> list[dict[str, Any]]:
     mesh = mesh_of_four()
+    resume_fine_tuning(rank, folder, mesh)
     methods = [
         gossip_sgd("one_peer_exponential", period=2),
         local_sgd(2, state="control_variates"),
@@ -307,6 +309,43 @@ def resumed(rank: int, folder: Path) -> list[dict[str, Any]]:
     return [
         resume(rank, folder / str(number), mesh, method) for number, method in enumerate(methods)
     ]
+
+
+def resume_fine_tuning(rank: int, folder: Path, mesh: DeviceMesh) -> None:
+    """A frozen base, a layer frozen midway, one without gradients, grown buffers, NumPy rates."""
+
+    def make(seed: int, wrapper: Any = lambda model: model) -> tuple[Any, ConsensusOptimizer]:
+        torch.manual_seed(seed)
+        model = nn.Sequential(nn.Linear(6, 400), nn.Linear(400, 400), nn.Linear(400, 3))
+        model[1].requires_grad_(False)
+        model.unused = nn.Parameter(torch.ones(2))
+        model.register_buffer("seen", torch.zeros(0))
+        model = wrapper(fully_shard(model, mesh=mesh["shard"]) or model)
+        inner = OPTIMIZERS["adamw"](model.parameters())
+        return model, fsdp.consensus(model, inner, diloco(2), mesh, timeout=20)
+
+    def pieces(model: nn.Module, optimizer: ConsensusOptimizer) -> list[Any]:
+        state = optimizer.inner.state_dict()["state"]
+        moments = {
+            i: (each["step"], each["exp_avg"].to_local()) for i, each in state.items() if each
+        }
+        return [[p.to_local() for p in model.parameters()], [*model.buffers()], moments]
+
+    model, optimizer = make(0)
+    optimizer.param_groups[0].update(lr=np.float64(0.02), initial_lr=0.5)
+    train(model, optimizer, rank, range(3))
+    model[0].requires_grad_(False)
+    model.seen = torch.arange(3.0 + rank // 2)
+    fsdp.save(folder / "tuned", model, optimizer)
+    written = sum(path.stat().st_size for path in (folder / "tuned").rglob("*.distcp"))
+    assert written < 2 * 400 * 400 * 4
+    (link := folder / f"link {rank}").symlink_to("tuned")
+    for is_frozen in False, True:
+        other, again = make(1, functools.partial(torch.compile, backend="eager"))
+        other.get_submodule("0").requires_grad_(not is_frozen)
+        fsdp.load(link, other, again)
+        torch.testing.assert_close(pieces(other, again), pieces(model, optimizer), rtol=0, atol=0)
+        assert [again.param_groups[0][key] for key in ("lr", "initial_lr")] == [0.02, 0.5]
 
 
 def resume(rank: int, folder: Path, mesh: DeviceMesh, method: Method) -> dict[str, Any]:
