@@ -11,9 +11,8 @@ from typing import NamedTuple, NoReturn
 
 import torch.distributed as dist
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
-from consensus_opt.integrations.environment import Place, place
+from consensus_opt.integrations.environment import Place, place, warn_of_idle_tasks
 from consensus_opt.transports import SoloTransport, Transport
 
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"
@@ -54,8 +53,8 @@ def find_transport(
 
     Args:
         timeout: Seconds to wait for a peer.
-        model: What is trained; in DistributedDataParallel it then averages gradients inside a
-            worker alone.
+        model: What is trained; any DistributedDataParallel in it then averages gradients inside
+            a worker alone.
         replica_size: Number of ranks that are one worker; 1 if not given.
 
     Raises:
@@ -68,11 +67,13 @@ def find_transport(
             raise RuntimeError(_disagreement(running[0], other))
     here = place()
     several = any(each is not None and each.size > 1 for each in (*running, here))
-    if several and (isinstance(model, DistributedDataParallel) or replica_size is not None):
+    if several and (_torch() is not None or replica_size is not None):
         from consensus_opt.integrations.ddp import between_workers
 
         if (found := between_workers(model, replica_size, timeout)) is not None:
             return found
+    if not several:
+        warn_of_idle_tasks()
     if here is None or here.size == 1:
         return running[0].connect(timeout) if running else SoloTransport()
     if not running:
@@ -134,7 +135,8 @@ def _not_connected(here: Place) -> NoReturn:
     way = ways.get(here.variable, _OVER_TORCH)
     raise RuntimeError(
         f"{here.launcher} started {here.size} processes ({here.variable}), and no engine connects "
-        f"them in this one; {way} before ConsensusOptimizer, or pass transport=..."
+        f"them in this one; {way} before ConsensusOptimizer, or pass transport=...; "
+        f"to train alone, as in an interactive shell, start with {here.variable}=1 python train.py"
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import warnings
 from dataclasses import dataclass
 from datetime import timedelta
 from importlib.util import find_spec
@@ -52,8 +53,32 @@ def place() -> Place | None:
     """Return what the innermost launcher says; None where no launcher started this process."""
     for launcher, mpi, rank, size in _LAUNCHERS:
         if rank in os.environ and size in os.environ:
+            if size in ("SLURM_STEP_NUM_TASKS", "PMI_SIZE") and _typed_into_slurm_shell():
+                return Place("an interactive shell of srun", size, False, 0, 1)
             return Place(launcher, size, mpi, int(os.environ[rank]), int(os.environ[size]))
     return None
+
+
+def _typed_into_slurm_shell() -> bool:
+    """Tell whether this is a command in ``srun --pty bash``, whose variables count shells.
+
+    Variables alone cannot tell. The tasks of an srun or mpiexec in that shell inherit them, but
+    have no terminal. The first task of ``srun --pty python`` has one, but is no job of a shell.
+    """
+    if "SLURM_PTY_PORT" not in os.environ:
+        return False
+    return (os.isatty(0) or os.isatty(2)) and os.getpgrp() != os.getsid(0)
+
+
+def warn_of_idle_tasks() -> None:
+    """Warn a process that trains alone if Slurm has reserved more tasks, and started none."""
+    tasks, here = os.environ.get("SLURM_NTASKS", "1"), place()
+    if tasks != "1" and (here is None or _typed_into_slurm_shell()):
+        warnings.warn(
+            f"Slurm has reserved {tasks} tasks, and this process trains alone; for {tasks} "
+            "workers start it with srun python train.py",
+            stacklevel=2,
+        )
 
 
 def init_process_group(backend: str = "gloo", timeout: float = TIMEOUT) -> None:
@@ -61,6 +86,7 @@ def init_process_group(backend: str = "gloo", timeout: float = TIMEOUT) -> None:
 
     Rank and size are those of :func:`place`. The address is ``MASTER_ADDR:MASTER_PORT``; under an
     MPI launcher and with mpi4py, rank 0 chooses one and tells the others, if it is not given.
+    An IPv6 address may have brackets or not.
 
     Args:
         backend: As for ``torch.distributed.init_process_group``.
@@ -75,9 +101,12 @@ def init_process_group(backend: str = "gloo", timeout: float = TIMEOUT) -> None:
         known = ", ".join(size for *_, size in _LAUNCHERS)
         raise RuntimeError(
             f"no launcher started this process: none of {known} is set; start it with "
-            "torchrun --nproc-per-node=4 train.py or mpirun -n 4 python train.py"
+            "torchrun --nproc-per-node=4 train.py, mpirun -n 4 python train.py or, in sbatch and "
+            "salloc, srun python train.py; or alone with RANK=0 WORLD_SIZE=1 python train.py"
         )
     host, port = _address(here, timeout)
+    if ":" in host:  # IPv6
+        host = f"[{host.strip('[]')}]"
     try:
         dist.init_process_group(
             backend,
@@ -108,6 +137,7 @@ def _address(here: Place, timeout: float) -> tuple[str, int]:
             "0 is; set MASTER_ADDR to rank 0's host and MASTER_PORT to a free port there, the same "
             "on all ranks (mpirun -x MASTER_ADDR=host1 -x MASTER_PORT=29500 ...)"
             + (", or pip install mpi4py, by which rank 0 tells the others" if here.mpi else "")
+            + f"; to train alone, start with {here.variable}=1 python train.py"
         )
     return _chosen_by_rank_zero(timeout)
 
@@ -115,9 +145,11 @@ def _address(here: Place, timeout: float) -> tuple[str, int]:
 def _chosen_by_rank_zero(timeout: float) -> tuple[str, int]:
     from consensus_opt.integrations.mpi import MPITransport
 
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        own = f"{socket.getfqdn()}:{probe.getsockname()[1]}"
+    both = socket.has_dualstack_ipv6()  # torch listens on both kinds of address
+    family = socket.AF_INET6 if both else socket.AF_INET
+    with socket.create_server(("", 0), family=family, dualstack_ipv6=both) as probe:
+        own = f"{socket.getfqdn()} {probe.getsockname()[1]}"
     texts = gather_texts(MPITransport(timeout=timeout), own)
-    hosts, ports = zip(*(text.split(":") for text in texts), strict=True)
-    return ("127.0.0.1" if len(set(hosts)) == 1 else hosts[0]), int(ports[0])
+    hosts, ports = zip(*(text.split() for text in texts), strict=True)
+    host = "127.0.0.1" if len(set(hosts)) == 1 else hosts[0]
+    return os.environ.get("MASTER_ADDR", host), int(ports[0])

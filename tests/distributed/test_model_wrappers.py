@@ -62,14 +62,14 @@ def train_wrapped(rank: int, how: str) -> tuple[Tensor, int]:
     return flat(model), len(compilations)
 
 
-@pytest.mark.parametrize("how", ["compiled", "checkpointed"])
-def test_a_wrapped_model_trains_to_the_same_bits_and_compiles_once(how: str) -> None:
-    bare = run_ranks(2, train_wrapped, "bare")
-    for (expected, _), (parameters, compilations) in zip(
-        bare, run_ranks(2, train_wrapped, how), strict=True
-    ):
-        assert same(parameters, expected)
-        assert compilations == (how == "compiled")
+def train_in_each_wrapper(rank: int) -> None:
+    expected, _ = train_wrapped(rank, "bare")
+    assert same(train_wrapped(rank, "compiled"), (expected, 1))
+    assert same(train_wrapped(rank, "checkpointed"), (expected, 0))
+
+
+def test_a_wrapped_model_trains_to_the_same_bits_and_compiles_once() -> None:
+    run_ranks(2, train_in_each_wrapper)
 
 
 def train_with_ema(rank: int, start: int) -> bool:
@@ -178,12 +178,12 @@ class WithModel(Dataset[Tensor]):
         return self.model(torch.ones(1, 6))  # type: ignore[no-any-return]
 
 
-def test_a_laid_out_model_goes_to_spawned_loader_processes_and_trains_on() -> None:
+def test_a_model_goes_to_spawned_loader_processes_and_trains_on() -> None:
     model, twin = mlp(), mlp()
     optimizer, bare = wrap(model), SGD(twin.parameters(), lr=0.1, momentum=0.9)
     train(model, optimizer, range(2))
     with optimizer.averaged():
-        pass  # lays it out
+        pass
     spawn = multiprocessing.get_context("spawn")
     loader: Iterable[Tensor] = DataLoader(
         WithModel(model), batch_size=1, num_workers=1, multiprocessing_context=spawn
@@ -240,14 +240,14 @@ def copy_and_go_on(rank: int, how: str) -> tuple[bool, Tensor]:
     return copied, flat(model)
 
 
-@pytest.mark.parametrize("how", COPIES)
-def test_a_laid_out_model_can_be_copied_and_moved_and_goes_on_with_the_same_bits(how: str) -> None:
-    expected = run_ranks(2, copy_and_go_on, "none")
-    for (copied, end), (_, undisturbed) in zip(
-        run_ranks(2, copy_and_go_on, how), expected, strict=True
-    ):
-        assert copied
-        assert same(end, undisturbed)
+def copy_in_each_way(rank: int) -> None:
+    _, undisturbed = copy_and_go_on(rank, "none")
+    for how in COPIES:
+        assert same(copy_and_go_on(rank, how), (True, undisturbed)), how
+
+
+def test_a_model_can_be_copied_and_moved_and_goes_on_with_the_same_bits() -> None:
+    run_ranks(2, copy_in_each_way)
 
 
 def assign_and_go_on(rank: int) -> tuple[Tensor, Tensor]:

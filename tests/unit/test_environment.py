@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import socket
+
 import pytest
 import torch.distributed as dist
 
 from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group, place
 from consensus_opt.integrations.torch_distributed import TorchTransport
+from tests.support.harness import run_ranks
 
 VARIABLES = {
     "torchrun": ("RANK", "WORLD_SIZE"),
@@ -113,3 +117,58 @@ def test_R047_what_torch_distributed_lacks_is_named(monkeypatch: pytest.MonkeyPa
     monkeypatch.delenv("MASTER_ADDR")
     with pytest.raises(RuntimeError, match="MASTER_ADDR and MASTER_PORT are not set"):
         init_process_group()
+
+
+def test_sbatch_and_salloc_without_srun_train_alone_and_say_so(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("SLURM_NTASKS", "4")
+    monkeypatch.setenv("SLURM_PROCID", "0")
+    with pytest.warns(UserWarning, match="reserved 4 tasks, and this process trains alone"):
+        assert find_transport(1.0).size == 1
+    with pytest.raises(RuntimeError, match="salloc, srun python"):
+        init_process_group()
+
+
+def under_srun_pty(rank: int, terminal: bool, job_of_a_shell: bool) -> int:
+    os.environ.update(SLURM_PTY_PORT="1", SLURM_PROCID="0", SLURM_STEP_NUM_TASKS="4")
+    stream = os.openpty()[1] if terminal else os.open(os.devnull, os.O_RDWR)
+    for number in 0, 2:
+        os.dup2(stream, number)
+    (os.setpgrp if job_of_a_shell else os.setsid)()
+    if (size := place().size) > 1:
+        with pytest.raises(RuntimeError, match=r"to train alone.* SLURM_STEP_NUM_TASKS=1 python"):
+            find_transport(1.0)
+        os.environ["SLURM_STEP_NUM_TASKS"] = "1"
+    init_process_group(timeout=20)
+    assert find_transport(20).size == 1
+    return size
+
+
+@pytest.mark.parametrize(
+    ("terminal", "job_of_a_shell", "size"),
+    [(True, True, 1), (True, False, 4), (False, True, 4)],
+    ids=["typed into the shell", "srun --pty python", "another srun in the shell"],
+)
+def test_only_a_command_in_an_interactive_slurm_shell_is_alone(
+    terminal: bool, job_of_a_shell: bool, size: int
+) -> None:
+    assert run_ranks(1, under_srun_pty, terminal, job_of_a_shell) == [size]
+
+
+def meet_at(rank: int, address: str, port: int) -> int:
+    dist.barrier()
+    dist.destroy_process_group()
+    os.environ.update(MASTER_ADDR=address, MASTER_PORT=str(port))
+    init_process_group(timeout=20)
+    return find_transport(20).size
+
+
+@pytest.mark.parametrize("address", ["::1", "[::1]"])
+def test_ranks_meet_at_an_ipv6_address(address: str) -> None:
+    try:
+        with socket.create_server(("::1", 0), family=socket.AF_INET6) as probe:
+            port = probe.getsockname()[1]
+    except OSError:
+        pytest.skip("this machine has no IPv6 loopback")
+    assert run_ranks(2, meet_at, address, port) == [2, 2]
