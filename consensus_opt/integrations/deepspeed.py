@@ -13,6 +13,7 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 from __future__ import annotations
 
 import importlib
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -20,20 +21,13 @@ import torch.distributed as dist
 from torch import nn
 
 from consensus_opt.errors import TIMEOUT
+from consensus_opt.integrations import deepspeed_block as block
 from consensus_opt.integrations import deepspeed_config as configuration
-from consensus_opt.integrations.deepspeed_engine import (
-    DeepSpeedEngine,
-    Masters,
-    Replica,
-    keep_checkpoints,
-    lent,
-    scale_loss,
-    share_data,
-)
-from consensus_opt.methods import Method
-from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.rounds.telemetry import JsonLines
-from consensus_opt.transports import Transport
+from consensus_opt.integrations import deepspeed_surface as surface
+from consensus_opt.integrations.deepspeed_checkpoints import keep_checkpoints
+from consensus_opt.integrations.deepspeed_checkpoints import mean_state_dict as mean_state_dict
+from consensus_opt.integrations.deepspeed_optimizer import EngineOptimizer as EngineOptimizer
+from consensus_opt.integrations.deepspeed_replica import Replica, lent
 
 _ATTRIBUTE = "_consensus_opt"
 
@@ -69,9 +63,11 @@ def initialize(
     number of ranks that hold one model (see ``deepspeed_config.replica_size``), ``"total_steps"``,
     ``"timeout"``, ``"broadcast"`` and ``"telemetry"`` (the path of a file of JSON lines, which rank
     0 writes, or a callable). ``"train_batch_size"`` is the batch of all workers, and
-    ``training_data`` is shared out among them. Checkpoints hold the state of consensus; each worker
-    has its own, in ``save_dir/replica_M``. Without ``"gradient_clipping"`` DeepSpeed clips each
-    worker's gradients at norm 1. A collective call.
+    ``training_data`` is shared out among them. Without ``"gradient_clipping"`` DeepSpeed clips
+    each worker's gradients at norm 1. A collective call.
+
+    After ``import consensus_opt``, DeepSpeed's own ``initialize`` reads the block too. This one
+    also insists on the block, and links each worker's checkpoints from ``save_dir/replica_M``.
 
     Returns:
         The engine, its optimizer, data loader and scheduler, as ``deepspeed.initialize`` returns
@@ -82,47 +78,36 @@ def initialize(
         ValueError: If the arguments or the configuration ask for what cannot work here.
         RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
-    deepspeed = _import()
-    config = _config(deepspeed, args, config_params if config is None else config)
-    method, options = configuration.consensus(config)
-    configuration.check_model(model, mpu, mesh_param)
-    if callable(optimizer):  # called by DeepSpeed, its class would be known too late
-        model_parameters = list(model_parameters or model.parameters())  # type: ignore[union-attr]
-        optimizer = optimizer(model_parameters)
-    configuration.check_optimizer(optimizer, lr_scheduler, config)
-    deepspeed.init_distributed(
-        dist_backend=deepspeed.get_accelerator().communication_backend_name(),
-        distributed_port=distributed_port,
-        dist_init_required=dist_init_required,
-    )
-    world = dist.get_world_size()
-    size = configuration.replica_size(config, options.pop("replica_size", None), world)
-    engine_config = configuration.engine_config(config, world // size, optimizer)
-    replica = Replica(size)
-    with replica.in_charge(), lent(args, deepspeed_config=None):
-        engine = deepspeed.initialize(
-            args=args,
-            model=model,
-            optimizer=optimizer,
-            model_parameters=model_parameters,
-            lr_scheduler=lr_scheduler,
-            distributed_port=distributed_port,
-            mpu=replica,
-            dist_init_required=dist_init_required,
-            collate_fn=collate_fn,
-            config=engine_config,
-        )[0]
-    replica.keep(engine, "backward", "step", "save_checkpoint", "load_checkpoint")
-    timeout = options.pop("timeout", TIMEOUT)
-    transport, shards = replica.transports(engine.zero_optimization(), timeout)
+    return start(dict(locals()), replica_links=True)
+
+
+def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, Any, Any, Any]:
+    """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here."""
+    _import()
+    config = block.read_config(arguments)
+    if block.is_disabled(config):
+        return _plain_engine(arguments, config)
+    if arguments.get("optimizer") is None and block.at(config, "optimizer.type") is None:
+        if block.BLOCK in config:
+            warnings.warn(
+                "there is no optimizer, so this engine can only evaluate, and the 'consensus' "
+                'block is not used; to train, pass optimizer= or write "optimizer": {"type": ...}',
+                stacklevel=3,
+            )
+        return _plain_engine(arguments, config)
+    method, options = block.consensus(config)
+    engine = _worker_engine(_checked(arguments, config), config, options.pop("replica_size", None))
+    sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
+    transport, shards = engine.mpu.transports(sharded, options.pop("timeout", TIMEOUT))
     consensus = EngineOptimizer(engine, method, transport, shards, **options)
     setattr(engine, _ATTRIBUTE, consensus)
-    engine.step = lambda *args, **kwargs: consensus.step(*args, **kwargs)  # schedulers replace it
-    keep_checkpoints(engine, consensus)
-    scale_loss(engine)
-    share_data(engine)
-    if training_data is not None:
-        engine.training_dataloader = engine.deepspeed_io(training_data)
+    keep_checkpoints(engine, consensus, replica_links)
+    surface.count_steps(engine, consensus)
+    surface.count_whole_job(engine, transport.size)
+    surface.scale_loss(engine)
+    surface.share_data(engine)
+    if arguments.get("training_data") is not None:
+        engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
     return engine, engine.optimizer, engine.training_dataloader, engine.lr_scheduler
 
 
@@ -138,50 +123,47 @@ def consensus_of(engine: Any) -> EngineOptimizer:
     if not isinstance(found, EngineOptimizer):
         raise TypeError(
             f"{type(engine).__name__} has no consensus; pass the engine that "
-            "consensus_opt.integrations.deepspeed.initialize(...) returned"
+            'deepspeed.initialize(...) returned for a configuration with a "consensus" block'
         )
     return found
 
 
-class EngineOptimizer(ConsensusOptimizer):
-    """The ConsensusOptimizer of a DeepSpeed engine, over the engine's master weights.
+def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
+    """Check the arguments, and return them with the optimizer made."""
+    optimizer, parameters = arguments.get("optimizer"), arguments.get("model_parameters")
+    configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
+    if callable(optimizer):  # called by DeepSpeed, its class would be known too late
+        parameters = list(parameters or arguments["model"].parameters())
+        optimizer = optimizer(parameters)
+    configuration.check_optimizer(optimizer, arguments.get("lr_scheduler"), config)
+    return arguments | {"optimizer": optimizer, "model_parameters": parameters}
 
-    Its ``step()`` is ``engine.step()``. Its state dict holds the state of consensus alone, because
-    the engine saves its optimizer itself. ``initialize`` makes it.
-    """
 
-    def __init__(
-        self,
-        engine: Any,
-        method: Method,
-        transport: Transport,
-        shards: Transport | None = None,
-        telemetry: Any = None,
-        **options: Any,
-    ) -> None:
-        wants_norm = method.uses_gradients
-        if wants_norm and engine.zero_optimization():
-            _check_norm(engine)
-        if isinstance(telemetry, str):
-            telemetry = JsonLines(telemetry) if dist.get_rank() == 0 else None
-        masters: Any = Masters(engine, wants_norm)
-        masters.clear_padding()
-        super().__init__(
-            masters,
-            method,
-            model=engine.module,
-            transport=transport,
-            shards=shards,
-            telemetry=telemetry,
-            engine=DeepSpeedEngine(masters),
-            **options,
-        )
+def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int | None) -> Any:
+    """Return an engine that trains on the ranks of this worker alone."""
+    deepspeed, model = _import(), arguments["model"]
+    deepspeed.init_distributed(
+        dist_backend=deepspeed.get_accelerator().communication_backend_name(),
+        **{k: v for k, v in arguments.items() if k in ("distributed_port", "dist_init_required")},
+    )
+    world = dist.get_world_size()
+    size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
+    config = configuration.engine_config(config, world // size, arguments["optimizer"])
+    replica = Replica(size)
+    data_first = bool(config.get("use_data_before_expert_parallelism"))
+    replica.place_experts(configuration.expert_sizes(model), data_first)
+    with replica.in_charge():
+        replica.reshard(model, config)
+        engine = _plain_engine(arguments | {"mpu": replica, "training_data": None}, config)[0]
+    replica.keep(engine, *surface.INSIDE_REPLICA)
+    return engine
 
-    @property
-    def step_applied(self) -> bool:
-        """Whether the last step changed parameters: False after an overflow."""
-        inner: Any = self.inner
-        return bool(inner.engine.was_step_applied())
+
+def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[Any, Any, Any, Any]:
+    """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
+    config = {key: value for key, value in config.items() if key != block.BLOCK}
+    with lent(arguments.get("args"), deepspeed_config=None, deepscale_config=None):
+        return tuple(_import().initialize(**arguments | {"config": config}))
 
 
 def _import() -> Any:
@@ -193,27 +175,3 @@ def _import() -> Any:
             "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'"
         ) from error
     return deepspeed
-
-
-def _config(deepspeed: Any, args: Any, config: Any) -> dict[str, Any]:
-    """Return the configuration, which may be a dict or a file, and stand in ``args``."""
-    in_args = getattr(args, "deepspeed_config", None)
-    if (config is None) == (in_args is None):
-        raise ValueError(
-            f"the configuration is {config!r} as config=, {in_args!r} in args.deepspeed_config; "
-            "give it in one of the two, as a dict or as the path of a JSON file"
-        )
-    given = in_args if config is None else config
-    read: dict[str, Any] = deepspeed.load_ds_config(
-        given if isinstance(given, dict) else str(given)
-    )
-    return read
-
-
-def _check_norm(engine: Any) -> None:
-    if not engine._config.zero_config.compute_grad_norm:
-        raise ValueError(
-            "'zero_optimization.compute_grad_norm' is false, and the target of the distance "
-            "follows the gradients' norm; write true, or a number as the target, for example "
-            '"target": 0.5'
-        )

@@ -33,6 +33,7 @@ def run(checks: Mapping[str, Callable[..., Any]], folder: str, *names: str) -> N
     # The CPU computes in fp16, only slowly; DeepSpeed wants oneDNN to do it.
     get_accelerator().is_fp16_supported = lambda: True
     results: dict[str, Any] = {}
+    gc.freeze()  # DeepSpeed collects garbage for each engine, and would search all imports
     try:
         for name in names:
             results[name] = checks[name](Path(folder))

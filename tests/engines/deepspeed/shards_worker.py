@@ -164,7 +164,7 @@ def pieces_saved(folder: Path) -> dict[str, Any]:
             "agree": agree,
             "went on": whole(resumed) == whole(engine),
             "saved": saved,
-            "folders": sorted(path.name for path in Path(place).iterdir()),
+            "folders": sorted(path.name for path in Path(place).glob("replica_*")),
         }
     return results
 

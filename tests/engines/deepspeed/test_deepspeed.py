@@ -220,7 +220,7 @@ def test_training_data_are_shared_out(four: Reports) -> None:
         [2, 6],
         [3, 7],
     ]
-    assert all(report["shares_data"]["batch"] == [4, 4] for report in four)
+    assert all(report["shares_data"]["batch"] == [16, 4] for report in four)
 
 
 def test_optimizer_scheduler_and_configuration_may_come_in_any_of_deepspeeds_ways(
@@ -261,7 +261,8 @@ def test_a_resumed_run_has_the_same_bits(four: Reports, name: str) -> None:
         assert found["agree"]
         assert found["clock"] == 3
         assert found["exchanges"][0] == found["exchanges"][1] == 3
-        assert found["path"].startswith(f"{name}/replica_{rank}/global_step3/")
+        own = f"replica_{rank}" if rank else ""
+        assert Path(found["path"]).parent == Path(name, "global_step3", own)
 
 
 @pytest.mark.parametrize("name", RESUMED)

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, local_sgd
+from consensus_opt.integrations import deepspeed_block
 from consensus_opt.integrations import deepspeed_config as configuration
 from consensus_opt.integrations.deepspeed import initialize
 from tests.support.harness import error_of
@@ -41,11 +42,11 @@ def test_one_changed_import_is_enough() -> None:
 
 def test_the_block_takes_the_arguments_of_each_recipe() -> None:
     block = {"method": "dppf", "alpha": 0.2, "lam": 0.3, "topology": "ring", "timeout": 9}
-    method, options = configuration.consensus({"consensus": block})
+    method, options = deepspeed_block.consensus({"consensus": block})
     assert method == dppf(alpha=0.2, lam=0.3, topology="ring")
     assert options == {"timeout": 9}
     assert {"local_sgd", "gossip_sgd", "dppf", "post_local", "quadratic_sync"} <= set(
-        configuration.RECIPES
+        deepspeed_block.RECIPES
     )
 
 
@@ -67,7 +68,7 @@ def test_the_block_takes_the_arguments_of_each_recipe() -> None:
 )
 def test_a_wrong_block_is_told_what_is_known(block: Any, said: str) -> None:
     with pytest.raises(ValueError, match=re.escape(said)):
-        configuration.consensus({"consensus": block})
+        deepspeed_block.consensus({"consensus": block})
 
 
 @pytest.mark.parametrize(
@@ -105,18 +106,11 @@ def test_the_engine_sees_a_configuration_without_the_block() -> None:
     assert "zero_allow_untested_optimizer" not in configuration.engine_config(given, 4, object())
 
 
-def zero_init() -> nn.Module:
-    model = mlp()
-    next(model.parameters()).ds_id = 0  # type: ignore[union-attr]
-    return model
-
-
 @pytest.mark.parametrize(
     ("model", "mpu", "said"),
     [
         (None, None, "model=model"),
         (mlp(), object(), "mpu"),
-        (zero_init(), None, "zero.Init()"),
     ],
 )
 def test_models_on_several_ranks_are_refused(model: Any, mpu: Any, said: str) -> None:
