@@ -22,7 +22,8 @@ from torch import Tensor
 from benchmarks.launch import Worker, launch
 from benchmarks.measuring import Action, among_ranks, medians, write_json
 from consensus_opt.topology import MixingMatrix, Ring
-from consensus_opt.transports.buckets import Buckets, Stream, transfers
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.pipeline import Stream, transfers
 
 KINDS = ("torchrun", "mpirun", "horovodrun-gloo", "horovodrun-mpi")
 LIMITS = {"torchrun": 1.15, "mpirun": 1.15, "horovodrun-gloo": 1.25, "horovodrun-mpi": 1.25}

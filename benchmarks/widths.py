@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.drift import Drift
+from consensus_opt.methods.drift import Drift
 
 
 class Width:
@@ -39,7 +39,7 @@ class Width:
             some = rule == "no gains or biases"
             pairs = zip(places, shapes, strict=True)
             groups = [torch.cat([place for place, s in pairs if len(s) > 1 or not some])]
-        self._groups = [(group, Drift()) for group in groups]
+        self._groups, self._drifts = groups, [Drift()] * len(groups)
         self._seen = deque[tuple[float, float, float]](maxlen=20)
 
     @torch.no_grad()
@@ -61,16 +61,16 @@ class Width:
         self._seen.append((losses.sum().item(), rise, before.square().sum().item()))
         radii = list(self._radii(x))
         x -= pull * gaps
-        for (group, drift), radius in zip(self._groups, radii, strict=True):
+        for i, (group, radius) in enumerate(zip(self._groups, radii, strict=True)):
             directions = torch.nn.functional.normalize(gaps[:, group])
             x[:, group] += pull * settled * radius * directions
-            drift.rows = x[:, group].double().numpy()
+            self._drifts[i] = self._drifts[i]._replace(rows=x[:, group].double().numpy())
 
     def _radii(self, x: Tensor) -> Iterator[float]:
         norm = x.mean(0).norm().item()
-        for group, drift in self._groups:
+        for i, group in enumerate(self._groups):
             rows = x[:, group].double().numpy()
-            drift.measure(rows, rows)
+            self._drifts[i] = drift = self._drifts[i].measured(rows, rows)
             if self._rule == "norm":
                 yield self._factor * norm
             elif self._rule == "loss":

@@ -22,8 +22,9 @@ from torch import Tensor, nn
 from consensus_opt.errors import positive, whole
 from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.snapshot import Snapshot
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.transport import total
+from consensus_opt.transports.transport import Transport, total
 
 Loss: TypeAlias = Callable[[], Any]
 Rows: TypeAlias = list[Tensor]
@@ -232,7 +233,8 @@ class _Mean:
     def in_place(self, buffers: Buffers, probe: Callable[[], Any] | None = None) -> Iterator[_Mean]:
         """Put the mean model in place, without gradients, and look where the workers are."""
         gap, models = self._gap() if probe is None else [], self._optimizer.models
-        with self._optimizer.averaged(buffers), ExitStack() as restored, torch.no_grad():
+        with ExitStack() as restored, torch.no_grad():
+            self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
             for tensor in held:
                 restored.callback(setattr, tensor, "grad", tensor.grad)
@@ -242,11 +244,12 @@ class _Mean:
             self._centre = self._values()
             self.norm = float(self._length(self._centre).flatten()[0])
             if probe is not None:
-                restore = self._optimizer.mean_model.remember(p for p in held if p.requires_grad)
+                snapshot = Snapshot(models, (p for p in held if p.requires_grad))
                 with torch.enable_grad():
                     probe()
                 gap = self._gap()
-                restore()
+                snapshot.restore()
+                self._optimizer.workers.refresh()
             self.radii = self._length(gap)
             self.directions = self._normalised(gap)
             yield self
@@ -290,9 +293,9 @@ class _Mean:
             for row, part in zip(self._x.rows, direction, strict=True):
                 row.addcmul_(part, distance.to(row).unsqueeze(-1))
         self._x.store()
-        self._optimizer.workers.engine.refresh()
+        self._optimizer.workers.refresh()
         found = torch.as_tensor(self._loss(), dtype=torch.float64, device="cpu")
-        shards = self._optimizer.workers.shards
+        shards: Transport = self._optimizer.workers.shards
         return total(found.expand(self.zeros.shape).unsqueeze(-1), shards)[..., 0] / shards.size
 
     def gradient(self) -> Rows:

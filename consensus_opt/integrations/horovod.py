@@ -27,7 +27,8 @@ from consensus_opt.integrations.horovod_transport import (
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.batch_norm import Buffers
-from consensus_opt.rounds.engine import Engine, find_caller
+from consensus_opt.rounds.callers import find_caller
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import SoloTransport
 
 __all__ = ["DistributedOptimizer", "HorovodPeerError", "HorovodTransport"]

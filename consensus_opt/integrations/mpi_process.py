@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 import torch
 
 from consensus_opt.integrations.environment import place
-from consensus_opt.rounds.engine import find_caller
+from consensus_opt.rounds.callers import find_caller
 
 try:
     import mpi4py

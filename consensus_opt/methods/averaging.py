@@ -13,6 +13,7 @@ from itertools import count, repeat
 from typing import ClassVar, TypeAlias
 
 import numpy as np
+from torch import Tensor
 
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
@@ -151,6 +152,15 @@ class MovingCentre(AllReduce):
     """
 
     rate: float = 0.43
+    keeps = ("centre",)
+
+    def target(self, mean: Tensor, centre: Tensor) -> Tensor:
+        """Return x_C for one bucket, from the mean x_A and the values that ``keeps`` names."""
+        return centre
+
+    def update(self, mean: Tensor, centre: Tensor) -> None:
+        """Change the kept values in place, after the workers have moved."""
+        centre.lerp_(mean, self.rate)
 
     def __post_init__(self) -> None:
         if not 0 < self.rate <= 1:

@@ -8,7 +8,7 @@ The radius then obeys ``r' = |(1 - alpha) r + lambda|`` and settles at ``lambda 
 Source: Dimlioglu & Choromanska, "Communication-Efficient Distributed Training for Collaborative
 Flat Optima Recovery in Deep Learning" (DPPF), UAI 2026. Where gossip hides the mean, its average
 stands for it; r is measured by a sketch, within 3 %; and where it is lost in rounding the direction
-is undefined, so that there is no push (all decided here).
+is undefined, so that there is no push. These choices are ours, not the paper's.
 """
 
 from __future__ import annotations

@@ -13,14 +13,12 @@ from consensus_opt.errors import whole_field
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
-    Gossip,
-    MovingCentre,
-    Weighted,
 )
 from consensus_opt.methods.control import Control, Fixed
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.timing import Every, Timing
+from consensus_opt.topology.graphs import Topology
 from consensus_opt.transports.compression import KINDS
 
 _PARTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
@@ -66,32 +64,38 @@ class Method:
     outer: Outer | None = None
 
     @property
+    def weighs_by(self) -> str | None:
+        """What the average weighs workers by: "loss", "gradients", or None if all count alike."""
+        return getattr(self.average, "by", None)
+
+    @property
     def uses_gradients(self) -> bool:
         """Whether gradients are measured in every step."""
-        by_gradients = isinstance(self.average, Weighted) and self.average.by == "gradients"
-        return self.control.uses_gradients or by_gradients
+        return self.control.uses_gradients or self.weighs_by == "gradients"
 
     @property
     def keeps(self) -> list[str]:
-        """What is kept of each parameter from round to round: the outer "start", the "centre"."""
-        needed = {"start": self.outer, "centre": isinstance(self.average, MovingCentre)}
-        return [name for name, used in needed.items() if used]
+        """Names of what is kept of each parameter: the outer "start", and the average's memory."""
+        return [*(["start"] if self.outer else []), *getattr(self.average, "keeps", ())]
+
+    @property
+    def compresses_over(self) -> Topology | None:
+        """The graph whose neighbours keep references of each other for int8 messages, if any."""
+        return getattr(self.average, "topology", None) if self.compress == "int8" else None
 
     @property
     def remembers_others(self) -> bool:
         """Whether the state of one worker is of no use to another."""
-        follows = self.compress == "int8" and isinstance(self.average, Gossip)
-        return follows or self.state == "control_variates"
+        return self.compresses_over is not None or self.state == "control_variates"
 
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the method does not fit this number of workers."""
         self.average.validate(size)
-        gossip = self.average if isinstance(self.average, Gossip) else None
-        changes = gossip and (gossip.accelerated or gossip.topology.cycle(size) != 1)
-        if self.compress == "int8" and changes:
+        graph, accelerated = self.compresses_over, getattr(self.average, "accelerated", False)
+        if graph is not None and (accelerated or graph.cycle(size) != 1):
             raise ValueError(
                 "compress is 'int8', for which neighbours remember each other, and the weights of "
-                f"{gossip} change; write gossip_sgd('ring', compress='int8'), or 'bf16'"
+                f"{self.average} change; write gossip_sgd('ring', compress='int8'), or 'bf16'"
             )
 
     def __post_init__(self) -> None:

@@ -2,7 +2,8 @@
 
 from consensus_opt.deprecation import moved
 from consensus_opt.optimizer.batch_norm import Recompute
-from consensus_opt.optimizer.consensus_optimizer import KEY, ConsensusOptimizer
+from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.state_dicts import KEY
 
 __all__ = ["KEY", "ConsensusOptimizer", "Recompute"]
 __getattr__ = moved(__name__, sharpness="consensus_opt.sharpness")

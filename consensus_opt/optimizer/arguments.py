@@ -63,12 +63,23 @@ def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
         )
 
 
+def warn_of_pieces(parameters: Iterable[Tensor]) -> None:
+    """Warn of tensor-parallel pieces, where the transport was found and so spans all ranks."""
+    if any(getattr(parameter, "tensor_model_parallel", False) for parameter in parameters):
+        warnings.warn(
+            "parameters are marked tensor_model_parallel, and rounds span all ranks: pieces of a "
+            "weight would be averaged with its other pieces; write transport=TorchTransport("
+            "data_parallel_group), shards=TorchTransport(tensor_parallel_group)",
+            stacklevel=3,
+        )
+
+
 def warn_of_lost_state(method: Method) -> None:
     """Warn where an optimizer was loaded before it was wrapped, and holds not all of the state."""
-    if method.keeps:
+    if method.keeps or method.compress:
         warnings.warn(
             "the optimizer was loaded before ConsensusOptimizer was made: the clock goes on, and "
-            "the outer optimizer or the centre begins anew; to keep it, write "
+            "the outer optimizer, the centre or compression begins anew; to keep it, write "
             "optimizer.load_state_dict(...) after ConsensusOptimizer(...)",
             stacklevel=3,
         )

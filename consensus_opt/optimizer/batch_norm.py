@@ -7,7 +7,7 @@ close; *recomputed* ones are those of the mean model itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -18,8 +18,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import update_bn
 
-from consensus_opt.rounds.workers import distinct
-from consensus_opt.transports.buckets import can_be_averaged, in_memory_order, overwrite
+from consensus_opt.optimizer.snapshot import Snapshot
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.transport import Transport
 
@@ -48,10 +47,11 @@ class Recompute:
             RuntimeError: On every rank, if one of them failed; with the statistics as before.
             ValueError: On every rank, if there was no batch on any.
         """
+        model = getattr(model, "_orig_mod", model)  # of torch.compile
         model = model.module if isinstance(model, DistributedDataParallel) else model
         layers = batch_norms(model)
         with raise_on_all_ranks(transport, "recompute BatchNorm statistics"), ExitStack() as stack:
-            stack.callback(remember([model]))
+            stack.callback(Snapshot([model]).restore)
             for module in model.modules():
                 stack.callback(setattr, module, "training", module.training)
             for layer in layers:
@@ -86,25 +86,6 @@ def batch_norms(model: nn.Module) -> list[Any]:
     """Return the BatchNorm layers that have running statistics."""
     found = [module for module in model.modules() if isinstance(module, _BatchNorm)]
     return [layer for layer in found if layer.running_mean is not None]
-
-
-def remember(modules: Sequence[nn.Module], tensors: Iterable[Tensor] = ()) -> Callable[[], None]:
-    """Return what restores values of tensors and of buffers, and which buffers modules hold."""
-    held = [each._buffers for module in modules for each in module.modules()]
-    registers = [each for each in held if hasattr(each, "update")]  # TorchScript has others
-    entries = [dict(register) for register in registers]
-    buffers = [b for module in modules for b in module.buffers() if can_be_averaged(b)]
-    found = distinct([*tensors, *buffers])
-    values = [(t := in_memory_order(tensor), t.clone()) for tensor in found]
-
-    @torch.no_grad()
-    def restore() -> None:
-        for tensor, copy in values:
-            overwrite(tensor, copy)
-        for register, entry in zip(registers, entries, strict=True):
-            register.update(entry)
-
-    return restore
 
 
 @torch.no_grad()

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
-from consensus_opt.rounds.engine import find_caller
+from consensus_opt.rounds.callers import find_caller
 
 
 class ScaledStep:
@@ -24,7 +24,10 @@ class ScaledStep:
     Attributes:
         found_inf: Not 0 after an overflow; None without a scaler.
         scale: The factor that is still in the gradients, or None.
+        has_gradients: Whether gradients are final before the inner step.
     """
+
+    has_gradients = False
 
     def __init__(self, wrapper: Any, inner: Any) -> None:
         self._inner = inner

@@ -9,16 +9,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 from consensus_opt.errors import EndOfDataError
 from consensus_opt.optimizer.mean_model import MeanModel
 from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds.plan import is_due
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.rounds.workers import Workers
-
-if TYPE_CHECKING:
-    from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 
 MODES = ("continue", "stop")
 _OPEN = threading.local()
@@ -26,7 +22,7 @@ _OPEN = threading.local()
 
 
 @contextmanager
-def joined(optimizer: ConsensusOptimizer, uneven: str) -> Iterator[None]:
+def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
     """Hold around a loop, and what answers others after it. See ``ConsensusOptimizer.join``."""
     if uneven not in MODES:
         raise ValueError(
@@ -39,19 +35,32 @@ def joined(optimizer: ConsensusOptimizer, uneven: str) -> Iterator[None]:
             "loop. With several optimizers a rank without data would not know whose round is next: "
             "give all ranks equally many batches, DistributedSampler(dataset, drop_last=True)"
         )
-    _OPEN.block, optimizer.workers.join = True, uneven
+    _OPEN.block = True
+    rounds.configure(join=uneven)
     try:
         with suppress(EndOfDataError):
             yield
     finally:
-        _OPEN.block, optimizer.workers.join = False, None
+        _OPEN.block = False
+        rounds.configure(join=None)
 
 
-def answer_others(workers: Workers, rounds: Rounds, mean: MeanModel) -> None:
+def answer_others(rounds: Rounds, mean: MeanModel) -> None:
     """Answer the calls of workers with more data until none has any."""
     call = None
-    while workers.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
-        rounds.arrive()
-        with workers.guard.hold():
-            call = rounds.answer()
-            mean.answer(call)
+    while rounds.context.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
+        call = rounds.answer()
+        mean.answer(call)
+
+
+def stop_with_others(rounds: Rounds) -> None:
+    """Before a step with a round, raise ``EndOfDataError`` if a worker has no more data."""
+    if not is_due(rounds.context, rounds.state):
+        return
+    with rounds.context.guard.hold():
+        ended = list(rounds.handshake(Call.ASK).ended)
+    if ended:
+        raise EndOfDataError(
+            f"ranks {ended} have run out of data before step {rounds.state.clock + 1}, and "
+            "join('stop') ends the loop on all ranks"
+        )

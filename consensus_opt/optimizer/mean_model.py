@@ -1,59 +1,50 @@
-"""The mean of all workers, on request: put in place for a while or for good, and compared with.
+"""The mean of all workers, put in place for a while or for good (contract C11).
 
 Beside the parameters that are trained, a model has others: frozen layers, BatchNorm statistics, an
 exponential moving average of the parameters. They are averaged where ranks differ in them, and left
-alone elsewhere, so that a frozen base never transfers.
+alone elsewhere, so that a frozen base is never sent.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
-from itertools import chain
+from itertools import chain, compress
 from typing import Any
-from weakref import WeakSet
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from consensus_opt.optimizer.arguments import one_number
-from consensus_opt.optimizer.batch_norm import Buffers, Recompute, check_buffers, remember
-from consensus_opt.optimizer.passthrough import has_modes
-from consensus_opt.rounds.handshake import Call
-from consensus_opt.rounds.optimizer_state import averaged_state
+from consensus_opt.optimizer import means
+from consensus_opt.optimizer.batch_norm import Buffers, Recompute, check_buffers
+from consensus_opt.optimizer.buffers import common_buffers, fit_spectral_norms, without_mean
+from consensus_opt.optimizer.modes import Modes
+from consensus_opt.optimizer.snapshot import Snapshot, Writes
+from consensus_opt.rounds.agree import layouts
+from consensus_opt.rounds.extensions.optimizer_state import averaged_state
+from consensus_opt.rounds.handshake import Call, common
+from consensus_opt.rounds.inventory import Named
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.rounds.workers import Named, Workers, distinct
-from consensus_opt.transports.buckets import (
-    Buckets,
-    Stream,
-    checksum,
-    has_mean,
-    transfers,
-)
-from consensus_opt.transports.transport import Pending, Transport, total
-
-_ALL: WeakSet[MeanModel] = WeakSet()
-"""Those of all optimizers: several may train parts of one model."""
+from consensus_opt.transports.pipeline import Stream, broadcast, transfers
+from consensus_opt.transports.tensors import checksum, distinct, has_mean
+from consensus_opt.transports.transport import Transport
 
 
 class MeanModel:
-    """Collective calls that form a mean over all workers: ``ConsensusOptimizer`` describes them.
+    """Collective calls that form the mean model: ``ConsensusOptimizer`` describes them.
 
     Attributes:
         models: Modules that are averaged beside what is trained.
         in_place: The ``buffers`` of the mean model while the parameters are its own, else None.
     """
 
-    def __init__(
-        self, inner: Any, workers: Workers, rounds: Rounds, models: list[nn.Module]
-    ) -> None:
-        self._inner, self._workers, self._rounds, self.models = inner, workers, rounds, models
+    def __init__(self, inner: Any, rounds: Rounds) -> None:
+        self._inner, self._rounds, self.models = inner, rounds, rounds.context.inventory.models
+        # A schedule-free optimizer evaluates other parameters than it trains.
+        self._has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
-        _ALL.add(self)
-
-    # ------------------------------------------------------------------ in place of the worker's
 
     def check_absent(self, what: str) -> None:
         """Raise ``RuntimeError`` where the parameters are not this worker's own."""
@@ -71,228 +62,158 @@ class MeanModel:
 
     def train(self) -> None:
         self._evaluation.close()
-        if self.in_place is None and has_modes(self._inner):
+        if self.in_place is None and self._has_modes:
             self._inner.train()
 
-    def put_in_place(self, buffers: Buffers, stack: ExitStack) -> None:
-        """Put the mean model in place until the end of the stack, which restores every bit."""
-        self._check(buffers)
+    def put_in_place(self, buffers: Buffers, stack: ExitStack, warns: bool = True) -> None:
+        """Put the mean model in place until the stack ends, and restores every bit.
+
+        With ``warns``, the user hears of writes that are undone then.
+        """
         if buffers == "average" == self.in_place:
             return  # another mean would round anew
-        self._rounds.before_mean()
-        with ExitStack() as opened:
-            opened.callback(self._rounds.after_mean)
-            with self._workers.guard.hold():
-                self._put(*self._open(Call.AVERAGED, buffers), opened)
-            opened.callback(setattr, self, "in_place", self.in_place)
-            self.in_place = buffers
-            trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
-            if trains and has_modes(self._inner):
-                self._inner.eval()  # of the mean of its state
-                opened.callback(self._inner.train)
-            self._recompute(buffers)
-            stack.callback(opened.pop_all().close)
+        self._open(Call.AVERAGED, buffers)
+        modes, context = Modes(self.models), self._rounds.context
+        snapshot = Snapshot(self.models, modes.written)
+        with ExitStack() as undo:
+            undo.callback(setattr, self, "in_place", self.in_place)
+            undo.callback(self._restore, snapshot, modes)
+            with modes.training():
+                self._average(buffers, snapshot)
+                self.in_place = buffers
+                trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
+                if trains and self._has_modes:
+                    self._inner.eval()  # of the mean of its state
+                    undo.callback(self._inner.train)
+                self._recompute(buffers)
+                if warns:
+                    undo.callback(Writes(context.inventory, snapshot, modes).warn)
+            stack.callback(undo.pop_all().close)
 
     def synchronize(self, buffers: Buffers) -> None:
         self.check_absent("synchronize()")
-        self._check(buffers)
-        self._rounds.before_mean()
-        with self._workers.guard.hold():
-            self._put(*self._open(Call.SYNCHRONIZE, buffers))
-        self._rounds.forget()
-        self._recompute(buffers)
-
-    def _check(self, buffers: Buffers) -> None:
-        if buffers != "average":
-            self._workers.check_outside_join(f"buffers={buffers!r}")
-        check_buffers(buffers, self.models)
-
-    def _open(self, call: Call, buffers: Buffers) -> tuple[Named, Named]:
-        """Compare the ranks, and return what :meth:`_untrained` does."""
-        untrained, floating = self._untrained(buffers)
-        self._workers.handshake(call, untrained | floating)
-        return untrained, floating
-
-    def _recompute(self, buffers: Buffers) -> None:
-        if isinstance(buffers, Recompute):
-            for model in self.models:
-                buffers.run(model, self._workers.transport)
-
-    # ------------------------------------------------------------------ numbers
-
-    def of_number(self, value: float | Tensor) -> float:
-        workers = self._workers
-        workers.check_outside_join("mean_of()")
-        own = one_number(value, workers.transport.batch)
-        with workers.guard.hold():
-            workers.handshake(Call.MEAN_OF)
-            own = workers.transport.of_worker(own.unsqueeze(-1))
-            rows = workers.transport.gather(total(own, workers.shards) / workers.shards.size)
-        return float(rows.mean())
-
-    def of_outputs(self, outputs: Tensor) -> Tensor:
-        self._workers.check_outside_join("ensemble()")
-        self.check_absent("ensemble()")
-        if not outputs.is_floating_point():
-            raise TypeError(
-                f"outputs are {outputs.dtype}, and ensemble() forms their mean; write "
-                "optimizer.ensemble(model(x).softmax(-1)).argmax(-1)"
-            )
-        mean = outputs.detach().clone(memory_format=torch.contiguous_format)
-        transport = self._workers.transport
-        with self._workers.guard.hold():
-            self._workers.handshake(Call.ENSEMBLE, {"outputs": mean})
-            transport.mean(mean.view(*transport.batch, -1))
-        return mean[0] if transport.batch else mean
+        self._open(Call.SYNCHRONIZE, buffers)
+        self._replace(buffers)
 
     def distances(self) -> dict[int, float]:
         """Return the exact consensus distance of each parameter, by its ``id``."""
         self.check_absent("consensus_distance()")
-        self._rounds.before_mean()
-        with self._workers.guard.hold():
-            frozen = self._frozen()
-            self._workers.handshake(Call.DISTANCE, frozen)
-            return self._measure(frozen)
+        self._open(Call.DISTANCE)
+        return self._measure()
 
     def answer(self, call: Call) -> None:
         """Take part, without data, in a call of the others, after their handshake."""
         if call is Call.AVERAGED:
-            with ExitStack() as restored:
-                self._put(*self._untrained(), restored)
+            modes = Modes(self.models)
+            snapshot = Snapshot(self.models, modes.written)
+            with ExitStack() as undo, modes.training():
+                undo.callback(self._restore, snapshot, modes)
+                self._average("average", snapshot)
         elif call is Call.SYNCHRONIZE:
-            self._put(*self._untrained())
-            self._rounds.forget()
+            self._replace("average")
         elif call is Call.DISTANCE:
-            self._measure(self._frozen())
+            self._measure()
 
-    # ------------------------------------------------------------------ what there is to average
+    def _open(self, call: Call, buffers: Buffers = "average") -> None:
+        """Apply the round of a step that was taken already, and compare the ranks."""
+        rounds, context = self._rounds, self._rounds.context
+        if buffers != "average":
+            context.check_outside_join(f"buffers={buffers!r}")
+        check_buffers(buffers, self.models)
+        if context.method.delay:
+            rounds.apply_flight()
+        with context.guard.hold():
+            untrained = self._frozen() if call is Call.DISTANCE else self._untrained()
+            policy = {"buffers": buffers if isinstance(buffers, str) else "Recompute"}
+            rounds.handshake(call, layouts(context, "untrained parameter", untrained) | policy)
+
+    def _replace(self, buffers: Buffers) -> None:
+        with Modes(self.models).training():
+            self._average(buffers)
+            self._rounds.drop_flight()
+            self._recompute(buffers)
+
+    def _recompute(self, buffers: Buffers) -> None:
+        if isinstance(buffers, Recompute):
+            for model in self.models:
+                buffers.run(model, self._rounds.context.transport)
+
+    def _measure(self) -> dict[int, float]:
+        with self._rounds.context.guard.hold():
+            return means.distances(self._rounds.context, self._parameters(self._frozen()))
+
+    def _restore(self, snapshot: Snapshot, modes: Modes) -> None:
+        if sys.is_finalizing():  # a block that was never left ends with Python
+            return
+        modes.restore_in_first_modes(snapshot.restore)
+        self._rounds.context.refresh()
+        self._rounds.accept_writes()
+
+    # ------------------------------------------------------------------ what is averaged
+
+    def _trained(self) -> list[Tensor]:
+        return self._rounds.context.trained(self._rounds.state.moved)
 
     def _frozen(self) -> Named:
         """Return the optimizer's parameters that rounds leave out."""
-        self._workers.engine.refresh()  # modules may hold what was made from them, in their place
-        taking_part = {id(p) for p in self._workers.taking_part()}
-        return {
-            f"untrained parameter #{i}": p
-            for i, p in enumerate(self._workers.engine.parameters())
-            if id(p) not in taking_part and has_mean(p)
-        }
+        context, trained = self._rounds.context, set(map(id, self._trained()))
+        context.engine.refresh()  # modules may hold what was made from them, in their place
+        found = context.inventory.shared().items()
+        return {name: p for name, p in found if id(p) not in trained and has_mean(p)}
 
-    def _untrained(self, buffers: Buffers = "average") -> tuple[Named, Named]:
-        """Return what belongs to the models and is not trained here: parameters, and buffers.
+    def _untrained(self) -> Named:
+        """Return all that is averaged like parameters, and is in no round."""
+        context, found = self._rounds.context, self._frozen()
+        if self._has_modes:  # what it evaluates is made from parameters and state
+            state = chain(*averaged_state(context.engine.state, self._trained()))
+            found |= {f"state {i}": tensor for i, tensor in enumerate(state)}
+        others = context.inventory.untrained().items()
+        return found | {f"{name} of the models": p for name, p in others if has_mean(p)}
 
-        Every rank of a sharded replica has whole buffers, and its own piece of parameters.
-        """
-        untrained, floating = self._frozen(), Named()
-        engine = self._workers.engine
-        if has_modes(self._inner):  # what it evaluates is made from parameters and state
-            state = chain(*averaged_state(engine.state, self._workers.trained()))
-            untrained |= {f"untrained parameter #state {i}": t for i, t in enumerate(state)}
-        engines = [each._workers.engine for each in _ALL]  # each optimizer averages its own
-        own = {id(p) for each in engines for p in (*each.parameters(), *each.weights())}
-        for number, model in enumerate(self.models):
-            prefix = f"#{number}." if number else "#"
-            for name, p in model.named_parameters():
-                if id(p) not in own and has_mean(p):
-                    untrained[f"untrained parameter {prefix}{name}"] = p
-            for name, buffer in model.named_buffers() if buffers != "local" else ():
-                if has_mean(buffer):
-                    floating[f"buffer {prefix}{name}"] = buffer
-        return untrained, floating
+    def _parameters(self, untrained: Named) -> list[Tensor]:
+        """Return the trained parameters, and the others in which workers differ; collective."""
+        levels = self._rounds.context.transport.levels()
+        found = [untrained[name] for name in common(levels, untrained)] if untrained else []
+        return distinct([*self._trained(), *self._differing(found, levels)])
 
-    # ------------------------------------------------------------------ after the handshake
-
-    @torch.no_grad()
-    def _put(self, untrained: Named, floating: Named, stack: ExitStack | None = None) -> None:
-        """Average trained parameters, and of the others those in which ranks differ.
-
-        The stack, if there is one, restores at its end what was there.
-        """
-        transport, shards = self._workers.transport, self._workers.shards
-        frozen = self._differing(list(untrained.values()), pieces=True)
-        buffers = self._differing(list(floating.values()), pieces=False)
-        parameters = distinct([*self._workers.taking_part(), *frozen])
-        if stack is not None:
-            stack.callback(self.remember(parameters))
-        self._mean(parameters, [transport])
-        self._mean(buffers, [transport, shards])
-        self._workers.engine.refresh()
-
-    @torch.no_grad()
-    def _measure(self, untrained: Named) -> dict[int, float]:
-        transport = self._workers.transport
-        frozen = self._differing(list(untrained.values()), pieces=True)
-        x = self._workers.cut(distinct([*self._workers.taking_part(), *frozen]))
-        if not x.tensors:
-            return {}
-        squared = torch.zeros(*x.batch, len(x.tensors), dtype=torch.float64, device="cpu")
-        Stream((_compare(transport, x, i, squared) for i in range(len(x))), transport.window).land()
-        rows = transport.gather(total(squared, self._workers.shards))
-        return dict(zip(map(id, x.tensors), rows.mean(0).sqrt().tolist(), strict=True))
-
-    def _mean(self, tensors: Sequence[Tensor], ways: Sequence[Transport]) -> None:
-        buckets = self._workers.cut(tensors)
-        for way in ways:
-            if way.size > 1:
-                Stream(transfers(way, buckets, None), way.window).land()
-        buckets.store()
-
-    def _differing(self, tensors: Sequence[Tensor], pieces: bool) -> list[Tensor]:
-        """Return the tensors whose bits are not the same on all ranks; a collective call.
-
-        With ``pieces``, each rank of a replica has its own part of them, and not the whole.
-        """
-        transport, shards = self._workers.transport, self._workers.shards
-        if not tensors or transport.size == shards.size == 1:
+    def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
+        """Return the tensors whose bits are not the same on all these ranks; a collective call."""
+        if not tensors or not (levels := [level for level in levels if level.size > 1]):
             return []
-        sums = [checksum(tensor, transport.batch) for tensor in tensors]
+        sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
         own = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
-        rows = transport.gather(own)
-        differ = (rows != rows[0]).any(0)
-        if shards.size > 1:
-            known = shards.gather(torch.stack([rows[0], differ.long()]))
-            differ = known[:, 1].any(0)
-            if not pieces:
-                differ |= (known[:, 0] != known[0, 0]).any(0)
-        return distinct([t for t, differs in zip(tensors, differ.tolist(), strict=True) if differs])
+        low, high = own, own
+        for level in levels:
+            low, high = level.gather(low).amin(0), level.gather(high).amax(0)
+        differ = self._rounds.context.shards.gather((low != high).long()).any(0)  # in any piece
+        return distinct(compress(tensors, differ.tolist()))
 
-    def remember(self, tensors: Iterable[Tensor]) -> Callable[[], None]:
-        """Return what restores these tensors and all buffers, whatever was done to them.
+    @torch.no_grad()
+    def _average(self, buffers: Buffers, snapshot: Snapshot | None = None) -> None:
+        """Write the mean model; the snapshot first gets what is overwritten.
 
-        That holds for values, and also where tensors were moved elsewhere (``module.half()``,
-        ``module.cpu()``). Memory: one copy while it lasts.
+        Every rank of a sharded replica has its own piece of parameters, and whole buffers.
         """
-        changed = list(tensors)
-        moved = {id(t): t for t in (*changed, *(p for m in self.models for p in m.parameters()))}
-        gradients = (t.grad for t in moved.values() if t.grad is not None)
-        moved |= {id(grad): grad for grad in gradients if grad.layout == torch.strided}
-        places = [(tensor, tensor.data) for tensor in moved.values()]
-        restore_values = remember(self.models, changed)
+        context = self._rounds.context
+        ranks = [*context.transport.levels(), context.shards]
+        with context.guard.hold():
+            parameters = self._parameters(self._untrained())
+            if snapshot is not None:
+                snapshot.add(parameters)
+            self._mean(parameters, [context.transport])
+            found = common_buffers(context, ranks) if buffers != "local" else []
+            differing = self._differing(found, ranks)
+            borrowed = without_mean(differing, ranks)
+            self._mean([b for b in differing if id(b) not in borrowed], ranks)
+            for level in ranks:
+                broadcast(level, context.cut(list(borrowed.values())))
+            context.refresh()
+        if borrowed and context.shards.size == 1:
+            fit_spectral_norms(self.models)
 
-        @torch.no_grad()
-        def restore() -> None:
-            if sys.is_finalizing():  # a block that was never left ends with Python, among ruins
-                return
-            restore_values()
-            for tensor, own in places:
-                if _place(tensor) != _place(own):
-                    tensor.data = own
-            self._workers.engine.refresh()
-
-        return restore
-
-
-def _place(tensor: Tensor) -> tuple[object, ...]:
-    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride(), tensor.device
-
-
-def _compare(transport: Transport, x: Buckets, number: int, squared: Tensor) -> Iterator[Pending]:
-    """Add to ``squared`` how far the parts of a bucket are from their mean."""
-    values = x.read(number)
-    mean = torch.empty_like(values)
-    yield transport.start_mean(values, mean)
-    difference, start = mean.sub_(values), 0
-    for tensor, begin, end in x.cuts[number]:
-        part = difference[..., start : start + end - begin]
-        norm = torch.linalg.vector_norm(part, dim=-1, dtype=torch.float64)
-        squared[..., tensor] += 0.0 if tensor in x.uncounted else norm.square().cpu()
-        start += end - begin
+    def _mean(self, tensors: Sequence[Tensor], transports: Sequence[Transport]) -> None:
+        buckets = self._rounds.context.cut(tensors)
+        for transport in transports:
+            if transport.size > 1:
+                Stream(transfers(transport, buckets, None), transport.window).land()
+        buckets.store()

@@ -1,1 +1,1 @@
-"""One round: handshake, measure, mix, move, record."""
+"""Rounds: agree, plan, transfer, apply. Begin with ``rounds.py``; ``docs/design.md`` has a map."""

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
+from statistics import median
 
 import torch
 from torch import Tensor
 
 from consensus_opt.methods.force import Force
-from consensus_opt.methods.schedules import Linear
+from consensus_opt.methods.schedules import Schedule
 from consensus_opt.rounds.handshake import Header
-from consensus_opt.rounds.pace import SlowRanks
-from consensus_opt.transports.buckets import checksum
+from consensus_opt.rounds.pace import Pace
+from consensus_opt.transports.tensors import checksum
 
+SLOW = 1.3
+"""Times the median, beyond which a rank is named."""
+PATIENCE = 10
+"""Rounds that it has to stay there."""
+NOISE = 0.005
+"""Seconds by which steps differ on any machine."""
 _LARGE = 0.2
 """Share of the parameters' norm beyond which a radius ruins many networks."""
 _SOON = 1000
@@ -31,35 +38,26 @@ class Diagnostics:
     """Compares the headers of rounds, and the force with the network.
 
     Attributes:
+        pace: Measures this rank's time per step.
         paces: Seconds per step of each rank in the last handshake.
+        watched: A :func:`sample` of the parameters, for as long as all ranks have the same ones.
     """
 
     def __init__(self) -> None:
-        self.paces: dict[int, float] = {}
-        self._synchronized: int | None = None
+        self.pace, self.paces = Pace(), dict[int, float]()
+        self.watched: int | None = None
         self._warned: set[str] = set()
         self._slow = SlowRanks()
         self._first_lr = 0.0
 
-    def watch(self, rows: Sequence[Tensor]) -> None:
-        """Watch whether these parameters, which are the same on all ranks, come to differ."""
-        self._synchronized = sample(rows)
+    def watch(self, rows: Sequence[Tensor] | None) -> None:
+        """Watch whether these parameters come to differ between ranks; None stops watching."""
+        self.watched = None if rows is None else sample(rows)
 
-    def renew(self, rows: Sequence[Tensor]) -> None:
-        """Go on from these, if still watching."""
-        if self._synchronized is not None:
-            self.watch(rows)
-
-    def stop(self) -> None:
-        """Watch no longer: parameters come from elsewhere, or were seen to differ."""
-        self._synchronized = None
-
-    def sample(self, rows: Sequence[Tensor]) -> int:
+    def changed(self, rows: Sequence[Tensor]) -> int:
         """Return a sample of the parameters if local steps have changed it, and 0 otherwise."""
-        if self._synchronized is None:
-            return 0
         now = sample(rows)
-        return 0 if now == self._synchronized else now
+        return 0 if now == self.watched else now
 
     def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
         """Compare this rank's header with those of others, by rank."""
@@ -75,12 +73,12 @@ class Diagnostics:
             warnings.warn(text, stacklevel=2)
         samples = {own.sample, *(other.sample for other in peers.values())}
         if samples != {0}:  # a rank has moved
-            self.stop()
+            self.watch(None)
             if len(samples) == 1:
                 warnings.warn(_same_parameters(rank, own, list(peers)), stacklevel=2)
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
-            self._warn_once("rates", _different_rates(own, rates))
+            self.warn_once("rates", _different_rates(own, rates))
 
     def check_schedules(self, force: Force, clock: int, lr: float, peak: float) -> None:
         """Look for schedules that stand still, because the length of training is not known."""
@@ -88,25 +86,47 @@ class Diagnostics:
         moves = clock < _SOON or not lr == self._first_lr == peak  # a resumed run begins below it
         for name in ("radius", "push", "pull"):
             schedule = getattr(force, name)
-            changes = isinstance(schedule, Linear) and schedule.value != schedule.start
+            changes = hasattr(schedule, "follows_lr") and len(set(schedule.bounds)) > 1
             if changes and not (schedule.follows_lr and moves):
-                self._warn_once("schedule", _constant_schedule(name, schedule))
+                self.warn_once("schedule", _constant_schedule(name, schedule))
 
     def check_steps(self, own: Header, headers: Mapping[int, Header]) -> None:
         """Look for parameters that have parted before the first step was counted."""
         if own.clock == 0 and {header.sample for header in headers.values()} - {own.sample}:
-            self._warn_once("steps", _STEPS_ELSEWHERE)
+            self.warn_once("steps", _STEPS_ELSEWHERE)
 
     def check_radius(self, force: Force, norm: float) -> None:
         """Compare the radius that a push leads to with the norm of x_C."""
         pull, push = force.pull.bounds[1], force.push.bounds[1]
         if push / pull > _LARGE * norm:
-            self._warn_once("large radius", _large_radius(pull, push, norm))
+            self.warn_once("large radius", _large_radius(pull, push, norm))
 
-    def _warn_once(self, what: str, text: str) -> None:
+    def warn_once(self, what: str, text: str) -> None:
+        """Warn, unless there was a warning about ``what`` before."""
         if what not in self._warned:
             self._warned.add(what)
             warnings.warn(text, stacklevel=3)
+
+
+class SlowRanks:
+    """Counts for how many rounds each rank has been slow."""
+
+    def __init__(self) -> None:
+        self._rounds: dict[int, int] = {}
+
+    def find(self, paces: Mapping[int, float]) -> str:
+        """Return a warning about a rank that stays slow, once; else an empty text."""
+        usual = median(paces.values())
+        for rank, seconds in paces.items():
+            slow = seconds > SLOW * usual + NOISE and len(paces) > 1
+            self._rounds[rank] = self._rounds.get(rank, 0) + 1 if slow else 0
+            if self._rounds[rank] == PATIENCE:
+                return (
+                    f"rank {rank} takes {seconds:.3g} s for a step, and the median rank "
+                    f"{usual:.3g} s: the others wait for it in each round. Look at its machine "
+                    "(other jobs, clocks, disk), or at the size of its batches"
+                )
+        return ""
 
 
 @torch.no_grad()
@@ -139,7 +159,7 @@ def _different_rates(own: Header, rates: Mapping[int, float]) -> str:
     )
 
 
-def _constant_schedule(name: str, schedule: Linear) -> str:
+def _constant_schedule(name: str, schedule: Schedule) -> str:
     return (
         f"the {name} is {schedule!r}, which changes over training, and the number of steps is not "
         f"known: it stays at {schedule.at(0, None):g}. Write optimizer.total_steps = "

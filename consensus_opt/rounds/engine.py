@@ -8,13 +8,13 @@ for its engine.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
-from types import FrameType
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
-from consensus_opt.transports.buckets import can_be_averaged
+from consensus_opt.rounds.callers import find_caller
+from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
 
@@ -41,6 +41,18 @@ class Engine:
         """Return all parameters, each once; those with ``requires_grad`` are averaged."""
         groups = self.optimizer.param_groups
         return list({id(p): p for group in groups for p in group["params"]}.values())
+
+    def names(self) -> dict[int, str]:
+        """Return by ``id`` the names of parameters, as far as the engine knows them."""
+        groups = (group for group in self.optimizer.param_groups if "param_names" in group)
+        pairs = (zip(group["params"], group["param_names"], strict=False) for group in groups)
+        return {id(p): name for each in pairs for p, name in each}
+
+    def is_private(self, tensor: Tensor) -> bool:
+        """Tell whether a tensor is this rank's own, by the marks of DDP and of expert layers."""
+        marks = ("_ddp_ignored", "expert", "skip_allreduce")
+        marked = any(getattr(tensor, mark, False) for mark in marks)
+        return marked or not getattr(tensor, "allreduce", True)
 
     def start_values(self) -> list[Tensor]:
         """Return what all workers have to start from alike."""
@@ -75,11 +87,3 @@ class Engine:
 
     def refresh(self) -> None:
         """Make anew, or drop, what the engine has made from its parameters: they have changed."""
-
-
-def find_caller(matches: Callable[[FrameType], bool]) -> FrameType | None:
-    """Return the innermost caller that matches: some libraries do not say why they call a step."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and not matches(frame):
-        frame = frame.f_back
-    return frame

@@ -1,7 +1,7 @@
 """One collective call at a time, and none after one that broke off.
 
 Messages between ranks match by their order alone. A call that was left in the middle (Ctrl-C, a
-dead peer, no memory) leaves messages on their way that a later call would take for its own, and so
+dead peer, no memory) leaves messages in flight that a later call would take for its own, and so
 do two threads or a signal's handler that talk over the same connections.
 """
 
@@ -10,32 +10,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from consensus_opt.errors import EndOfDataError, PeerError, RankMismatchError
-from consensus_opt.transports.buckets import Stream
+from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.transport import Transport
 
-_IN_ORDER = (RankMismatchError, EndOfDataError, TypeError, ValueError)
-"""Errors that are raised where no message is on its way."""
+_IN_ORDER = (RankMismatchError, EndOfDataError, NotFiniteError, TypeError, ValueError)
+"""Errors that are raised where no message is in flight."""
 
 
 class Guard:
     """Watches over the calls that go through an optimizer's transports.
-
-    Attributes:
-        travelling: Buckets on their way, which arrive before another call sends anything.
 
     Stacked workers and a single one have no peers, and may break off as they like.
     """
 
     def __init__(self, transport: Transport, shards: Transport) -> None:
         self._transports = [t for t in (transport, shards) if t.size > 1 and not t.batch]
-        self._rank, self._busy = transport.rank, False
+        self._transport, self._rank, self._busy = transport, transport.rank, False
         self._broken: PeerError | None = None
-        self.travelling: Stream | None = None
 
     @contextmanager
     def hold(self) -> Iterator[None]:
-        """Hold around a collective call.
+        """Hold around a collective call; messages in flight complete first.
 
         Raises:
             RuntimeError: In the middle of such a call.
@@ -53,9 +48,9 @@ class Guard:
             raise self._broken
         self._busy = True
         try:
-            if self.travelling is not None:
-                self.travelling.land()
-                self.travelling = None
+            if self._transport.drain is not None:
+                self._transport.drain()
+                self._transport.drain = None
             yield
         except _IN_ORDER:
             raise

@@ -11,10 +11,10 @@ import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import astuple, dataclass
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from functools import lru_cache
+from typing import NamedTuple
 
 import torch
 
@@ -42,8 +42,7 @@ class Call(Enum):
 CALLS = list(Call)
 
 
-@dataclass(frozen=True)
-class Header:
+class Header(NamedTuple):
     """What a rank says before it averages.
 
     Attributes:
@@ -52,9 +51,10 @@ class Header:
         clock: Calls of ``step()`` so far.
         exchanges: Exchanges so far: the phase of a time-varying topology.
         lr: Largest learning rate of the parameter groups.
-        extra: Hash of what travels beside the parameters.
+        extra: Hash of what is sent beside the parameters.
         sample: Of the parameters, as :mod:`consensus_opt.rounds.diagnostics` asks for it.
         pace: Seconds that this rank took for a step; nothing is decided by it.
+        not_finite: Number of tensors with an infinity; one with a NaN counts twice.
     """
 
     fingerprint: int
@@ -65,10 +65,10 @@ class Header:
     extra: int = 0
     sample: int = 0
     pace: float = 0.0
+    not_finite: int = 0
 
 
-@dataclass(frozen=True)
-class Agreement:
+class Agreement(NamedTuple):
     """What all ranks go on with.
 
     Attributes:
@@ -80,7 +80,7 @@ class Agreement:
         headers: Those of the ranks.
         together: Whether all ranks with data were equally far.
         ended: The ranks without more data.
-        alike: Whether the same travels beside the parameters on all ranks.
+        alike: Whether the same is sent beside the parameters on all ranks.
     """
 
     call: Call
@@ -97,8 +97,8 @@ Description = Mapping[str, object]
 """What must be the same on all ranks, by its name."""
 
 
-def write(description: Description) -> str:
-    """Write a description as text, without memory addresses."""
+def describe(description: Description) -> str:
+    """Return a description as text, without memory addresses."""
     text = json.dumps({name: str(value) for name, value in description.items()})
     return re.sub(r" at 0x[0-9a-f]+", "", text)
 
@@ -107,6 +107,16 @@ def write(description: Description) -> str:
 def fingerprint(text: str) -> int:
     """Return 52 bits that differ when texts do."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 12
+
+
+def common(transports: Iterable[Transport], texts: Iterable[str]) -> list[str]:
+    """Return the texts that all ranks have: in their order if that is the same, else sorted."""
+    own = list(texts)
+    for transport in transports:
+        text = json.dumps(own)
+        if len(set(gather_numbers(transport, [fingerprint(text)]).flatten().tolist())) > 1:
+            own = sorted(set(own).intersection(*map(json.loads, gather_texts(transport, text))))
+    return own
 
 
 def compare_all(transport: Transport, header: Header, text: str, extra: str = "") -> Agreement:
@@ -118,7 +128,7 @@ def compare_all(transport: Transport, header: Header, text: str, extra: str = ""
         RankMismatchError: On every rank, if descriptions or calls differ. Names the ranks that
             differ from the majority, and what differs.
     """
-    rows = [Header(*row) for row in gather_numbers(transport, list(astuple(header))).tolist()]
+    rows = [Header(*row) for row in gather_numbers(transport, list(header)).tolist()]
     if len({row.fingerprint for row in rows}) > 1:
         raise _mismatch(gather_texts(transport, text))
     calls = [CALLS[int(row.call)] for row in rows]
@@ -150,7 +160,7 @@ def compare_neighbours(transport: PointToPoint, header: Header, mixing: MixingMa
     Raises:
         RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
     """
-    own = torch.tensor(astuple(header), dtype=torch.float64, device="cpu")
+    own = torch.tensor(header, dtype=torch.float64, device="cpu")
     rows = [Header(*row) for row in transport.gather_neighbours(own, mixing).tolist()]
     found = {
         peer: row for (peer, _), row in zip(mixing.receives(transport.rank), rows, strict=True)
@@ -191,17 +201,11 @@ def _mismatch(texts: list[str]) -> RankMismatchError:
     else:
         name = names[0]
         difference = f"'{name}: {found.get(name)}' instead of '{name}: {expected.get(name)}'"
-    advice = (
-        "Buffers that have come to differ have no mean: write averaged(buffers='local'), which "
-        "leaves each rank its own, or make the optimizer without model="
-        if names[0].startswith("buffer #")
-        else "All ranks need the same model, parameter groups, method, total_steps, broadcast and "
-        "join(): build them from the same arguments on every rank, and change requires_grad in the "
-        "same step"
-    )
     return RankMismatchError(
         f"ranks {odd} differ from the other {len(texts) - len(odd)}: rank {odd[0]} has "
-        f"{difference}. {advice}"
+        f"{difference}. All ranks need the same model, parameter groups, method, total_steps, "
+        "broadcast, buffers= and join(): build them from the same arguments on every rank, give "
+        "model= where the order of parameters may differ, and change requires_grad in the same step"
     )
 
 

@@ -3,17 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from statistics import median
 
 import torch
-
-SLOW = 1.3
-"""Times the median, beyond which a rank is named."""
-PATIENCE = 10
-"""Rounds that it has to stay there."""
-NOISE = 0.005
-"""Seconds by which steps differ on any machine."""
 
 
 class Pace:
@@ -44,27 +35,6 @@ class Pace:
         (start, first), (end, last), *_ = self._events
         seconds: float = start.elapsed_time(end) / 1000
         return seconds / max(1, last - first)
-
-
-class SlowRanks:
-    """Counts for how many rounds each rank has been slow."""
-
-    def __init__(self) -> None:
-        self._rounds: dict[int, int] = {}
-
-    def find(self, paces: Mapping[int, float]) -> str:
-        """Return a warning about a rank that stays slow, once; else an empty text."""
-        usual = median(paces.values())
-        for rank, seconds in paces.items():
-            slow = seconds > SLOW * usual + NOISE and len(paces) > 1
-            self._rounds[rank] = self._rounds.get(rank, 0) + 1 if slow else 0
-            if self._rounds[rank] == PATIENCE:
-                return (
-                    f"rank {rank} takes {seconds:.3g} s for a step, and the median rank "
-                    f"{usual:.3g} s: the others wait for it in each round. Look at its machine "
-                    "(other jobs, clocks, disk), or at the size of its batches"
-                )
-        return ""
 
 
 def _event(device: torch.device) -> torch.cuda.Event:

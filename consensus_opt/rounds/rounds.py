@@ -1,9 +1,11 @@
-"""When a round starts and when it lands, step by step."""
+"""``Rounds`` counts steps, runs a round when one is due, and alone assigns state and context."""
 
 from __future__ import annotations
 
+import copy
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -11,283 +13,384 @@ import torch
 from torch import Tensor
 from torch.profiler import record_function
 
-from consensus_opt.rounds import control_variates
-from consensus_opt.rounds.handshake import Agreement, Call
-from consensus_opt.rounds.history import History
-from consensus_opt.rounds.kept import Kept, OuterStep
-from consensus_opt.rounds.optimizer_state import averaged_state, common_state
-from consensus_opt.rounds.round import Round
+from consensus_opt.methods import Method
+from consensus_opt.rounds import measured, saved, strays
+from consensus_opt.rounds.agree import (
+    agree,
+    check_order,
+    layouts,
+    sent_by_all,
+    with_order,
+    with_whole,
+)
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions import control_variates, extensions_of
+from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.handshake import Agreement, Call, Description, describe
+from consensus_opt.rounds.inventory import Inventory, Named
+from consensus_opt.rounds.kept import Kept
+from consensus_opt.rounds.plan import is_due, plan
+from consensus_opt.rounds.state import NO_STEPS, Period, State
 from consensus_opt.rounds.telemetry import Sink, tell
-from consensus_opt.rounds.workers import Workers, distinct
-
-VERSION = 8
+from consensus_opt.rounds.transfer import BackgroundFlight, Flight
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compression import check_transport
+from consensus_opt.transports.pipeline import broadcast
+from consensus_opt.transports.tensors import distinct
+from consensus_opt.transports.transport import SoloTransport, Transport
 
 
 class Rounds:
-    """Counts steps, and makes a round when one is due.
+    """The rounds of one worker, which is alone until :meth:`connect`.
 
     Attributes:
+        context: Method, tensors and transports.
+        state: All that a checkpoint holds.
         sinks: Called with a record after each round.
-        rounds: Rounds so far.
         bytes_sent: Payload that this process sent in all rounds.
-        history: What workers remember from round to round.
-        added: Parameters that are to have rank 0's values in the next round.
-        period: The step of the last round, and the learning rate: that on which the ranks agreed
-            there, and this rank's. Empty where that is not known.
     """
 
-    def __init__(self, workers: Workers) -> None:
-        self._workers = workers
-        self.sinks: tuple[Sink, ...] = ()
-        self.rounds = self.bytes_sent = 0
-        self.history, self.added = History(workers), list[Tensor]()
-        self.period: list[float] = []
-        self._begun = False
-        self._variates: list[dict[str, Any]] = []
-        self._pending: Round | None = None
-        self._again: dict[str, Any] | None = None
+    def __init__(self, inventory: Inventory, method: Method) -> None:
+        solo = SoloTransport()
+        self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
+        self.state = State(Kept())
+        self.sinks: Sequence[Sink] = ()
+        self.bytes_sent = 0
+        self._extensions = extensions_of(method)
+        self._flight: BackgroundFlight | None = None
+        self._copies = Kept()  # memory that background rounds reuse
+        self._added: list[Tensor] = []  # get rank 0's values in the next round
+        self._strays = Named()
+        self._sent, self._waited = 0, 0.0  # bytes before the current round, and seconds in it
+        self._uses_gradients = self._measures = False  # in all steps; still in this one
+        self._knows_pieces = False  # whether pieces were compared after some training
+        self._has_stepped = False  # since the start or the last load
+        self._in_step = False  # whether this rank's clock is known to equal the others'
 
-    @torch.no_grad()
-    def start(self, everything: Sequence[Tensor]) -> None:
-        """Compare the ranks, and give all of them rank 0's values of ``everything``."""
-        workers, transport = self._workers, self._workers.transport
-        if transport.size == 1:
-            return
-        with workers.guard.hold():
-            tensors = distinct(everything)
-            start = {f"start value #{i}": tensor for i, tensor in enumerate(tensors)}
-            agreed = workers.handshake(Call.START, start)  # it may move the clock
-            if not agreed.together or not self.period:
-                self._begin_period(agreed.lr)
-            self._spread(tensors)
-            if not transport.batch:
-                workers.diagnostics.watch(workers.parameters().rows)
-            workers.engine.refresh()
+    def _assign(self, **changes: Any) -> None:
+        self.state = self.state._replace(**changes)
 
-    def _spread(self, tensors: Sequence[Tensor]) -> None:
-        """Give all ranks rank 0's values."""
-        buckets = self._workers.cut(tensors)
-        for number in range(len(buckets)):
-            values = buckets.read(number)
-            self._workers.transport.broadcast(values)
-            buckets.write(number, values)
-        buckets.store()
+    # ------------------------------------------------------------------ a round
 
-    # ------------------------------------------------------------------ timing
+    def _run(self, clock: int, background: bool, call: Call = Call.STEP) -> Call:
+        """Run the round of step ``clock``: agree, plan, transfer, apply."""
+        if self._flight is not None:
+            self.apply_flight()
+        self._sent, waited = self.context.traffic()
+        with record_function("consensus_opt::round"), torch.no_grad(), self.context.guard.hold():
+            agreed, x, sends = self._agree(call, self.state._replace(clock=clock))
+            if agreed.call is not Call.STEP:
+                return agreed.call
+            self._assign(period=Period(agreed.clock, agreed.lr, self.context.engine.lr()))
+            start = self.state._replace(clock=agreed.clock, launched=None)
+            snapshot = None
+            if background and self.context.method.delay > 1:
+                snapshot = start.kept.copy_of("snapshot", x)
+            flight = self._launch(start, x, sends, background, snapshot)
+            self._assign(moved=frozenset())
+            if not background:
+                self._apply(flight)
+        self._waited = self.context.traffic()[1] - waited
+        if not background:
+            self._report(flight)
+        return Call.STEP
 
-    def is_next_due(self) -> bool:
-        """Tell whether a round comes with the next step."""
-        workers, timing = self._workers, self._workers.method.timing
-        if not self.period:
-            self._begin_period(workers.engine.lr())
-        began, lr, own = self.period
-        if timing.uses_lr and (now := workers.engine.lr()) > own:
-            # In a warm-up the rate rises, and the round comes sooner; ranks agree on how much.
-            lr = now * (lr / own) if own else now
-            self.period = [began, lr, now]
-        due = timing.next_round(int(began), lr, workers.total_steps)
-        return workers.clock + 1 >= due and workers.transport.size > 1
+    def _launch(
+        self,
+        start: State,
+        x: Buckets,
+        sends: list[Tensor],
+        background: bool,
+        snapshot: Buckets | None,
+    ) -> Flight:
+        """Plan the round that begins from ``start``, and send its first buckets."""
+        context = self.context
+        planned = plan(context, start, snapshot or x)
+        for extension in self._extensions:
+            extension.before_round(context, start)
+        if background:
+            self._flight = BackgroundFlight(context, start, planned, x, snapshot, self._copies)
+            start = start._replace(compressions=list(map(copy.copy, start.compressions)))
+        self._assign(**planned.changes, launched=start if background else None)
+        flight = self._flight or Flight(context, start, planned, x)
+        flight.launch(self.state, sends)
+        return flight
 
-    def _begin_period(self, lr: float) -> None:
-        """Begin a period at this step."""
-        self.period = [self._workers.clock, lr, self._workers.engine.lr()]
+    def _apply(self, flight: Flight) -> None:
+        """Wait for a round's messages, let extensions correct its result, and write parameters."""
+        context, diagnostics = self.context, self.context.diagnostics
+        flight.drain()
+        for extension in self._extensions:
+            self._assign(**extension.after_round(context, self.state, flight.plan, flight.x))
+        parameters = flight.apply()
+        context.refresh()
+        exchanges = self.state.exchanges + flight.plan.outcome.exchanges
+        self._assign(rounds=self.state.rounds + 1, exchanges=exchanges)
+        if diagnostics.watched is not None:
+            diagnostics.watch(parameters.rows)
+        diagnostics.pace.begin(self.state.clock, parameters.device)
+
+    def _report(self, flight: Flight) -> None:
+        sent = self.context.traffic()[0] - self._sent
+        self.bytes_sent += sent
+        for sink in self.sinks:
+            tell(sink, flight.record(self.state, sent, self._waited))
+        if self.state.rounds <= 2 or self.state.rounds % 32 == 0:  # it walks the whole model
+            self._strays = strays.check(self.context, self._strays)
+
+    def _agree(
+        self, call: Call, at: State, beside: Description | None = None
+    ) -> tuple[Agreement, Buckets, list[Tensor]]:
+        """Agree with the others on a call at ``at.clock``; also return what a round would send.
+
+        This is the one place where the others change the state: the furthest clock wins.
+        """
+        context, parts = self.context, self.context.participants(at.moved)
+        sends = self._sends(at) if beside is None else []
+        text = str(list(map(len, sends))) if beside is None else describe(beside)
+        agreed = agree(context, at, call, parts, text, sends, self._in_step)
+        self._assign(clock=self.state.clock + agreed.clock - at.clock, exchanges=agreed.exchanges)
+        self._in_step = True
+        if not agreed.together:
+            self._reset("ranks have loaded different steps, or the state of another worker")
+        if call is Call.START or not parts.names <= context.order.keys():
+            self.context = with_order(self.context, parts.names)
+        if context.shards.size > 1 and not self._knows_pieces:
+            self.context, self._knows_pieces = with_whole(self.context), agreed.clock > 0
+        if self.context is not context:
+            parts, sends = self.context.participants(at.moved), sends and self._sends(at)
+        if not agreed.alike:
+            sends = sent_by_all(context, sends)
+            self._assign(compressions=())
+        if agreed.call is Call.STEP and self._added:
+            self._broadcast(context.inventory.named(self._added))
+            self._added = []
+        parts.x.load()
+        return agreed, parts.x, list(chain(*sends))
+
+    def _sends(self, at: State) -> list[list[Tensor]]:
+        return [
+            each for extension in self._extensions for each in extension.sends(self.context, at)
+        ]
+
+    # ------------------------------------------------------------------ a step
+
+    def before_update(self, step: Step) -> None:
+        """Apply a background round that is due; with ``mix_first``, run this step's round."""
+        method = self.context.method
+        if not self._has_stepped:
+            self._first_step()
+        for extension in self._extensions:
+            extension.before_step(self.context, self.state, step)
+        if self._flight is None and self.state.launched is not None:
+            self._repeat(self.state.launched)
+        self._measures = self._uses_gradients
+        if self._measures and step.has_gradients:
+            self._measure_gradients()
+        if self._flight and self.state.clock + 1 >= self._flight.plan.clock + method.delay:
+            self.apply_flight()
+        if method.mix_first:
+            self._mark_moved()
+            self._count_step()
+        for extension in self._extensions:
+            extension.before_update(self.context, self.state, step)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def before_step(self) -> None:
-        """Let a round land that is due to, and make one that comes before the local step."""
-        workers = self._workers
-        self._begin()
-        if self._again is not None:  # it was on its way when a checkpoint was written
-            since = self.history.measured()
-            self.history.go_on(self._again)
-            self._run(self._again["clock"], travels=True)
-            self.history.go_on(since)
-        if self._pending is not None and workers.clock + 1 >= self._pending.lands:
-            self.arrive()
-        if workers.method.mix_first:
-            workers.mark_moved()
+    def after_update(self, step: Step) -> None:
+        """Run this step's round if one is due; with ``overlap``, launch that of the next step."""
+        context = self.context
+        for extension in self._extensions:
+            extension.after_update(context, self.state, step)
+        if self._measures:
+            self._measure_gradients()
+        self._mark_moved()
+        if not context.method.mix_first:
             self._count_step()
-
-    def _begin(self) -> None:
-        """Keep where the workers start from: a model may be loaded until the first step."""
-        if self._begun:
-            return
-        method = self._workers.method
-        method.control.validate(self._workers.total_steps)
-        self._begun = True
-        if method.keeps and self._workers.transport.size > 1:
-            x = self._workers.parameters()
-            x.load()
-            for name in method.keeps:
-                self.history.kept.get(name, x)
-
-    def begin_anew(self) -> None:
-        """Take note that the parameters come from elsewhere, without what belongs to them."""
-        self.forget()
-        self.history.kept, self.history.outer, self.history.compressions = Kept(), OuterStep(), []
-        control_variates.forget(self._workers.engine.state)
-        self._begun = False
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def after_step(self) -> None:
-        """Make a round that comes after the local step, or let that of the next one start."""
-        workers = self._workers
-        workers.mark_moved()
-        if not workers.method.mix_first:
-            self._count_step()
-        elif workers.method.overlap and workers.join is None and self.is_next_due():
-            self._run(workers.clock + 1, travels=True)
+        elif context.method.overlap and context.join is None and is_due(context, self.state):
+            self._run(self.state.clock + 1, background=True)
+        for extension in self._extensions:
+            extension.after_step(self.context, self.state, step)
 
     def _count_step(self) -> None:
-        workers, due = self._workers, self.is_next_due()
-        workers.clock += 1
+        context, due = self.context, is_due(self.context, self.state)
+        self._assign(clock=self.state.clock + 1)
+        if context.method.timing.uses_lr:
+            self._assign(period=self.state.period.at(context.engine.lr()))
         if due:
-            self._run(workers.clock, travels=workers.method.delay > 0 and workers.join is None)
+            self._run(self.state.clock, context.method.delay > 0 and context.join is None)
 
-    # ------------------------------------------------------------------ rounds
+    def _first_step(self) -> None:
+        """Keep where the workers start from: until now a model may have been loaded."""
+        context, method = self.context, self.context.method
+        method.control.validate(context.total_steps)
+        self._has_stepped, self._strays = True, strays.norms(context)
+        if method.keeps and context.transport.size > 1:
+            x = context.participants(self.state.moved).x
+            x.load()
+            for name in method.keeps:
+                self.state.kept.get(name, x)
 
-    def _run(self, clock: int, travels: bool) -> None:
-        """Make the round of step ``clock``, or only launch it."""
-        self.arrive()
-        workers = self._workers
-        now, workers.clock = workers.clock, clock
-        try:
-            with record_function("consensus_opt::round"):
-                with workers.guard.hold():
-                    state = self._state()
-                    self._launch(workers.open_round(state), state, travels)
-                if not travels:
-                    self.arrive()
-        finally:
-            workers.clock += now - clock
+    def _mark_moved(self) -> None:
+        """Note which parameters train: they are in the next round, even if frozen by then."""
+        found = enumerate(self.context.engine.parameters())
+        trained = {i for i, p in found if p.requires_grad or p.grad is not None}
+        self._assign(moved=self.state.moved | trained)
+        if not self.context.inventory.is_announced:
+            self.context.inventory.announce()
+
+    def _measure_gradients(self) -> None:
+        if (squared := measured.gradients_of_step(self.context)) is not None:
+            self._assign(gradients=measured.with_step(self.state.gradients, squared))
+            self._measures = False
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def report_loss(self, loss: Any) -> None:
+        """Add the loss of a step to the sum, where the method asks for it."""
+        if self.context.method.weighs_by == "loss":
+            own = measured.loss_of_step(self.context, loss)
+            self._assign(loss=measured.with_step(self.state.loss, own))
+
+    # ------------------------------------------------------------------ a round in flight
+
+    def apply_flight(self) -> None:
+        """Apply the background round now, if there is one; a collective call."""
+        flight, self._flight = self._flight, None
+        if flight is None:
+            return
+        self._assign(launched=None)
+        flight.check_unchanged()
+        begun = time.perf_counter()
+        # An evaluation may call this in inference mode, and what is made here is written later.
+        with torch.inference_mode(False), torch.no_grad(), self.context.guard.hold():
+            self._waited += time.perf_counter() - begun
+            self._apply(flight)
+        self._report(flight)
+
+    def _repeat(self, launched: State) -> None:
+        """Launch the round again that was in flight when the loaded state was saved."""
+        self._sent, self._waited = self.context.traffic()[0], 0.0
+        with torch.no_grad(), self.context.guard.hold():
+            agreed, x, sends = self._agree(
+                Call.STEP, self.state._replace(clock=launched.clock, moved=launched.moved)
+            )
+            now = self.state
+            then = {
+                name: getattr(launched, name) for name in ("period", "moved", "gradients", "loss")
+            }
+            start = now._replace(**then, clock=agreed.clock, launched=None)
+            snapshot = now.kept.get("snapshot", x) if self.context.method.delay > 1 else None
+            self._launch(start, x, sends, True, snapshot)
+            self._assign(gradients=now.gradients, loss=now.loss)  # those of later steps
+
+    def accept_writes(self) -> None:
+        """Tell the background round that ``averaged()`` has restored the parameters."""
+        if self._flight is not None:
+            self._flight.accept_writes()
+
+    def drop_flight(self) -> None:
+        """Drop the background round and the last sketches: parameters were replaced."""
+        self._flight = None
+        self._assign(launched=None, drift=self.state.drift._replace(rows=None))
+
+    # ------------------------------------------------------------------ other collective calls
+
+    def handshake(self, call: Call, beside: Description | None = None) -> Agreement:
+        """Open a collective call that is no round; the caller holds the guard."""
+        return self._agree(call, self.state, beside or {})[0]
 
     def answer(self) -> Call:
-        """Answer, without data, the next call of workers that have some; return which it was."""
-        self._begin()
-        state = self._state()
-        agreed = self._workers.handshake(Call.ENDED, state=state)
-        if agreed.call is Call.STEP:
-            self._launch(agreed, state)
-        return agreed.call
+        """Answer without data the others' next handshake, and round; return what they called."""
+        if not self._has_stepped:
+            self._first_step()
+        return self._run(self.state.clock, background=False, call=Call.ENDED)
 
     @torch.no_grad()
-    def _launch(self, agreed: Agreement, state: list[list[Tensor]], travels: bool = False) -> None:
-        """Launch a round, which lands when it is to :meth:`arrive`."""
-        workers, again, self._again = self._workers, self._again, None
-        if not agreed.alike:
-            state = common_state(state, workers.transport)
-            self.history.compressions = []
-        if self.added:
-            self._spread(distinct(self.added))
-            self.added = []
-        if workers.method.state == "control_variates":
-            held, anew = workers.engine.state, "peak lr" not in workers.memory
-            self._variates = control_variates.launch(workers.trained(), held, anew)
-        made = Round(workers, self.history, agreed.lr, list(chain(*state)), travels, again)
-        made.launch()
-        self._begin_period(agreed.lr)
-        self._pending = made
+    def start(self, tensors: Iterable[Tensor]) -> None:
+        """Compare the ranks, and give all of them rank 0's values of the tensors."""
+        context, named = self.context, self.context.inventory.named(tensors)
+        if context.transport.size == 1:
+            return
+        with context.guard.hold():
+            agreed = self.handshake(Call.START, layouts(context, "start value", named))
+            if not agreed.together or self.state.period == Period():
+                self._assign(period=Period(agreed.clock, agreed.lr, context.engine.lr()))
+            if named and not context.inventory.is_named:
+                check_order(context)
+            self._broadcast(named)
+            if not context.transport.batch:
+                context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
+            context.refresh()
 
-    def _state(self) -> list[list[Tensor]]:
-        """Return the optimizer state that travels along, for each parameter."""
-        workers = self._workers
-        if workers.method.state == "control_variates":
-            return control_variates.to_send(workers.trained(), workers.engine.state)
-        if workers.method.state != "average":
-            return []
-        return averaged_state(workers.engine.state, workers.trained())
+    def broadcast_later(self, tensors: Iterable[Tensor]) -> None:
+        """Give all ranks rank 0's values of new parameters in the next round."""
+        self._added += tensors
 
-    # ------------------------------------------------------------------ rounds on their way
+    def _broadcast(self, named: Named) -> None:
+        tensors = distinct(named[name] for name in sorted(named))
+        broadcast(self.context.transport, self.context.cut(tensors))
 
-    def arrive(self) -> None:
-        """Let the round that is on its way land now, and tell of it; a collective call."""
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            pending.check_unchanged()
-            begun = time.perf_counter()
-            # An evaluation may call this in inference mode, and what is made here is written later.
-            with torch.inference_mode(False), torch.no_grad(), self._workers.guard.hold():
-                pending.waited += time.perf_counter() - begun
-                pending.land()
-                control_variates.renew(self._variates)
-            self.rounds += 1
-            record = pending.record(self.rounds)
-            self.bytes_sent += record.bytes_sent
-            for sink in self.sinks:
-                tell(sink, record)
+    # ------------------------------------------------------------------ other workers or weights
 
-    def before_mean(self) -> None:
-        """Let a round land that belongs to a step that was taken already; a collective call."""
-        if self._workers.method.delay:
-            self.arrive()
+    def configure(self, **settings: Any) -> None:
+        """Replace fields of the context."""
+        self.context = replace(self.context, **settings)
 
-    def after_mean(self) -> None:
-        """Take note that the parameters have their values again, after ``averaged()``."""
-        if self._pending is not None:
-            self._pending.accept()
+    def connect(
+        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
+    ) -> None:
+        """Use this transport from now on, and the same ``shards`` as before if none are given."""
+        method, shards = self.context.method, shards or self.context.shards
+        method.validate(transport.size)
+        check_transport(transport, method.compress, hasattr(method.average, "topology"))
+        self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
+        self._uses_gradients = method.uses_gradients and transport.size > 1
+        if restarted:
+            self._reset_workers("the workers were restarted")
+            self._assign(period=Period())
+        self._adopt(transport.size, transport.rank)
 
-    def forget(self) -> None:
-        """Forget the last round, and one that is on its way: all workers are elsewhere now."""
-        self.history.drift.rows = None
-        self._pending = self._again = None
+    def load(self, state: dict[str, Any]) -> None:
+        """Go on from what ``saved.to_dict`` returned, in this release or an earlier one."""
+        before, self.state = self.state, saved.from_dict(self.context, state)
+        self._flight, self._has_stepped = None, False
+        self.context.inventory.announce()
+        if self.state.clock != before.clock:
+            self.context.diagnostics.watch(None)
+        if before.workers is not None:
+            self._adopt(before.workers, before.worker)
 
-    # ------------------------------------------------------------------ state
+    def reset_memory(self) -> None:
+        """Drop all that belongs to the weights before: others were loaded without a state."""
+        self.drop_flight()
+        self._assign(kept=Kept(), outer=None, compressions=())
+        control_variates.reset(self.context.engine.state)
+        self._has_stepped = False
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return what a resumed run needs, as tensors and plain types (contract C8)."""
-        workers = self._workers
-        history = self.history.state_dict()
-        travelling = self._again if self._pending is None else self._pending.start
-        if travelling is None:
-            history["kept"].pop("snapshot", None)
-        else:  # which changes it at any time
-            history["compressed"] = travelling["compressed"]
-        return {
-            "version": VERSION,
-            "clock": workers.clock,
-            "rounds": self.rounds,
-            "exchanges": workers.exchanges,
-            "period": self.period,
-            "workers": workers.size,
-            "worker": workers.rank,
-            "memory": dict(workers.memory),
-            "moved": sorted(workers.moved),
-            "travelling": travelling,
-            "history": history,
+    def _adopt(self, workers: int, worker: int | None) -> None:
+        """Make the state that of this worker among so many."""
+        if self.state.workers not in (None, workers):
+            self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
+        elif self.state.worker != worker and self.context.method.remembers_others:
+            self._assign(exchanges=0)  # the next handshake shows it, and all ranks reset
+        self._assign(workers=workers, worker=worker)
+        self._in_step = False
+
+    def _reset_workers(self, why: str) -> None:
+        self._reset(why, self.state.launched is not None)
+        self.drop_flight()
+        self._assign(exchanges=0, gradients=NO_STEPS, loss=NO_STEPS)
+        control_variates.reset(self.context.engine.state)
+
+    def _reset(self, why: str, drops_flight: bool = False) -> None:
+        """Drop what holds only for workers with a common past, and say so."""
+        state, has_variates = self.state, self.context.method.state == "control_variates"
+        lost = {
+            "the control's memory": state.memory,
+            "the references of compression": any(each.kept for each in state.compressions),
+            "the control variates": has_variates and state.has_common_past,
+            "the round in flight": drops_flight,
         }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a saved state; another timing goes on from the last round.
-
-        With another number of workers the phase of a topology and what the control remembers start
-        anew.
-
-        Raises:
-            ValueError: If another release wrote the state.
-        """
-        if state["version"] != VERSION:
-            raise ValueError(
-                f"the checkpoint has consensus state of version {state['version']}, and this "
-                f"release reads version {VERSION}; install the release that wrote it"
-            )
-        workers = self._workers
-        if state["clock"] != workers.clock:  # parameters come from elsewhere
-            workers.diagnostics.stop()
-        workers.in_step = False
-        self.forget()
-        self._begun = False
-        again, same = state["travelling"], workers.size in (None, state["workers"])
-        self.history.load_state_dict(state["history"], same)
-        workers.clock, workers.moved = state["clock"], set(state["moved"])
-        workers.exchanges, workers.memory = 0, {}
-        if not same:
-            control_variates.forget(workers.engine.state)
-        else:
-            workers.size, workers.exchanges = state["workers"], state["exchanges"]
-            workers.memory = dict((again or state)["memory"])
-            self._again = again
-            if workers.rank is None:
-                workers.rank = state["worker"]
-            elif workers.rank != state["worker"] and workers.method.remembers_others:
-                workers.exchanges = 0  # the handshake tells all ranks, and they begin anew
-        self.rounds, self.period = state["rounds"], state["period"]
+        if names := [name for name, there in lost.items() if there]:
+            saved.warn_of_loss(" and ".join(names), why)
+        self.state = state.reset()

@@ -21,7 +21,7 @@ class RoundRecord:
     """One round, as one process saw it. For stacked workers, root mean squares and totals.
 
     Attributes:
-        step: The clock: calls of ``step()`` so far.
+        step: The step to which the round belongs, as the clock counts.
         round: Number of this round, from 1.
         exchanges: Exchanges that the round made.
         distance: Consensus distance Xi after the last exchange and before the force; 0 after hard
@@ -36,11 +36,13 @@ class RoundRecord:
             direction to push in.
         bytes_sent: Payload that this process sent in this round.
         wait_seconds: Time that this process waited for others in this round; not that in which it
-            computed while the round travelled.
+            computed while the round was in flight.
         fastest_step: Seconds that a step took the fastest rank since the last round, waiting apart,
             of the ranks that a round compares; None where it compares none.
         slowest_step: The same of the slowest rank.
         slowest_rank: That rank, for which the others wait.
+        log_step: The step under which to log the record where steps must not fall: with ``delay``
+            a record comes after its ``step``.
     """
 
     step: int
@@ -58,6 +60,7 @@ class RoundRecord:
     fastest_step: float | None = None
     slowest_step: float | None = None
     slowest_rank: int | None = None
+    log_step: int | None = None
 
 
 Sink = Callable[[RoundRecord], Any]
@@ -101,7 +104,7 @@ class TensorBoard:
 
     def __call__(self, record: RoundRecord) -> None:
         values = asdict(record)
-        step = values.pop("step")
+        step, _ = values.pop("step"), values.pop("log_step")
         for name, value in values.items():
             if isinstance(value, (int, float)):
                 self._writer.add_scalar(f"consensus/{name}", value, step)

@@ -54,6 +54,18 @@ def decode(wire: Tensor, kind: str) -> Tensor:
     return (blocks * factors.view(torch.float32).unsqueeze(-1)).flatten(-2)
 
 
+def check_transport(transport: Transport, kind: str | None, is_gossip: bool) -> None:
+    """Raise ``TypeError`` if compressed messages need more than the transport can do."""
+    across = transport.levels()[-1]
+    posts = kind is not None and not (is_gossip and kind in HALF)
+    if posts and across.size > 1 and not (across.batch or isinstance(across, PointToPoint)):
+        raise TypeError(
+            f"compress is {kind!r}, which sends bytes from rank to rank, and the transport "
+            f"{type(across).__name__} is no PointToPoint; derive it from "
+            "consensus_opt.transports.PointToPoint and write its post(), or leave compress out"
+        )
+
+
 class Compression:
     """Compresses the messages of one bucket.
 
@@ -150,6 +162,6 @@ def _swap(way: Transport, wire: Tensor) -> tuple[Tensor, Pending]:
 
 
 def _post(way: Transport, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-    assert isinstance(way, PointToPoint)
+    assert isinstance(way, PointToPoint)  # see check_transport
     way.bytes_sent += sum(len(data) for _, data in sends)
     return way.post(sends, receives)

@@ -75,6 +75,9 @@ class HierarchicalTransport(Transport):
         first: Tensor = self.inside.gather(rows.flatten())[0]
         return first.view_as(rows)
 
+    def levels(self) -> list[Transport]:
+        return [self.inside, self.across]
+
     def of_worker(self, values: Tensor) -> Tensor:
         return self.inside.gather(values).mean(0)
 

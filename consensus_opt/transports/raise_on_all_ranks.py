@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import torch
 
-from consensus_opt.errors import PeerError, RankMismatchError
+from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.transport import Transport
 
-_KINDS: tuple[type[RuntimeError], ...] = (RuntimeError, PeerError, RankMismatchError)
+_KINDS: tuple[type[RuntimeError], ...] = (
+    RuntimeError,
+    PeerError,
+    RankMismatchError,
+    NotFiniteError,
+)
 
 
 @contextmanager
@@ -19,8 +24,16 @@ def raise_on_all_ranks(transport: Transport, what: str) -> Iterator[None]:
 
     Raises:
         RuntimeError: On every rank, if one could not: names it and what it met, chained to its own
-            error there. ``PeerError`` and ``RankMismatchError`` stay what they are.
+            error there. The package's own errors keep their class.
     """
+    with ExitStack() as stack:
+        for level in reversed(transport.levels()):
+            stack.enter_context(_raise_on_level(level, what))
+        yield
+
+
+@contextmanager
+def _raise_on_level(transport: Transport, what: str) -> Iterator[None]:
     error: Exception | None = None
     try:
         yield

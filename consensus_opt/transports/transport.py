@@ -64,7 +64,8 @@ class Transport(ABC):
         takes_threads: Whether another thread may wait for a started operation.
         waits_on_device: Whether ``wait()`` only lets a GPU's current stream wait, as with NCCL.
         bucket_bytes: Size of a communication bucket: the largest message that is asked for.
-        window: Number of buckets on their way at the same time.
+        window: Number of buckets in flight at the same time.
+        drain: Waits for the buckets in flight, of whichever optimizer; None if there are none.
     """
 
     rank: int
@@ -74,6 +75,7 @@ class Transport(ABC):
     waits_on_device: bool = False
     bucket_bytes: int = 32 << 20
     window: int = 4
+    drain: Callable[[], None] | None = None
 
     def __init__(self) -> None:
         self.bytes_sent = 0
@@ -108,6 +110,10 @@ class Transport(ABC):
         from it: this is how ranks agree (contract C3).
         """
 
+    def levels(self) -> list[Transport]:
+        """Return transports that together reach every rank; the last one connects the workers."""
+        return [self]
+
     def of_worker(self, values: Tensor) -> Tensor:
         """Return the mean of a handful of values over the ranks that are one worker together."""
         return values
@@ -133,7 +139,7 @@ class Transport(ABC):
         raise RankMismatchError(reason)
 
     def abandon(self) -> None:  # noqa: B027 - most engines have nothing to close
-        """Use this transport no more, after a call broke off: ranks that wait hear of it soon."""
+        """Close this transport after a failure, so that waiting ranks fail at once."""
 
     def traffic(self) -> tuple[int, float]:
         """Return ``bytes_sent`` and ``wait_seconds``, also those of transports inside this one."""
@@ -141,7 +147,7 @@ class Transport(ABC):
 
     @contextmanager
     def lend(self, like: Tensor) -> Iterator[Tensor]:
-        """Lend memory for such a tensor: fresh one would cost as much as the message."""
+        """Yield a reusable buffer: allocating one takes as long as sending it."""
         size = like.numel() * like.element_size()
         rooms = enumerate(self._rooms)  # none is ever freed: another stream may still use it
         fits = [i for i, room in rooms if len(room) >= size and room.device == like.device]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from typing import Any
@@ -15,7 +16,6 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn, update_bn
 
 from consensus_opt import (
     ConsensusOptimizer,
-    RankMismatchError,
     Recompute,
     dppf,
     gossip_sgd,
@@ -190,7 +190,7 @@ def test_the_buffers_of_a_scripted_model_are_restored() -> None:
     model: Any = torch.jit.script(batch_norm_net())
     optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), dppf(), model=model)
     before = everything(model)
-    with optimizer.averaged():
+    with pytest.warns(UserWarning, match="running_mean"), optimizer.averaged():
         model(torch.ones(4, 6))
     assert same(everything(model), before)
 
@@ -302,13 +302,6 @@ def test_recomputing_moves_batch_norm_alone_and_leaves_all_workers_equal() -> No
         assert same(state, outcomes[0][1])
 
 
-def make_equal(optimizer: ConsensusOptimizer, call: str) -> None:
-    if call == "synchronize":
-        optimizer.synchronize()
-    else:
-        optimizer.averaged().__enter__()
-
-
 def differ_in_buffers(rank: int, call: str) -> dict[str, str]:
     told = {}
     for name in DIFFERENCES:
@@ -319,11 +312,13 @@ def differ_in_buffers(rank: int, call: str) -> dict[str, str]:
         optimizer = ConsensusOptimizer(inner, dppf(), model=model, timeout=30)
         if rank == 1:
             DIFFERENCES[name][0](model)
-        with pytest.raises(RankMismatchError) as raised:
-            make_equal(optimizer, call)
-        told[name] = str(raised.value)
-        with optimizer.averaged(buffers="local"):
-            pass
+        model.register_buffer("alike", torch.full((2,), 4.0 * rank))
+        own = dict(copy.deepcopy(model).named_buffers())
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            getattr(optimizer, call)()
+        told[name] = " ".join(str(each.message) for each in caught)
+        assert same(dict(model.named_buffers()), own | {"alike": torch.full((2,), 2.0)})
     return told
 
 
@@ -332,21 +327,20 @@ def swap(model: nn.Module) -> None:
 
 
 DIFFERENCES: dict[str, tuple[Callable[[nn.Module], Any], str]] = {
-    "swapped": (swap, "'buffer #first: shape (4,), torch.float32"),
-    "grown": (lambda m: setattr(m, "second", torch.zeros(9)), "'buffer #second: shape (9,)"),
+    "swapped": (swap, "'first: shape (4,), torch.float32"),
+    "grown": (lambda m: setattr(m, "second", torch.zeros(9)), "'second: shape (9,)"),
     "wide": (lambda m: setattr(m, "second", m.second.double()), "64"),
-    "more": (lambda m: m.register_buffer("third", torch.ones(1)), "3 buffers instead of 2 buffers"),
-    "gone": (lambda m: delattr(m, "first"), "1 buffers instead of 2 buffers"),
+    "more": (lambda m: m.register_buffer("third", torch.ones(1)), "'third: "),
+    "gone": (lambda m: delattr(m, "first"), "'first: "),
 }
 
 
-@pytest.mark.parametrize("call", ["averaged", "synchronize"])
-def test_buffers_that_have_come_to_differ_are_named_on_every_rank(call: str) -> None:
-    for told in run_ranks(2, differ_in_buffers, call):
-        for name, (_, text) in DIFFERENCES.items():
-            assert "ranks [1] differ from the other 1: rank 1 has" in told[name]
-            assert text in told[name]
-            assert "averaged(buffers='local')" in told[name]
+@pytest.mark.parametrize("call", ["eval", "synchronize"])
+def test_buffers_that_have_come_to_differ_stay_local_and_are_named(call: str) -> None:
+    first, second = run_ranks(2, differ_in_buffers, call)
+    for name, (_, text) in DIFFERENCES.items():
+        assert text in first[name] + second[name]
+        assert "persistent=False" in first[name] + second[name]
 
 
 # ------------------------------------------------------------------ a pass that fails
@@ -392,8 +386,7 @@ def differ_in_policy(rank: int) -> None:
 
 def test_ranks_that_differ_in_policy_are_told() -> None:
     for outcome in run_ranks_loosely(2, differ_in_policy):
-        assert "averaged(buffers='local')" in str(outcome)
-        assert "buffers instead of" in str(outcome)
+        assert "'buffers: local' instead of 'buffers: average'" in str(outcome)
 
 
 def test_one_worker_recomputes_as_update_bn_does() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -112,10 +111,9 @@ def test_the_watch_ends_on_a_rank_that_stands_still_while_others_move() -> None:
     diagnostics.watch(rows)
     here = Header(fingerprint=1, call=1, clock=4, exchanges=0, lr=0.1)
     diagnostics.compare(0, here, {0: here, 1: here})  # nobody has moved: go on watching
-    diagnostics.renew(rows)
-    diagnostics.compare(0, here, {0: here, 1: replace(here, sample=7)})
-    rows[0].add_(1)
-    assert diagnostics.sample(rows) == 0
+    assert diagnostics.watched is not None
+    diagnostics.compare(0, here, {0: here, 1: here._replace(sample=7)})
+    assert diagnostics.watched is None
 
 
 def train_wrapped_and_bare(rank: int) -> tuple[Tensor, Tensor, list[Tensor]]:

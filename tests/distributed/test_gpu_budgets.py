@@ -27,15 +27,15 @@ from tests.support.pretend import PretendGPU, place
 
 METHODS: dict[str, tuple[Method, int, int]] = {
     "none": (local_sgd(100), 0, 0),
-    "local_sgd": (local_sgd(4), 0, 0),
-    "gossip": (gossip_sgd("ring", 4), 0, 0),
-    "dppf": (dppf(4), 0, 1),
-    "paper": (dppf(4, lam=0.001), 0, 1),
+    "local_sgd": (local_sgd(4), 0, 1),
+    "gossip": (gossip_sgd("ring", 4), 0, 1),
+    "dppf": (dppf(4), 0, 2),
+    "paper": (dppf(4, lam=0.001), 0, 2),
     "control": (consensus_control("ring", period=4, during=(0.0, 1.0)), 0, 2),
-    "quasi_global": (local_sgd(4, state="quasi_global"), 0, 0),
-    "compressed": (local_sgd(4, compress="int8"), 0, 0),
+    "quasi_global": (local_sgd(4, state="quasi_global"), 0, 1),
+    "compressed": (local_sgd(4, compress="int8"), 0, 1),
 }
-"""Waits that are allowed in a step without a round, and in one with."""
+"""Waits that are allowed in a step without a round, and in one with; one is the check for NaN."""
 
 
 class LikeNCCL(TorchTransport):

@@ -22,7 +22,7 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
 )
-from consensus_opt.rounds.pace import SlowRanks
+from consensus_opt.rounds.diagnostics import SlowRanks
 from consensus_opt.rounds.telemetry import Sink
 from tests.support.harness import run_ranks
 from tests.support.problems import mlp, random_rows, stacked, train

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, GradientNorm, StackedTransport, consensus_control
 from consensus_opt.optimizer import KEY
-from consensus_opt.rounds.gradient_norm import squared_gradients, with_step
+from consensus_opt.rounds.measured import squared_gradients, with_step
 from consensus_opt.simulation import Simulation
 from tests.support.problems import batch, embedding, loss_of, mlp, same, squared_norm
 

@@ -18,6 +18,11 @@ from typing import Any
 
 import torch
 
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions.extension import Extension, Step
+from consensus_opt.rounds.plan import is_due
+from consensus_opt.rounds.state import State
+
 _BUFFER = "momentum_buffer"
 
 
@@ -32,24 +37,19 @@ def check_momentum(groups: Sequence[Mapping[str, Any]]) -> None:
             )
 
 
-class QuasiGlobalMomentum:
-    """Where a step starts from. Memory: two more models during the step.
+class QuasiGlobalMomentum(Extension):
+    """Sets the ``"momentum_buffer"`` of SGD or RMSprop. Memory: two more models during a step."""
 
-    Args:
-        groups: Parameter groups of an optimizer with ``momentum`` (SGD, RMSprop).
-        state: Its state, where momentum is ``"momentum_buffer"``.
-        faster: How much larger the learning rate was when the workers parted that now come
-            together, than it is in this step.
-    """
-
-    def __init__(
-        self, groups: Sequence[Mapping[str, Any]], state: Mapping[Any, Any], faster: float = 1.0
-    ) -> None:
-        self._groups = []
-        for group in groups:
+    def before_step(self, context: Context, state: State, step: Step) -> None:
+        """Copy where the step starts from."""
+        lr, held = context.engine.lr(), context.engine.state
+        # A round undoes a distance that grew at the learning rate of the period's start.
+        faster = max(1.0, state.period.own_lr / lr) if lr > 0 and is_due(context, state) else 1.0
+        self._groups: list[Any] = []
+        for group in context.engine.optimizer.param_groups if context.transport.size > 1 else ():
             if not (parameters := list(group["params"])):
                 continue
-            buffers = [state.get(p, {}).get(_BUFFER) for p in parameters]
+            buffers = [held.get(p, {}).get(_BUFFER) for p in parameters]
             pairs = zip(parameters, buffers, strict=True)
             found = [torch.zeros_like(p) if b is None else b for p, b in pairs]
             # Copies, in few kernels:
@@ -58,10 +58,11 @@ class QuasiGlobalMomentum:
             self._groups.append((group, group["lr"] * faster, parameters, starts, momenta))
 
     @torch.no_grad()
-    def follow(self, state: Mapping[Any, Any]) -> None:
+    def after_step(self, context: Context, state: State, step: Step) -> None:
         """Set the momentum after the step and its round; a rate of 0 leaves it as it was."""
-        for group, lr, parameters, starts, momenta in self._groups:
-            held = [state.get(p, {}).get(_BUFFER) for p in parameters]
+        groups, self._groups = self._groups, []
+        for group, lr, parameters, starts, momenta in groups if step.is_applied else ():
+            held = [context.engine.state.get(p, {}).get(_BUFFER) for p in parameters]
             kept = [i for i, buffer in enumerate(held) if buffer is not None]
             if not kept:
                 continue

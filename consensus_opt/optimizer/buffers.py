@@ -1,0 +1,77 @@
+"""Which buffers have a mean over the workers (contract C11)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.nn.utils.parametrize import ParametrizationList
+from torch.nn.utils.spectral_norm import SpectralNorm
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import common
+from consensus_opt.transports.tensors import has_mean, layout, local
+from consensus_opt.transports.transport import Transport
+
+_POWER_ITERATIONS = 15
+"""As many as torch makes for a new layer."""
+
+
+def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]:
+    """Return the floating-point buffers that all ranks have in one shape; a collective call.
+
+    The others stay each rank's own; of those that are saved with the model, a warning says so.
+    """
+    found, shape = context.inventory.buffers().items(), context.transport.batch
+    own = {f"{n}: {layout(b, shape)}": b for n, b in found if has_mean(b) and not b.is_inference()}
+    alike = [own.pop(text) for text in common(ranks, own)]
+    modules = (each for model in context.inventory.models for each in model.modules() if own)
+    unsaved = {id(m._buffers.get(name)) for m in modules for name in m._non_persistent_buffers_set}
+    if saved := [text for text, buffer in own.items() if id(buffer) not in unsaved]:
+        context.diagnostics.warn_once(
+            "buffers",
+            f"not all ranks have the buffer '{saved[0]}', so that it has no mean, and each rank "
+            "keeps its own; if it is a cache, write register_buffer(..., persistent=False)",
+        )
+    return alike
+
+
+def without_mean(buffers: Sequence[Tensor], ranks: Sequence[Transport]) -> dict[int, Tensor]:
+    """Return by ``id`` the buffers that are masks or unit vectors on all ranks; collective.
+
+    Their mean is neither. The mean model takes worker 0's, as DistributedDataParallel would.
+    """
+    rows = [list(buffer) if ranks[0].batch else [local(buffer)] for buffer in buffers]
+    own = [str(i) for i, each in enumerate(rows) if all(_is_mask(b) or _is_unit(b) for b in each)]
+    return {id(buffers[i]): buffers[i] for i in map(int, common(ranks, own))} if buffers else {}
+
+
+def _is_mask(buffer: Tensor) -> bool:
+    zeros = int((buffer == 0).sum())
+    return 0 < zeros < buffer.numel() == zeros + int((buffer == 1).sum())
+
+
+def _is_unit(buffer: Tensor) -> bool:
+    """Tell whether all vectors along some axis have length 1: a direction, a queue of keys."""
+    axes, squares = (
+        [a for a, size in enumerate(buffer.shape) if size > 1],
+        buffer.abs().double() ** 2,
+    )
+    tolerance = max(1e-5, 2 * torch.finfo(buffer.dtype).eps)
+    return any(((squares.sum(axis) - 1).abs() < tolerance).all() for axis in axes)
+
+
+def fit_spectral_norms(models: Sequence[nn.Module]) -> None:
+    """Fit the singular vectors of torch's two ``spectral_norm`` to the weights in place."""
+    for module in (each for model in models for each in model.modules()):
+        for hook in (h for h in module._forward_pre_hooks.values() if isinstance(h, SpectralNorm)):
+            for _ in range(_POWER_ITERATIONS):
+                hook.compute_weight(module, do_power_iteration=True)
+        if isinstance(module, ParametrizationList):
+            for norm in (each for each in module if isinstance(each, _SpectralNorm)):
+                mode, norm.training = norm.training, True
+                for _ in range(_POWER_ITERATIONS):
+                    module()
+                norm.training = mode

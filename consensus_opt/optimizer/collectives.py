@@ -1,0 +1,149 @@
+"""The calls of a ConsensusOptimizer that all ranks make together, beside ``step()``."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from torch import Tensor
+
+from consensus_opt.optimizer import means
+from consensus_opt.optimizer.batch_norm import Buffers
+from consensus_opt.optimizer.join import answer_others, joined
+from consensus_opt.optimizer.mean_model import MeanModel
+from consensus_opt.optimizer.wrapper import Wrapper
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.transports.transport import Transport
+
+
+class Collectives(Wrapper):
+    """The mean model, means of numbers, exact distances, and ``join()``."""
+
+    mean_model: MeanModel
+    _rounds: Rounds
+
+    @abstractmethod
+    def connect(self) -> Transport:
+        """Find the other workers, where they are not known."""
+
+    @contextmanager
+    def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
+        """Put the mean model in place, and restore every bit of this worker's own afterwards.
+
+        A collective call: enter it on all ranks. What the block writes to the mean model is
+        undone, with a warning. Memory: one more model while it lasts.
+
+        Args:
+            buffers: What the mean model has for the buffers of ``models``: the "average" of the
+                floating-point ones, this worker's own ("local"), or the average with BatchNorm
+                statistics that ``Recompute(batches)`` takes anew from data.
+
+        Raises:
+            ValueError: If ``buffers`` is none of these, or there is no BatchNorm to recompute.
+        """
+        self.connect()
+        with ExitStack() as stack:
+            self.mean_model.put_in_place(buffers, stack)
+            yield
+
+    def eval(self, buffers: Buffers = "average") -> None:
+        """Put the mean model in place until ``train()``: as averaged(), without a block.
+
+        A collective call; a second one changes nothing. An optimizer with such a pair of its own
+        (schedule-free) changes its mode too. Before ``train()``, rank 0 alone may save
+        ``model.state_dict()``, ``optimizer.state_dict()`` works, and a copy of the optimizer has
+        the mean model; ``step()`` and what needs this worker's own model raise.
+        """
+        self.connect()
+        self.mean_model.eval(buffers)
+
+    def train(self) -> None:
+        """Bring this worker's own model back after ``eval()``; harmless at any other time."""
+        self.mean_model.train()
+
+    def synchronize(self, buffers: Buffers = "average") -> None:
+        """Make all workers equal to the mean; collective, with ``buffers`` as in averaged().
+
+        Raises:
+            RuntimeError: If called where the mean model is in place.
+        """
+        self.connect()
+        self.mean_model.synchronize(buffers)
+
+    def mean_of(self, value: float | Tensor) -> float:
+        """Return the mean of a number over the workers, with the same bits on all; collective.
+
+        ``scheduler.step(optimizer.mean_of(loss))`` keeps ReduceLROnPlateau, and so the learning
+        rate, the same on all ranks; a decision to stop early is one too.
+        """
+        self.connect()
+        return means.of_number(self._rounds, value)
+
+    def ensemble(self, outputs: Tensor) -> Tensor:
+        """Return the mean over the workers of what their own models say; a collective call.
+
+        DPPF's workers are good models that differ, and together they are often better than their
+        mean. All workers evaluate the same inputs, outside of ``averaged()``::
+
+            probabilities = optimizer.ensemble(model(x).softmax(-1))
+
+        Args:
+            outputs: Of this worker's model, of the same shape on all ranks; for stacked workers one
+                row for each. Probabilities rather than logits.
+        """
+        self.connect()
+        self.mean_model.check_absent("ensemble()")
+        return means.of_outputs(self._rounds, outputs)
+
+    def consensus_distance(self) -> float:
+        """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
+        self.connect()
+        return math.hypot(*self.mean_model.distances().values())
+
+    def consensus_distances(self) -> dict[str, float]:
+        """Return Xi of each parameter by its name, exactly; a collective call.
+
+        Names are those of ``model``; without one, ``"GROUP.INDEX"`` in the parameter groups. Their
+        squares add up to the square of :meth:`consensus_distance`.
+        """
+        names = {
+            id(p): f"{g}.{i}"
+            for g, group in enumerate(self.param_groups)
+            for i, p in enumerate(group["params"])
+        }
+        for model in self.mean_model.models[:1]:
+            names |= {id(p): name for name, p in model.named_parameters()}
+        self.connect()
+        found = self.mean_model.distances()
+        return {name: found[key] for key, name in names.items() if key in found}
+
+    @contextmanager
+    def join(self, uneven: str = "continue") -> Iterator[None]:
+        """Hold around a loop (an epoch) in which workers may have different numbers of batches.
+
+        All ranks enter it, also one that has no batch at all. A rank that leaves the loop waits
+        inside until the others have left theirs. They may call ``averaged()``, ``synchronize()``
+        and ``consensus_distance()`` meanwhile. Each round opens with a header among all ranks, and
+        none runs in the background; otherwise, with equally many batches, the result has the
+        same bits as without.
+
+        - "continue": the others go on. A worker without data answers their rounds with the model
+          that it has, as DistributedDataParallel answers with gradients of zero.
+        - "stop": the others stop with it, before the first step that would end in a round: ``step``
+          raises, which ends the loop, and the block swallows that. With ``period=1`` all have taken
+          as many steps as the shortest; models stay as they are. Where ``scaler.unscale_`` was
+          called in the last batch, call ``scaler.update()`` after the block.
+
+        Args:
+            uneven: "continue" or "stop"; the same on all ranks.
+
+        Raises:
+            ValueError: If ``uneven`` is something else.
+            RuntimeError: If the block is open already, of this optimizer or of another one.
+        """
+        with joined(self._rounds, uneven):
+            yield
+            self.connect()
+            answer_others(self._rounds, self.mean_model)

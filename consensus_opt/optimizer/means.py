@@ -1,0 +1,70 @@
+"""Means over the workers of a number, of outputs, and of squared distances; collective calls."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from consensus_opt.optimizer.arguments import one_number
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.pipeline import Stream
+from consensus_opt.transports.tensors import layout
+from consensus_opt.transports.transport import Pending, Transport, total
+
+
+def of_number(rounds: Rounds, value: float | Tensor) -> float:
+    """Return the mean of a number over all ranks."""
+    context = rounds.context
+    context.check_outside_join("mean_of()")
+    own = one_number(value, context.transport.batch)
+    with context.guard.hold():
+        rounds.handshake(Call.MEAN_OF)
+        own = context.transport.of_worker(own.unsqueeze(-1))
+        rows = context.transport.gather(total(own, context.shards) / context.shards.size)
+    return float(rows.mean())
+
+
+def of_outputs(rounds: Rounds, outputs: Tensor) -> Tensor:
+    """Return the mean of a tensor over the workers."""
+    rounds.context.check_outside_join("ensemble()")
+    if not outputs.is_floating_point():
+        raise TypeError(
+            f"outputs are {outputs.dtype}, and ensemble() forms their mean; write "
+            "optimizer.ensemble(model(x).softmax(-1)).argmax(-1)"
+        )
+    mean = outputs.detach().clone(memory_format=torch.contiguous_format)
+    transport = rounds.context.transport
+    with rounds.context.guard.hold():
+        rounds.handshake(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
+        transport.mean(mean.view(*transport.batch, -1))
+    return mean[0] if transport.batch else mean
+
+
+@torch.no_grad()
+def distances(context: Context, tensors: Sequence[Tensor]) -> dict[int, float]:
+    """Return the exact consensus distance of each tensor by its ``id``, after a handshake."""
+    if not tensors:
+        return {}
+    x, transport = context.cut(tensors), context.transport
+    squared = torch.zeros(*x.batch, len(tensors), dtype=torch.float64, device="cpu")
+    Stream((_compare(transport, x, i, squared) for i in range(len(x))), transport.window).land()
+    rows = transport.gather(total(squared, context.shards))
+    return dict(zip(map(id, tensors), rows.mean(0).sqrt().tolist(), strict=True))
+
+
+def _compare(transport: Transport, x: Buckets, number: int, squared: Tensor) -> Iterator[Pending]:
+    """Add to ``squared`` how far the parts of a bucket are from their mean."""
+    values = x.read(number)
+    mean = torch.empty_like(values)
+    yield transport.start_mean(values, mean)
+    difference, start = mean.sub_(values), 0
+    for tensor, begin, end in x.cuts[number]:
+        part = difference[..., start : start + end - begin]
+        norm = torch.linalg.vector_norm(part, dim=-1, dtype=torch.float64)
+        squared[..., tensor] += 0.0 if tensor in x.uncounted else norm.square().cpu()
+        start += end - begin

@@ -1,0 +1,61 @@
+"""What ``optimizer.models`` and ``optimizer.workers`` are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, SupportsIndex
+from weakref import WeakMethod
+
+from torch import nn
+
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.transports.buckets import Buckets
+
+
+class Models(list[nn.Module]):
+    """A list of modules that tells its optimizer of new ones; a copy of it is a plain list."""
+
+    def __init__(
+        self, models: list[nn.Module], added: Callable[[Sequence[nn.Module]], None]
+    ) -> None:
+        super().__init__(models)
+        self._added = WeakMethod(added)
+
+    def append(self, model: nn.Module) -> None:
+        self._add(len(self), [model])
+
+    def extend(self, models: Iterable[nn.Module]) -> None:
+        self._add(len(self), list(models))
+
+    def insert(self, index: SupportsIndex, model: nn.Module) -> None:
+        self._add(index, [model])
+
+    def _add(self, index: SupportsIndex, models: list[Any]) -> None:
+        if wrong := [type(model).__name__ for model in models if not isinstance(model, nn.Module)]:
+            raise TypeError(
+                f"optimizer.models takes torch.nn.Modules, and was given a {wrong[0]}; append the "
+                "module inside it, for example optimizer.models.append(model_ema.ema)"
+            )
+        self[index:index] = models
+        if (added := self._added()) is not None:
+            added(models)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+class Workers:
+    """Lets adapters read the fields of the rounds' ``Context`` and ``State``."""
+
+    def __init__(self, rounds: Rounds) -> None:
+        self._rounds = rounds
+
+    def __getattr__(self, name: str) -> Any:
+        context, state = self._rounds.context, self._rounds.state
+        known = {"size": state.workers, "rank": state.worker, "pieces": context.shards.size}
+        known |= state._asdict()
+        return known[name] if name in known else getattr(context, name)
+
+    def parameters(self) -> Buckets:
+        """Return the parameters of the next round."""
+        return self._rounds.context.participants(self._rounds.state.moved).x

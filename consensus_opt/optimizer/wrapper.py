@@ -1,0 +1,105 @@
+"""A wrapper with every habit of a ``torch.optim.Optimizer``, and nothing of consensus.
+
+What the inner optimizer has is looked up each time, never copied (contract C5).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.optimizer.grad_scaler import ScaledStep, forget, refuse_inner_steps
+
+_SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Shows the settings of an inner optimizer, and steps under ``GradScaler``."""
+
+    _step_supports_amp_scaling = True
+
+    def _wrap(self, optimizer: Any) -> None:
+        super().__init__(optimizer.param_groups, getattr(optimizer, "defaults", {}))
+        for name in ("param_groups", "state", "defaults"):
+            if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
+                delattr(self, name)
+        self._inner = optimizer
+        self._scaled: ScaledStep | None = None
+        self._last: ScaledStep | None = None
+        self.register_step_pre_hook(_unscale)
+        refuse_inner_steps(self, optimizer)
+
+    @staticmethod
+    def profile_hook_step(func: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap ``step`` outside of its hooks: whatever raises, no loss scale stays (C12)."""
+        hooked = torch.optim.Optimizer.profile_hook_step(func)
+
+        @wraps(func)
+        def step(self: Wrapper, *arguments: Any, **keywords: Any) -> Any:
+            try:
+                return hooked(self, *arguments, **keywords)
+            except BaseException:
+                forget(self)
+                raise
+            finally:
+                vars(self)["_scaled"] = None
+
+        return step
+
+    @property
+    def inner(self) -> torch.optim.Optimizer:
+        """The wrapped optimizer."""
+        inner: torch.optim.Optimizer = self._inner
+        return inner
+
+    @property
+    def step_applied(self) -> bool:
+        """Whether the last ``step()`` changed parameters: False after an overflow under AMP."""
+        return self._last is None or self._last.is_applied
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients; legal at any time."""
+        if set_to_none:  # torch's default; others do not take the argument
+            self._inner.zero_grad()
+        else:
+            self._inner.zero_grad(set_to_none=False)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
+
+        Raises:
+            AttributeError: For other methods and objects, which would go past the communication.
+        """
+        inner, hint = vars(self).get("_inner"), ""
+        if not name.startswith("_") and hasattr(inner, name):
+            value = getattr(inner, name)
+            if name == "sync_lookahead" or value is None or isinstance(value, _SETTINGS):
+                return value
+            hint = f", and the optimizer inside has; write optimizer.inner.{name}"
+            if name.endswith("_step") and hasattr(inner, "base_optimizer"):  # of SAM
+                hint = (
+                    ", and with that of the optimizer inside no round would come; wrap what takes "
+                    "the step: optimizer.base_optimizer = ConsensusOptimizer("
+                    "optimizer.base_optimizer, ...)"
+                )
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set what only the inner optimizer has on that one."""
+        own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
+        if not own and hasattr(vars(self).get("_inner"), name):
+            setattr(self._inner, name, value)
+        else:
+            super().__setattr__(name, value)
+
+
+def _unscale(optimizer: Wrapper, *_: Any) -> None:
+    """Unscale gradients before the user's hooks see them, as GradScaler would itself."""
+    if optimizer._scaled is None and getattr(optimizer, "grad_scale", None) is not None:
+        optimizer._scaled = ScaledStep(optimizer, optimizer.inner)
+        held = {id(p): p for group in optimizer.param_groups for p in group["params"]}
+        optimizer._scaled.unscale(list(held.values()))

@@ -1,0 +1,27 @@
+"""What methods add to steps and rounds: a file for each, and here which method has which."""
+
+from __future__ import annotations
+
+from consensus_opt.methods import Method
+from consensus_opt.rounds.extensions.control_variates import ControlVariates
+from consensus_opt.rounds.extensions.drift import DriftMeter
+from consensus_opt.rounds.extensions.extension import Extension
+from consensus_opt.rounds.extensions.optimizer_state import OptimizerState
+from consensus_opt.rounds.extensions.outer_step import OuterStep
+from consensus_opt.rounds.extensions.quasi_global_momentum import QuasiGlobalMomentum
+
+_OF_STATE: dict[str, type[Extension]] = {
+    "average": OptimizerState,
+    "control_variates": ControlVariates,
+    "quasi_global": QuasiGlobalMomentum,
+}
+
+
+def extensions_of(method: Method) -> list[Extension]:
+    """Return a method's extensions in the order in which they run: the drift is measured last."""
+    found = [_OF_STATE[method.state]()] if method.state in _OF_STATE else []
+    if method.outer is not None:
+        found.append(OuterStep(method.outer))
+    if method.force.radius is not None:
+        found.append(DriftMeter())
+    return found

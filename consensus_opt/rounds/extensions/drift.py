@@ -1,0 +1,20 @@
+"""Measures the drift, which is the unit of DPPF's radius."""
+
+from __future__ import annotations
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions.extension import Extension
+from consensus_opt.rounds.plan import Plan, sketches
+from consensus_opt.rounds.state import Changes, State
+from consensus_opt.transports.buckets import Buckets
+
+
+class DriftMeter(Extension):
+    """Compares sketches of the workers from round to round."""
+
+    def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
+        assert plan.spread is not None  # a method with a radius measures it
+        after = plan.spread.after
+        if context.method.keeps or context.method.weighs_by:  # the plan cannot foresee these
+            after, _ = sketches(context, x)
+        return {"drift": state.drift.measured(plan.spread.before, after)}

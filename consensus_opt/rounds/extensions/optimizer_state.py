@@ -1,0 +1,47 @@
+"""What of the inner optimizer's state is averaged with the parameters.
+
+Averaging parameters alone lets momentum and Adam's moments drift apart; that ruined generalization
+of decentralized Adam in Kong et al., ICML 2021. With ``state="average"`` they are sent in the same
+exchanges as the parameters, by the topology's own weights: the root of squared moments is taken,
+and negative weights could bring them below 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions.extension import Extension
+from consensus_opt.rounds.state import State
+from consensus_opt.transports.tensors import has_mean
+
+_COUNTERS = ("step", "mu_product")
+"""State that counts steps, and has the shape of a parameter without axes."""
+
+
+class OptimizerState(Extension):
+    """Sends momentum and moments with the parameters."""
+
+    def sends(self, context: Context, state: State) -> list[list[Tensor]]:
+        return averaged_state(context.engine.state, context.trained(state.moved))
+
+
+def averaged_state(state: Mapping[Any, Any], parameters: Sequence[Tensor]) -> list[list[Tensor]]:
+    """Return the floating-point state of each parameter's own shape: momentum and moments."""
+    return [_of_parameter(state.get(parameter), parameter) for parameter in parameters]
+
+
+def _of_parameter(held: Any, parameter: Tensor) -> list[Tensor]:
+    if not isinstance(held, dict):  # some optimizers keep something else
+        return []
+    return [
+        value
+        for key, value in sorted(held.items(), key=lambda entry: str(entry[0]))
+        if isinstance(value, Tensor)
+        and key not in _COUNTERS
+        and value.shape == parameter.shape
+        and has_mean(value)
+    ]

@@ -1,0 +1,58 @@
+"""A worker that holds NaN or infinity is named before it spoils the others (contract C12)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from consensus_opt.errors import NotFiniteError, RankMismatchError
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import Header
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.tensors import local
+
+
+@torch.no_grad()
+def count(tensors: Sequence[Tensor]) -> int:
+    """Return the number of tensors with an infinity; one with a NaN counts twice.
+
+    Where all is finite, that takes one pass over memory and one wait for the device.
+    """
+    found = list(map(local, tensors))
+    sums = [t.sum(dtype=torch.float32 if t.dtype == torch.float16 else None) for t in found]
+    if not sums or torch.stack([each.to(sums[0].device) for each in sums]).isfinite().all():
+        return 0
+    return sum(2 if t.isnan().any() else int(t.isinf().any()) for t in found)
+
+
+def check(
+    context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool = True
+) -> None:
+    """Raise ``NotFiniteError`` if some workers have more values that are not finite than others.
+
+    It only warns where nothing is lost by going on: all workers are hit, they are simulated, or
+    the average weighs them by their loss. Unless ``all_know`` the headers, the others are told.
+    """
+    counts = {rank: header.not_finite for rank, header in headers.items()}
+    if not any(counts.values()):
+        return
+    transport, least = context.transport, min(counts.values())
+    if transport.batch:
+        counts = {m: count([tensor[m] for tensor in x.tensors]) for m in counts}
+        least = min(counts.values())
+    ranks = sorted(rank for rank, number in counts.items() if number > least)
+    text = (
+        f"workers {ranks or sorted(counts)} have NaN or infinity in their parameters at step "
+        f"{headers[transport.rank].clock:.0f}; look at their batches and devices, lower the "
+        "learning rate or clip gradients, and load the last checkpoint on all ranks"
+    )
+    if not ranks or transport.batch or context.method.weighs_by == "loss":
+        context.diagnostics.warn_once("finite", text)
+        return
+    if not all_know:
+        with suppress(RankMismatchError):
+            transport.give_up(text)
+    raise NotFiniteError(f"{text}. No other worker has received these values", tuple(ranks))

@@ -1,0 +1,120 @@
+"""Which tensor is which on every rank, and whose it is (contract C10).
+
+A tensor is known by its name in the model, whatever the order of the optimizer. It is *shared*
+(rounds average it), *private* (this rank's own, never sent), *foreign* (another ConsensusOptimizer
+averages it), or *untrained* (only the mean model averages it).
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TypeAlias
+from weakref import WeakSet
+
+from torch import Tensor, nn
+
+from consensus_opt.rounds.engine import Engine
+
+Named: TypeAlias = dict[str, Tensor]
+
+_WRAPPERS = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
+_LISTENERS: WeakSet[Inventory] = WeakSet()
+"""Inventories to notify. Nothing is read from them, so it does not matter when one is freed."""
+_LOCK = threading.Lock()
+
+
+class Inventory:
+    """The tensors of one optimizer and of its models.
+
+    Args:
+        engine: Holds the parameters.
+        models: The trained module, and others that belong to the mean model.
+
+    Attributes:
+        has_private: Whether marks make a tensor private.
+        positions: Of each shared parameter in the optimizer, by its name.
+        is_named: Whether the names are the model's or the engine's, and not mere positions.
+        is_announced: Whether all other inventories know which parameters this one holds.
+    """
+
+    def __init__(self, engine: Engine, models: list[nn.Module]) -> None:
+        self.engine, self.models, self.has_private = engine, models, True
+        self.positions: dict[str, int] = {}
+        self.is_named = self.is_announced = False
+        self._held: list[Tensor] = []
+        self._shared, self._foreign = Named(), dict[int, Tensor]()
+        self.listen()
+        self.announce()
+
+    def shared(self) -> Named:
+        """Return the optimizer's parameters that are not private, in its order (contract C5)."""
+        held = self.engine.parameters()
+        if list(map(id, held)) != list(map(id, self._held)):
+            self._held, self._shared, self.is_announced = held, self.named(held), False
+            position = {id(p): i for i, p in enumerate(held)}
+            self.positions = {name: position[id(p)] for name, p in self._shared.items()}
+            self.is_named = not self._names().keys().isdisjoint(position)
+        return self._shared
+
+    def share_all(self) -> None:
+        """Take no tensor for private: the transport reaches only ranks that hold the same ones."""
+        self.has_private, self._held = False, []
+
+    def untrained(self) -> Named:
+        """Return the models' parameters that are neither private nor in a ConsensusOptimizer."""
+        held = {*map(id, (*self.engine.parameters(), *self.engine.weights())), *self._foreign}
+        return self.named(p for m in self.models for p in m.parameters() if id(p) not in held)
+
+    def buffers(self) -> Named:
+        """Return the models' buffers that are not private."""
+        return self.named(buffer for model in self.models for buffer in model.buffers())
+
+    def named(self, tensors: Iterable[Tensor], private: bool = False) -> Named:
+        """Return tensors by name, ``private`` ones only if asked; the nameless are numbered."""
+        names, ignored = self._names(), set(self._ignored_by_ddp())
+        found, nameless = Named(), 0
+        for key, tensor in {id(tensor): tensor for tensor in tensors}.items():
+            if (
+                self.has_private
+                and not private
+                and (key in ignored or self.engine.is_private(tensor))
+            ):
+                continue
+            name = _WRAPPERS.sub("", names.get(key, str(nameless)))
+            nameless += key not in names
+            while name in found:
+                name += "'"
+            found[name] = tensor
+        return found
+
+    def _names(self) -> Mapping[int, str]:
+        names = self.engine.names()
+        for number, model in reversed(list(enumerate(self.models))):
+            prefix = f"models[{number}]" if number else ""
+            found = (*model.named_parameters(prefix), *model.named_buffers(prefix))
+            names |= {id(tensor): name for name, tensor in found}
+        return names
+
+    def _ignored_by_ddp(self) -> Iterator[int]:
+        for module in (each for model in self.models for each in model.modules()):
+            if ignored := set(getattr(module, "_ddp_params_and_buffers_to_ignore", ())):
+                found = (*module.named_parameters(), *module.named_buffers())
+                yield from (id(tensor) for name, tensor in found if {name, f".{name}"} & ignored)
+
+    def listen(self) -> None:
+        """Ask all optimizers to announce their parameters when they next step or load."""
+        with _LOCK:
+            _LISTENERS.add(self)
+            for other in _LISTENERS:
+                other.is_announced = False
+
+    def announce(self) -> None:
+        """Tell the other inventories which parameters of their models this optimizer averages."""
+        held = set(map(id, (*self.engine.parameters(), *self.engine.weights())))
+        with _LOCK:
+            self.is_announced = True
+            for other in set(_LISTENERS) - {self}:
+                found = (p for model in other.models for p in model.parameters())
+                other._foreign |= {id(p): p for p in found if id(p) in held}

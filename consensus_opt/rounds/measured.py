@@ -1,0 +1,67 @@
+"""Sums of losses and of squared gradient norms over the steps since the last round.
+
+The critical consensus distance is proportional to the gradients' norm (Kong et al., ICML 2021).
+Gradients are measured as ``step()`` finds them: clipped, if the user clips, and without weight
+decay. These choices are ours, not the paper's.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.transports.tensors import local
+from consensus_opt.transports.transport import arithmetic_dtype
+
+
+def gradients_of_step(context: Context) -> Tensor | None:
+    """Return this rank's share of ``||g||^2``; None where there are no gradients."""
+    if (norm := context.engine.gradient_norm()) is not None:
+        return torch.tensor(norm**2 / context.shards.size, dtype=torch.float64, device="cpu")
+    found = list(context.inventory.shared().values())
+    elsewhere = context.uncounted(found)
+    counted = [p for i, p in enumerate(found) if i not in elsewhere]
+    return squared_gradients(counted, bool(context.transport.batch))
+
+
+def loss_of_step(context: Context, loss: Any) -> Tensor:
+    """Return a reported loss as one finite number for each worker; a NaN never leads."""
+    own, shape = torch.as_tensor(loss).detach().double(), context.transport.batch
+    if own.numel() != math.prod(shape):
+        raise ValueError(
+            f"the loss that was reported has the shape {tuple(own.shape)}, and "
+            f"{context.method.average} needs one number of each worker; write "
+            "optimizer.report_loss(loss.mean())"
+        )
+    return own.nan_to_num(1e300, 1e300).reshape(shape)
+
+
+def squared_gradients(parameters: Sequence[Tensor], stacked: bool = False) -> Tensor | None:
+    """Return ``||g||^2``, for stacked workers one for each; None where there are no gradients."""
+    found = [local(p.grad).detach() for p in parameters if p.grad is not None]
+    dense = [g.coalesce().values() if g.is_sparse else g for g in found]
+    if not dense:
+        return None
+    if stacked:
+        norms = [torch.linalg.vector_norm(g.reshape(len(g), -1), dim=-1) for g in dense]
+    else:
+        half = [g for g in dense if arithmetic_dtype(g.dtype) != g.dtype]
+        full = [g for g in dense if arithmetic_dtype(g.dtype) == g.dtype]
+        norms = list(torch._foreach_norm(full)) if full else []
+        norms += torch._foreach_norm(half, 2, torch.float32) if half else []
+    together = torch.stack([norm.to(norms[0].device) for norm in norms]).double()
+    return together.square().sum(0)
+
+
+def with_step(sums: Tensor, value: Tensor) -> Tensor:
+    """Add the value of a step to a sum and a number of steps, ``batch + (2,)``, if it is finite.
+
+    That is decided on the device: reading the value would make the host wait.
+    """
+    one = torch.stack([value, torch.ones_like(value)], dim=-1)
+    return sums.to(one.device) + torch.where(value.isfinite().unsqueeze(-1), one, 0.0)

@@ -1,0 +1,175 @@
+"""Plan: whether a round is due, and every decision of it. It assigns nothing.
+
+Each decision is a function of the clock, the method and numbers that are the same bits on all ranks
+(contract C3); planning may gather such numbers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.profiler import record_function
+
+from consensus_opt.methods.averaging import Weighted
+from consensus_opt.methods.consensus_distance import Sketch, of_squares
+from consensus_opt.methods.control import Forecast, Outcome
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.state import Changes, State
+from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compression import Compression
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.transport import total
+
+
+class Spread(NamedTuple):
+    """For each worker: ``r^2 = ||x_m - x_C||^2``, ``lambda / r``, its sketch before and after."""
+
+    squared: Tensor
+    pushes: Tensor
+    before: Matrix
+    after: Matrix
+
+
+class Plan(NamedTuple):
+    """What a round will do.
+
+    Attributes:
+        clock: The step to which it belongs.
+        lr: The learning rate on which ranks have agreed.
+        pull: alpha.
+        push: lambda.
+        outcome: The control's decision: the number of exchanges.
+        matrices: One for each exchange; None for the mean over all workers.
+        weight: Of this worker in x_C, 1 on average; None where all count alike.
+        spread: Where the workers stand; None for methods that do not push.
+        changes: What ``Rounds`` assigns when it launches the round.
+    """
+
+    clock: int
+    lr: float
+    pull: float
+    push: float
+    outcome: Outcome
+    matrices: Sequence[MixingMatrix] | None
+    weight: Tensor | None
+    spread: Spread | None
+    changes: Changes
+
+
+def is_due(context: Context, state: State) -> bool:
+    """Tell whether a round comes with the next step."""
+    timing = context.method.timing
+    period = state.period.at(context.engine.lr()) if timing.uses_lr else state.period
+    due = timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
+    return state.clock + 1 >= due and context.transport.size > 1
+
+
+def plan(context: Context, state: State, x: Buckets) -> Plan:
+    """Decide on the round that begins from ``state``, whose period begins with it."""
+    method, lr = context.method, state.period.agreed_lr
+    peak, memory = max(lr, state.peak_lr), dict(state.memory)
+    changes: Changes = {"peak_lr": peak, "memory": memory, "has_common_past": True}
+    pull, push = _strengths(context, state, lr, peak)
+
+    measure = partial(_forecast, context, state, x, changes)
+    outcome = method.control.decide(state.clock, context.total_steps, measure, memory)
+    if outcome.distance is not None:  # it has measured: rank 0's decision is everybody's
+        every = gather_numbers(context.transport, [outcome.exchanges])
+        outcome = replace(outcome, exchanges=int(context.shards.gather(every[0])[0]))
+    matrices = method.average.matrices(context.transport.size, state.exchanges, outcome.exchanges)
+
+    weight = _weight(context, state, changes) if method.weighs_by else None
+    pushes = push > 0 or method.force.radius is not None
+    spread = _spread(context, x, matrices, pull, push) if pushes else None
+    if method.compress:
+        changes["compressed"] = owners = list(map(id, x.owners))
+        if state.compressed not in (None, owners) or len(state.compressions) != len(x):
+            changes["compressions"] = [Compression(method.compress) for _ in range(len(x))]
+    return Plan(state.clock, lr, pull, push, outcome, matrices, weight, spread, changes)
+
+
+def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[float, float]:
+    """Return alpha and lambda."""
+    force, at = context.method.force, (state.clock, context.total_steps, lr, peak)
+    if context.total_steps is None:
+        context.diagnostics.check_schedules(force, state.clock, lr, peak)
+    pull = force.pull.at(*at)
+    if force.radius is None:
+        return pull, force.push.at(*at)
+    return pull, pull * force.radius.at(*at) * state.drift.largest
+
+
+def _take(context: Context, state: State, what: str, changes: Changes) -> Tensor:
+    """Return the sum of "gradients" or "loss" with its number of steps; the next sum begins."""
+    taken: Tensor = getattr(state, what).clone()
+    changes[what] = torch.zeros_like(taken)
+    if what == "gradients":  # the pieces of a replica share them, and their sum counts
+        taken[..., 1] /= context.shards.size
+    return taken.expand(*context.transport.batch, 2)
+
+
+def _forecast(
+    context: Context, state: State, x: Buckets, changes: Changes, meter: Sketch
+) -> Forecast:
+    """Measure how far apart the workers are, and tell how far they will be."""
+    method = context.method
+    with record_function("consensus_opt::measure"):
+        wanted, sample = method.control.uses_gradients, [*x.sample().values()]
+        norms = _take(context, state, "gradients", changes) if wanted else None
+        rows, extra = meter.gather(sample, context.transport, state.clock, norms, context.shards)
+    return (of_squares(each, extra) for each in method.average.forecast(rows, state.exchanges))
+
+
+def _weight(context: Context, state: State, changes: Changes) -> Tensor:
+    """Return this worker's weight in x_C."""
+    transport, average = context.transport, cast(Weighted, context.method.average)
+    own = transport.of_worker(total(_take(context, state, average.by, changes), context.shards))
+    sums, steps = transport.gather(own).numpy().T
+    if not steps.any() and average.by == "loss":
+        raise ValueError(
+            f"{average} needs the training loss of each worker, and none was reported since "
+            "the last round; write optimizer.report_loss(loss) before optimizer.step(), or "
+            "give step() a closure"
+        )
+    measured = np.where(steps > 0, sums / np.maximum(steps, 1), np.inf)
+    weights = average.weights(np.nan_to_num(measured, nan=np.inf))
+    return context.own(torch.from_numpy(weights * len(weights)))
+
+
+def _spread(
+    context: Context, x: Buckets, matrices: Sequence[MixingMatrix] | None, pull: float, push: float
+) -> Spread:
+    """Find by sketches how far each worker is from x_C, before a bucket is sent."""
+    with record_function("consensus_opt::measure"):
+        rows, rounding = sketches(context, x)
+    centres = rows.mean(0, keepdims=True) if matrices is None else rows
+    for mixing in matrices or ():
+        centres = mixing.weights @ centres
+    context.diagnostics.check_radius(context.method.force, math.sqrt((centres**2).sum(1).mean()))
+    squared = torch.from_numpy(((centres - rows) ** 2).sum(1))
+    pushes = torch.where(squared > rounding, push / squared.sqrt(), 0.0)
+    return Spread(squared, pushes, rows, rows + (pull - pushes.numpy())[:, None] * (centres - rows))
+
+
+def sketches(context: Context, x: Buckets) -> tuple[Matrix, float]:
+    """Return a sketch of each worker, with the same signs in all rounds; a collective call.
+
+    Beside it is the largest squared distance that rounding alone can make, the mean over the
+    workers of ``sum (8 eps ||x||)^2``, with the machine epsilon of each dtype.
+    """
+    sample, transport = x.sample(), context.transport
+    rounding = torch.zeros(transport.batch, dtype=torch.float64, device=x.device)
+    for (_, dtype), values in sample.items():
+        norms = torch.linalg.vector_norm(values, dim=-1, dtype=torch.float64)
+        rounding += (8 * torch.finfo(dtype).eps * norms.to(rounding)) ** 2
+    beside = rounding.unsqueeze(-1)
+    rows, (limit,) = Sketch().gather([*sample.values()], transport, 0, beside, context.shards)
+    return rows, limit

@@ -1,0 +1,90 @@
+"""The state of rounds: all that a checkpoint holds of them.
+
+It is immutable. ``Rounds`` alone replaces it; others read it, and return what should change. Only
+tensors as large as the model (``kept``, ``compressions``, ``outer``) change in place, in a round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from consensus_opt.methods.drift import Drift
+from consensus_opt.rounds.kept import Kept
+from consensus_opt.transports.compression import Compression
+
+Changes: TypeAlias = dict[str, Any]
+"""New values for fields of the state."""
+NO_STEPS = torch.zeros(2, dtype=torch.float64, device="cpu")
+"""A sum over no steps, and their number."""
+
+
+class Period(NamedTuple):
+    """The step of the last round, the learning rate agreed on there, and this rank's own."""
+
+    last_round: int = 0
+    agreed_lr: float = 0.0
+    own_lr: float = 0.0
+
+    def at(self, lr: float) -> Period:
+        """Follow a rate that rises in a warm-up, by the same factor on all ranks."""
+        if lr <= self.own_lr:
+            return self
+        return Period(
+            self.last_round, lr * (self.agreed_lr / self.own_lr if self.own_lr else 1), lr
+        )
+
+
+class State(NamedTuple):
+    """What a worker remembers.
+
+    Attributes:
+        kept: Copies of the parameters by name: an outer "start", a "centre", a "snapshot".
+        clock: Calls of ``step()`` so far; all timing counts in it.
+        rounds: Rounds that were applied.
+        exchanges: Exchanges so far: the phase of a time-varying topology.
+        period: What the timing needs to tell the next round.
+        peak_lr: The largest learning rate of any round, for schedules.
+        workers: Number of workers.
+        worker: This worker among them.
+        has_common_past: Whether these workers have made a round together since the last reset.
+        memory: What the control remembers.
+        moved: Positions in the optimizer of the parameters that trained since the last round.
+        gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
+        loss: The same of the reported loss.
+        drift: How far local steps move a worker.
+        outer: The outer optimizer's "kind", parameter "group", and "values" by parameter.
+        compressions: References and residuals of each bucket.
+        compressed: The ``id`` of the parameters in those buckets; None after a load.
+        launched: The state from which the round in flight began; a resumed run repeats it.
+    """
+
+    kept: Kept
+    clock: int = 0
+    rounds: int = 0
+    exchanges: int = 0
+    period: Period = Period()
+    peak_lr: float = 0.0
+    workers: int | None = None
+    worker: int | None = None
+    has_common_past: bool = False
+    memory: Mapping[str, float] = {}
+    moved: frozenset[int] = frozenset()
+    gradients: Tensor = NO_STEPS
+    loss: Tensor = NO_STEPS
+    drift: Drift = Drift()
+    outer: dict[str, Any] | None = None
+    compressions: Sequence[Compression] = ()
+    compressed: Sequence[int] | None = None
+    launched: State | None = None
+
+    def reset(self) -> State:
+        """Return the state without what holds only for workers with a common past.
+
+        The peak learning rate and the size of the drift stay: DPPF's strengths follow from them.
+        """
+        drift = self.drift._replace(rows=None)
+        return self._replace(has_common_past=False, memory={}, drift=drift, compressions=())

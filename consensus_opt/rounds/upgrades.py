@@ -1,0 +1,44 @@
+"""Saved states of earlier releases are upgraded, one version at a time (contract C8).
+
+A new version adds one function to the table. It adds no key that a new optimizer's state dict would
+have: ``torch.distributed.checkpoint`` refuses a checkpoint that lacks a key of what it loads into.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+Saved: TypeAlias = dict[str, Any]
+
+
+def _from_8(saved: Saved) -> Saved:
+    """Version 9 names parameters, and saves what a round in flight was launched with."""
+    history, moved = saved["history"], list(map(str, saved["moved"]))
+    by = json.loads(history["compressed by"])
+    by = {"compress": None if by["compress"] == "None" else by["compress"], "text": by["average"]}
+    launched = saved["travelling"] and {"period": saved["period"], "moved": moved}
+    return saved | {
+        "moved": moved,
+        "travelling": launched and saved["travelling"] | launched,
+        "history": history | {"compressed by": json.dumps(by)},
+    }
+
+
+UPGRADES: dict[int, Callable[[Saved], Saved]] = {8: _from_8}
+"""From each version to the next."""
+VERSION = max(UPGRADES) + 1
+
+
+def upgrade(saved: Saved) -> Saved:
+    """Return a saved state in today's version; raise ``ValueError`` if no upgrade leads there."""
+    if saved["version"] not in (*UPGRADES, VERSION):
+        raise ValueError(
+            f"the checkpoint has consensus state of version {saved['version']}, and this release "
+            f"reads version {VERSION}; install the release that wrote it (versions from "
+            f"{min(UPGRADES)} on are upgraded)"
+        )
+    for version in range(saved["version"], VERSION):
+        saved = UPGRADES[version](saved)
+    return saved

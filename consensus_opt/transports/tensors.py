@@ -1,0 +1,87 @@
+"""How the values of a tensor lie in memory, and whether they can be averaged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+
+def local(tensor: Tensor) -> Tensor:
+    """Return this rank's piece of a DTensor; other tensors are whole."""
+    if not hasattr(tensor, "to_local"):
+        return tensor
+    with torch.no_grad():  # where it is the piece itself, and not a view of it
+        piece: Tensor = tensor.to_local()
+    return piece
+
+
+def in_memory_order(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
+    """Return a real view of the tensor whose axes, behind ``batch``, are in the order of memory."""
+    tensor = local(tensor).detach()
+    if tuple(tensor.shape[: len(batch)]) != batch:
+        raise ValueError(
+            f"a parameter has shape {tuple(tensor.shape)}, and StackedTransport{batch} needs one "
+            f"row a worker, the shape {batch} + (...); stack the workers' parameters first"
+        )
+    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    if real.is_contiguous():
+        return real
+    strides, axes = real.stride(), range(len(batch), real.dim())
+    return real.permute(*range(len(batch)), *sorted(axes, key=lambda axis: -strides[axis]))
+
+
+def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
+    """Return a 64-bit checksum for each worker; shape ``batch``."""
+    rows = in_memory_order(tensor, batch).reshape(*batch, -1).contiguous()
+    found = torch.zeros(batch, dtype=torch.int64, device=rows.device)
+    most = 1 << 16 if rows.device.type == "cpu" else 1 << 22  # launches cost more on a GPU
+    weights = torch.arange(1, 2 * min(most, rows.shape[-1]) + 1, 2, device=rows.device)
+    for part in torch.split(rows, len(weights), dim=-1):
+        bits = part.double().view(torch.int64)
+        bits = bits ^ (bits >> 32)  # round numbers differ in high bits alone, which a sum loses
+        found = found * 31 + (bits * weights[: part.shape[-1]]).sum(-1)
+    return found
+
+
+def overwrite(tensor: Tensor, values: Tensor) -> None:
+    """Copy values to a tensor of any strides; of an expanded one, one element stands for all."""
+    for axis, stride in enumerate(tensor.stride()):
+        if stride == 0 and tensor.shape[axis] > 1:
+            tensor, values = tensor.narrow(axis, 0, 1), values.narrow(axis, 0, 1)
+    tensor.copy_(values)
+
+
+def can_be_averaged(tensor: Tensor) -> bool:
+    """Tell whether numbers lie in memory one by one: not if sparse, nested, packed, in 8 bits."""
+    tensor = local(tensor)
+    own = type(tensor).__torch_dispatch__ == Tensor.__torch_dispatch__  # not of tensors inside it
+    eight = tensor.is_floating_point() and tensor.element_size() == 1  # without arithmetic
+    packed = tensor.is_nested or tensor.is_quantized
+    return tensor.layout == torch.strided and own and not packed and not eight
+
+
+def has_mean(tensor: Tensor) -> bool:
+    """Tell whether the mean of such tensors is one too: integers are counters and tables."""
+    return can_be_averaged(tensor) and (tensor.is_floating_point() or tensor.is_complex())
+
+
+def layout(tensor: Tensor, batch: tuple[int, ...] = ()) -> str:
+    """Write down what must be the same on all ranks for values to be in the same order."""
+    tensor = local(tensor)
+    strides = tensor.stride()
+    axes = [a for a, size in enumerate(tensor.shape) if size != 1 and a >= len(batch)]
+    order = sorted(axes, key=lambda axis: -strides[axis])
+    unusual = order != axes and tensor.numel() > 0
+    text = f"shape {tuple(tensor.shape)}, {tensor.dtype}"
+    return f"{text}, axes in memory {tuple(order)}" if unusual else text
+
+
+def distinct(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return the tensors without those that lie in the same memory as an earlier one."""
+    places: dict[object, Tensor] = {}
+    for tensor in tensors:
+        place = (local(tensor).data_ptr(), tensor.numel()) if tensor.numel() else None
+        places.setdefault(place or id(tensor), tensor)
+    return list(places.values())
