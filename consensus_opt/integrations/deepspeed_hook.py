@@ -11,41 +11,11 @@ import functools
 import inspect
 import sys
 import warnings
-from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from consensus_opt.integrations import deepspeed_block
-
-
-class _Finder:
-    """Lets the other finders find DeepSpeed, and wraps it after its module has run."""
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        if name != "deepspeed":
-            return None
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            spec: Any = (
-                finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
-            )
-            if spec is not None:
-                spec.loader = spec.loader and _Loader(spec.loader)
-                found: ModuleSpec = spec
-                return found
-        return None
-
-
-class _Loader:
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: Any) -> None:
-        module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        _wrap(module)
+from consensus_opt.integrations.import_hooks import after_import
 
 
 def _wrap(deepspeed: Any) -> None:
@@ -86,7 +56,4 @@ def _warn_of_unread_blocks(engine_class: Any) -> None:
     engine_class.__init__ = checked
 
 
-if "deepspeed" in sys.modules:
-    _wrap(sys.modules["deepspeed"])
-else:
-    sys.meta_path.insert(0, _Finder())
+after_import("deepspeed", _wrap)

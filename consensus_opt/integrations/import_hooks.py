@@ -1,0 +1,49 @@
+"""Runs a function once a library is imported, without importing it: that takes seconds."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from typing import Any
+
+
+def after_import(name: str, callback: Callable[[Any], None]) -> None:
+    """Call ``callback(module)`` now if the module is imported, and otherwise when it is."""
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _Finder(name, callback))
+
+
+class _Finder:
+    """Lets the other finders find the module, and wraps its loader."""
+
+    def __init__(self, name: str, callback: Callable[[Any], None]) -> None:
+        self._name, self._callback = name, callback
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if name != self._name:
+            return None
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec: Any = (
+                finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
+            )
+            if spec is not None:
+                spec.loader = spec.loader and _Loader(spec.loader, self._callback)
+                found: ModuleSpec = spec
+                return found
+        return None
+
+
+class _Loader:
+    def __init__(self, loader: Any, callback: Callable[[Any], None]) -> None:
+        self._loader, self._callback = loader, callback
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._callback(module)
