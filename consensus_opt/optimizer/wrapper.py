@@ -99,7 +99,7 @@ class Wrapper(torch.optim.Optimizer):
 
 def _unscale(optimizer: Wrapper, *_: Any) -> None:
     """Unscale gradients before the user's hooks see them, as GradScaler would itself."""
-    if optimizer._scaled is None and getattr(optimizer, "grad_scale", None) is not None:
+    if optimizer._scaled is None and vars(optimizer).get("grad_scale") is not None:
         optimizer._scaled = ScaledStep(optimizer, optimizer.inner)
         held = {id(p): p for group in optimizer.param_groups for p in group["params"]}
         optimizer._scaled.unscale(list(held.values()))

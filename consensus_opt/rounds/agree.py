@@ -29,7 +29,7 @@ from consensus_opt.rounds.state import State
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
-from consensus_opt.transports.tensors import has_mean, in_memory_order, layout
+from consensus_opt.transports.tensors import has_mean, in_memory_order, layout, probes
 
 _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
 
@@ -61,6 +61,7 @@ def agree(
     transport, diagnostics, is_step = context.transport, context.diagnostics, call is Call.STEP
     watches = diagnostics.watched is not None and (is_step or state.clock == 0)
     checks = call in (*_AVERAGING, Call.ENDED) and transport.size > 1
+    sent = list(chain(*sends))
     own = Header(
         fingerprint(parts.text),
         CALLS.index(call),
@@ -70,7 +71,9 @@ def agree(
         fingerprint(beside),
         diagnostics.changed(parts.x.rows) if watches else 0,
         diagnostics.pace.take(state.clock) if is_step else 0.0,
-        finite.count([*parts.x.tensors, *chain(*sends)]) if checks else 0,
+        finite.count(parts.x.tensors + sent, parts.probes + (sent and probes(sent)))
+        if checks
+        else 0,
     )
     mixing = _neighbourhood(context, state) if is_step and in_step else None
     if mixing is not None and isinstance(transport, PointToPoint) and transport.local_headers:

@@ -17,16 +17,17 @@ from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import describe
 from consensus_opt.rounds.inventory import Inventory
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.tensors import distinct, layout, local
+from consensus_opt.transports.tensors import distinct, layout, local, probes
 from consensus_opt.transports.transport import Transport
 
 
 class Participants(NamedTuple):
-    """The parameters of a round: their buckets, names, and the text that ranks compare."""
+    """The parameters of a round: buckets, names, the text that ranks compare, views to check."""
 
     x: Buckets
     names: set[str]
     text: str
+    probes: list[Tensor]
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,7 @@ class Context:
             "total_steps": self.total_steps,
             "join": self.join,
         }
-        return Participants(x, set(named), describe(same))
+        return Participants(x, set(named), describe(same), probes(x.tensors))
 
     def cut(self, tensors: Sequence[Tensor]) -> Buckets:
         """Cut tensors into messages of the transport."""

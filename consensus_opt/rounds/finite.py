@@ -16,16 +16,17 @@ from consensus_opt.transports.tensors import local
 
 
 @torch.no_grad()
-def count(tensors: Sequence[Tensor]) -> int:
+def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
     """Return the number of tensors with an infinity; one with a NaN counts twice.
 
-    Where all is finite, that takes one pass over memory and one wait for the device.
+    Where the ``probes``, views of the tensors, are finite, it is 0 after one wait for the device.
     """
-    found = list(map(local, tensors))
-    sums = [t.sum(dtype=torch.float32 if t.dtype == torch.float16 else None) for t in found]
-    if not sums or torch.stack([each.to(sums[0].device) for each in sums]).isfinite().all():
+    if not probes:
         return 0
-    return sum(2 if t.isnan().any() else int(t.isinf().any()) for t in found)
+    norms, device = torch._foreach_norm(list(probes)), probes[0].device
+    if torch.stack([n if n.device == device else n.to(device) for n in norms]).isfinite().all():
+        return 0
+    return sum(2 if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
 
 
 def check(
@@ -41,7 +42,8 @@ def check(
         return
     transport, least = context.transport, min(counts.values())
     if transport.batch:
-        counts = {m: count([tensor[m] for tensor in x.tensors]) for m in counts}
+        rows = {m: [tensor[m] for tensor in x.tensors] for m in counts}
+        counts = {m: count(own, own) for m, own in rows.items()}
         least = min(counts.values())
     ranks = sorted(rank for rank, number in counts.items() if number > least)
     text = (

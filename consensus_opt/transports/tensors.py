@@ -7,6 +7,8 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
+_SEARCHED_BYTES = 32 << 20
+
 
 def local(tensor: Tensor) -> Tensor:
     """Return this rank's piece of a DTensor; other tensors are whole."""
@@ -76,6 +78,21 @@ def layout(tensor: Tensor, batch: tuple[int, ...] = ()) -> str:
     unusual = order != axes and tensor.numel() > 0
     text = f"shape {tuple(tensor.shape)}, {tensor.dtype}"
     return f"{text}, axes in memory {tuple(order)}" if unusual else text
+
+
+def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return the views to search for NaN: all values, except in a large model on the CPU.
+
+    There a pass over memory takes a tenth of a round, and a matrix shows only its first row and
+    column. A gradient is an outer product, so that a NaN in a batch fills whole rows or columns.
+    """
+    found = [local(tensor).detach() for tensor in tensors]
+    is_large = sum(tensor.nbytes for tensor in found if tensor.is_cpu) > _SEARCHED_BYTES
+    views = []
+    for tensor in found:
+        is_matrix = tensor.is_cpu and tensor.dim() > 1
+        views += [tensor[:1], tensor[:, :1]] if is_large and is_matrix else [tensor]
+    return views
 
 
 def distinct(tensors: Iterable[Tensor]) -> list[Tensor]:

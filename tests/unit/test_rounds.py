@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from consensus_opt import AllReduce, ConsensusOptimizer, Every, Method, dppf, gossip_sgd, local_sgd
 from consensus_opt.methods.schedules import Constant
-from consensus_opt.rounds import reference
+from consensus_opt.rounds import finite, reference
 from consensus_opt.transports import SoloTransport
-from consensus_opt.transports.tensors import checksum
+from consensus_opt.transports.tensors import checksum, probes
 from tests.support.problems import random_rows, same, stacked
 
 START, OPTIMA = (random_rows(4, 30, seed, torch.float64) for seed in (0, 1))
@@ -102,6 +102,15 @@ def test_compression_names_what_it_needs_of_a_transport(method: Method) -> None:
 def test_checksums_tell_round_numbers_and_signs_apart() -> None:
     found = {int(checksum(torch.full((4096,), value))) for value in (0.0, 1.0, -1.0, 2.0, 0.5)}
     assert len(found) == 5
+
+
+def test_a_row_or_column_of_nan_is_found_in_a_large_matrix() -> None:
+    table = torch.zeros(9000, 1000)
+    for line in (table[1234], table[:, 567]):
+        assert finite.count([table], probes([table])) == 0
+        line.fill_(torch.nan)
+        assert finite.count([table], probes([table])) == 2
+        line.zero_()
 
 
 def test_a_simulated_worker_that_is_not_finite_is_named() -> None:
