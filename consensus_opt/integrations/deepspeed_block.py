@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from consensus_opt.methods import Method, recipes
 
@@ -43,7 +43,7 @@ _EXPECTED = {
 _NUMBERS = {"int": r"\d+(\.0)?|[\d.]+e\+?\d+", "float": r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?"}
 
 
-def _is_recipe(value: object) -> bool:
+def _is_recipe(value: object) -> TypeGuard[Callable[..., Method]]:
     return inspect.isfunction(value) and inspect.signature(value).return_annotation == "Method"
 
 
@@ -135,9 +135,10 @@ def at(config: Any, path: str) -> Any:
 
 def _recipe(name: object) -> Callable[..., Method]:
     """Find a recipe by ``getattr``, which also knows the names of earlier releases."""
-    recipe: Callable[..., Method] | None
+    if isinstance(name, Method):  # a configuration that is a dict can hold any method
+        return lambda: name
     recipe = getattr(recipes, re.sub("[- ]", "_", str(name).strip().lower()), None)
-    if recipe is None or not _is_recipe(recipe):
+    if not _is_recipe(recipe):
         raise ValueError(
             f"'method' in the {BLOCK!r} block is {name!r}; known are {', '.join(RECIPES)}; "
             'write for example "method": "dppf"'
@@ -184,7 +185,7 @@ def _typed(key: str, value: Any, annotation: str) -> Any:
         return SWITCHES[text]
     if "None" in types and text in ("none", "null", "false", "off", ""):
         return None
-    if kind is None or (kind == "Path" and text not in SWITCHES):
+    if kind is None or (kind == "Path" and isinstance(value, str | list) and text not in SWITCHES):
         return value
     if kind == "float" and not isinstance(value, bool) and isinstance(value, int | float):
         return value
