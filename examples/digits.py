@@ -1,5 +1,6 @@
 """A whole training in 60 lines: images of digits, on as many workers as a launcher starts.
 
+pip install scikit-learn    # for the images
 torchrun --nproc-per-node 4 examples/digits.py
 mpirun -n 4 python examples/digits.py
 """

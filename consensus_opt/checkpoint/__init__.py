@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import copy
 import os
+import warnings
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -64,7 +65,7 @@ def save(
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
-    state = _place(folder, optimizer.clock)
+    state, (number, files) = _place(folder, optimizer.clock), _file(model, optimizer)
     with optimizer.averaged():
         frozen = _write_shared(state, model.state_dict(), optimizer)
         mean = copy.deepcopy(others.state_dict())
@@ -76,9 +77,9 @@ def save(
             "optimizer": optimizer.state_dict(),
             "extra": extra,
         }
-        write(state / worker_name(transport.rank, _files(transport)), worker)
+        write(state / worker_name(number, files), worker)
     with raise_on_all_ranks(transport, f"complete {state}"):
-        write(state / _COMPLETE, _files(transport))
+        write(state / _COMPLETE, files)
     return state
 
 
@@ -104,11 +105,17 @@ def load(
     """
     _check(optimizer, "load")
     transport = optimizer.connect()
-    state = _find(folder, step, transport)
+    state, (number, files) = _find(folder, step, transport), _file(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
-        worker = _read_worker(state, transport.rank % saved, saved)
-        same = saved == _files(transport)
+        worker = _read_worker(state, number % saved, saved)
+        same = saved == files
+        if not same and _has_private(model, optimizer):
+            warnings.warn(
+                f"{state} has {saved} workers' files, and this job needs {files}: all ranks get "
+                "the experts of rank 0; checkpoint.members() returns those of each",
+                stacklevel=2,
+            )
         model_state.load_into(model, worker["model"] if same else read(state / _MEAN))
         others = worker["others" if same else "mean of others"]
         _others(model, optimizer).load_state_dict(others)
@@ -195,9 +202,23 @@ def _others(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.ParameterList
     return nn.ParameterList(parameter for parameter in held if id(parameter) not in own)
 
 
-def _files(transport: Transport) -> int:
-    """Return how many processes hold the workers."""
-    return 1 if transport.batch else transport.size
+def _file(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, int]:
+    """Return the number of this rank's file, and of all files; a collective call.
+
+    The ranks of a worker share one, unless they have tensors of their own.
+    """
+    transport = optimizer.transport
+    number, files = transport.rank, 1 if transport.batch else transport.size
+    for inside in transport.levels()[:-1]:
+        in_worker = bool(gather_numbers(inside, [_has_private(model, optimizer)]).any())
+        if gather_numbers(transport, [in_worker]).any():
+            number, files = number * inside.size + inside.rank, files * inside.size
+    return number, files
+
+
+def _has_private(model: nn.Module, optimizer: ConsensusOptimizer) -> bool:
+    parameters = list(model.parameters())
+    return len(optimizer.workers.inventory.named(parameters)) < len(parameters)
 
 
 def _place(folder: str | Path, step: int) -> Path:
@@ -255,6 +276,9 @@ def _check_readable(transport: Transport, **parts: Any) -> None:
             for name, part in parts.items():
                 check_readable(part, name)
     except RuntimeError as error:
-        if isinstance(error.__cause__, TypeError):
-            raise error.__cause__ from None
+        cause = error.__cause__
+        while isinstance(cause, RuntimeError):  # one for each level of the transport
+            cause = cause.__cause__
+        if isinstance(cause, TypeError):
+            raise cause from None
         raise

@@ -61,7 +61,15 @@ def of_replica(size: int, timeout: float) -> tuple[Any, Any]:
 def release(group: Any, pid: int) -> None:
     """Close a group that this process made and nobody uses any more, unless torch has done so."""
     if os.getpid() == pid and group in _TORCH._world.pg_map:
+        abort(group)
+
+
+def abort(group: Any) -> None:
+    """Close a group without waiting for its other ranks."""
+    if hasattr(group, "abort") or "nccl" in dist.get_backend_config(group):
         _TORCH._abort_process_group(group)  # destroy_process_group() warns, of hooks
+    else:  # torch 2.6 aborts only NCCL; gloo closes with the last reference
+        dist.destroy_process_group(group)
 
 
 def _assemble(store: Any, ranks: Sequence[int], timeout: float) -> None:

@@ -178,7 +178,7 @@ class TorchTransport(EngineTransport):
         group, self._group = self._group, None  # the last reference keeps connections open
         if group is not None:
             with suppress(Exception):
-                distributed_c10d._abort_process_group(group)
+                process_groups.abort(group)
 
 
 class _Work:

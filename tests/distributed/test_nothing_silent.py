@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import tempfile
 import warnings
 from functools import partial
 from typing import Any
@@ -26,6 +27,7 @@ from consensus_opt import (
     NotFiniteError,
     PeerError,
     RankMismatchError,
+    checkpoint,
     diloco,
     dppf,
     gossip_sgd,
@@ -107,6 +109,19 @@ def marked_experts_stay_unless_a_transport_is_given_for_them(rank: int) -> None:
     assert expert.tolist() == [rank] * 2
     wrap([expert], local_sgd(1), transport=TorchTransport(), broadcast=False).step()
     assert expert.tolist() == [1.5] * 2
+
+
+@CHECKS.add
+def experts_of_each_rank_of_a_machine_are_saved(rank: int) -> None:
+    model = mlp(rank)
+    model._ddp_params_and_buffers_to_ignore = ["2.weight"]
+    optimizer = wrap(model.parameters(), model=DDP(model), replica_size=2)
+    with tempfile.TemporaryDirectory() as own:
+        dist.broadcast_object_list(folder := [own])
+        checkpoint.save(folder[0], model, optimizer)
+        model[2].reset_parameters()
+        checkpoint.load(folder[0], model, optimizer)
+    assert same(model[2].weight, mlp(rank)[2].weight)
 
 
 @CHECKS.add

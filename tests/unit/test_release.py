@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -16,8 +17,7 @@ import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = (ROOT / "consensus_opt", ROOT / "consensus_opt" / "integrations")  # the second is a link
-MODULES = {path.relative_to(ROOT).as_posix() for each in FOLDERS for path in each.rglob("*.py")}
+MODULES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.py")}
 
 RECIPES = ROOT / "consensus_opt" / "methods" / "recipes.py"
 SOURCES = " ".join(RECIPES.read_text().split())
@@ -26,8 +26,16 @@ SOURCES = " ".join(RECIPES.read_text().split())
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("dist")
-    command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, ROOT]
+    """Built from a tree as a ZIP or a clone on Windows has it: each link is a text file."""
+    folder, tree = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("tree")
+    shutil.copytree(ROOT / "consensus_opt", tree / "consensus_opt", symlinks=True)
+    for name in ("pyproject.toml", "README.md", "LICENSE", "integrations"):
+        shutil.copy(ROOT / name, tree, follow_symlinks=False)
+    for link in [path for path in tree.rglob("*") if path.is_symlink()]:
+        target = os.readlink(link)
+        link.unlink()
+        link.write_text(target)
+    command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, tree]
     subprocess.run(command, check=True, capture_output=True, timeout=200)
     return folder
 
