@@ -11,12 +11,17 @@ workers are equal to their mean.
 
 from __future__ import annotations
 
+import copy
 import math
+import os
+import secrets
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
+from consensus_opt.integrations.replicas import Replicas
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 
@@ -29,19 +34,24 @@ except ImportError as error:
         "'consensus-opt[lightning]'"
     ) from error
 
+_WORKERS = "consensus_workers"
+"""In a checkpoint and in its workers' files: the name that it was saved by, and a random mark."""
+
 
 class ConsensusStrategy(DDPStrategy):
-    """A ``DDPStrategy`` for workers that take local steps; models stay without DDP.
+    """A ``DDPStrategy`` for workers that take local steps.
 
     Args:
         method: What the workers do, for example ``dppf(period=4)``.
-        consensus: Further arguments of ConsensusOptimizer; ``total_steps`` is the Trainer's number
-            of steps unless it is given.
+        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": 8}``;
+            ``total_steps`` is the Trainer's number of steps unless it is given.
         **kwargs: DDPStrategy's own.
     """
 
     optimizers: Any
     lightning_module: Any
+    model: Any
+    _ddp_kwargs: dict[str, Any]
 
     def __init__(
         self, method: Method, consensus: Mapping[str, Any] | None = None, **kwargs: Any
@@ -50,21 +60,24 @@ class ConsensusStrategy(DDPStrategy):
         self._method, self._consensus = method, dict(consensus or {})
         self._evaluation = ExitStack()
         self._loaded_from: Any = None
+        self._load_options: dict[str, Any] = {}
+        self._replicas = Replicas({})
 
     def configure_ddp(self) -> None:
-        """Leave the model as it is, with local gradients."""
+        """Put the model in DDP only where a worker has several ranks, and over those alone."""
+        if self._replicas.group is None:
+            self._replicas = Replicas(self._consensus)
+        if self._replicas.group is not None:
+            has_hook = self._ddp_comm_hook is not None
+            self._ddp_kwargs = self._replicas.ddp_options(self._ddp_kwargs, has_hook)
+            self.model = self._setup_model(self.model)
 
     def setup_optimizers(self, trainer: Any) -> None:
         super().setup_optimizers(trainer)
         steps = trainer.estimated_stepping_batches
         known = {"total_steps": int(steps)} if 0 < steps < math.inf else {}
         options = {"model": self.lightning_module, **known, **self._consensus}
-        self.optimizers = [
-            each
-            if isinstance(each, ConsensusOptimizer)
-            else ConsensusOptimizer(each, self._method, **options)
-            for each in self.optimizers
-        ]
+        self.optimizers = [self._replicas.wrap(o, self._method, options) for o in self.optimizers]
 
     @property
     def precision_plugin(self) -> Any:
@@ -111,41 +124,60 @@ class ConsensusStrategy(DDPStrategy):
         """Return the mean model; collective, as Lightning calls it on all ranks."""
         self._evaluation.close()  # a checkpoint at the end of validation has each worker's own too
         with self.averaged():
-            state = super().lightning_module_state_dict()
-            return {key: value.clone() for key, value in state.items()}
+            state: dict[str, Any] = super().lightning_module_state_dict()
+            return copy.deepcopy(state)  # tied weights stay one tensor
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
-        """Save the checkpoint on rank 0, and on each rank what is its own."""
-        super().save_checkpoint(checkpoint, filepath, storage_options)
-        if "optimizer_states" in checkpoint and self._wrapped():
+        """Save the checkpoint on rank 0, and each worker's own state beside it."""
+        if "optimizer_states" in checkpoint and (optimizers := self._wrapped()):
+            # The path may have a metric in it, in which ranks differ.
+            path, mark = self.broadcast((str(filepath), secrets.token_hex(8)))
+            checkpoint = {**checkpoint, _WORKERS: [os.path.basename(path), mark]}
+            model, transport = self.lightning_module, optimizers[0].connect()
             own = {
-                "state_dict": super().lightning_module_state_dict(),
+                "state_dict": worker_checkpoints.own_state(model, optimizers, transport),
                 "optimizer_states": [each.state_dict() for each in self.optimizers],
                 "precision": self.precision_plugin.state_dict(),
+                _WORKERS: checkpoint[_WORKERS],
             }
-            self.checkpoint_io.save_checkpoint(own, self._own_place(filepath), storage_options)
+            if worker_checkpoints.is_writer(transport):
+                self.checkpoint_io.save_checkpoint(own, self._own_place(path), storage_options)
+            self.barrier()  # a checkpoint that exists has all its workers
+        super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
         """Load a checkpoint, and remember which one it is."""
         self._loaded_from = checkpoint_path
-        return super().load_checkpoint(checkpoint_path, weights_only)
+        # Lightning 2.5 does not have the argument.
+        self._load_options = {} if weights_only is None else {"weights_only": weights_only}
+        with allowing_numpy():
+            return super().load_checkpoint(checkpoint_path, **self._load_options)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Load this worker's own optimizers and model, or worker 0's and the mean."""
-        super().load_optimizer_state_dict(checkpoint)
-        if not self._wrapped():
-            return
-        place = self._own_place(self._loaded_from)
-        try:
-            own = self.checkpoint_io.load_checkpoint(place, weights_only=True)
-        except FileNotFoundError:
-            worker_checkpoints.warn(place)
-            return
-        super().load_optimizer_state_dict(own)
-        self.lightning_module.load_state_dict(own["state_dict"])
-        self.precision_plugin.load_state_dict(own["precision"])
+        own = self._read_own(checkpoint.get(_WORKERS)) if self._wrapped() else None
+        if own is not None:
+            model = self.lightning_module
+            worker_checkpoints.load_own_state(model, own["state_dict"], strict=model.strict_loading)
+            if own["precision"]:
+                self.precision_plugin.load_state_dict(own["precision"])
+        super().load_optimizer_state_dict(own or checkpoint)
+
+    def _read_own(self, saved_as: list[str] | None) -> Any:
+        """Read this worker's file, also for a link to the checkpoint or a renamed copy of it."""
+        given = self.broadcast(str(self._loaded_from))
+        paths = [os.path.realpath(given), given] if os.path.islink(given) else [given]
+        if saved_as is not None:
+            paths += [os.path.join(os.path.dirname(path), saved_as[0]) for path in paths]
+        for place in map(self._own_place, dict.fromkeys(paths)):
+            with suppress(FileNotFoundError), allowing_numpy():
+                own = self.checkpoint_io.load_checkpoint(place, **self._load_options)
+                if own.get(_WORKERS) == saved_as:
+                    return own
+        worker_checkpoints.warn(f"{self._own_place(paths[0])} that was saved with this checkpoint")
+        return None
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint with all workers' own."""
@@ -154,7 +186,6 @@ class ConsensusStrategy(DDPStrategy):
             self.checkpoint_io.remove_checkpoint(f"{filepath}.workers")
 
     def _own_place(self, filepath: Any) -> str:
-        filepath = self.broadcast(str(filepath))  # it may have a metric in its name
         return f"{filepath}.workers/{worker_checkpoints.name(self._wrapped()[0].transport)}"
 
 

@@ -2,6 +2,7 @@
 
 Beside a checkpoint of the mean model, which a framework writes, lies a file for each worker. It
 lets a run of the same size go on with the same bits; one of another size starts from the mean.
+Frozen tensors that all workers have alike are left to the framework's checkpoint or the base model.
 Engines that save their replicas themselves have a folder for each, and a note how many there are:
 folders of an older run of more workers may still lie beside them.
 """
@@ -9,11 +10,17 @@ folders of an older run of more workers may still lie beside them.
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
-from consensus_opt.checkpoint import read, worker_name, write
+from torch import nn
+
+from consensus_opt.checkpoint import model_state, read, worker_name, write
+from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports import Transport
+from consensus_opt.transports.hierarchical import HierarchicalTransport
+from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 
 
 class Stateful(Protocol):
@@ -29,23 +36,87 @@ def name(transport: Transport) -> str:
     return worker_name(transport.rank, transport.size)
 
 
+def is_writer(transport: Transport) -> bool:
+    """Return whether this rank is the first of its worker."""
+    return not isinstance(transport, HierarchicalTransport) or transport.inside.rank == 0
+
+
 def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
-    """Write this worker's file: complete or not at all. It sends no message."""
-    Path(folder).mkdir(parents=True, exist_ok=True)
-    state = {key: part.state_dict() for key, part in parts.items()}
-    write(Path(folder, name(transport)), state)
+    """Write each worker's file, complete or not at all; collective."""
+    optimizers = [part for part in parts.values() if isinstance(part, ConsensusOptimizer)]
+    state = {
+        key: own_state(part, optimizers, transport)
+        if isinstance(part, nn.Module) and optimizers
+        else part.state_dict()
+        for key, part in parts.items()
+    }
+    with raise_on_all_ranks(transport, f"write {folder}"):
+        if is_writer(transport):
+            Path(folder).mkdir(parents=True, exist_ok=True)
+            write(Path(folder, name(transport)), state)
+            for file in Path(folder).glob("worker-*-of-*.pt"):
+                if not file.match(f"*-of-{transport.size}.pt"):  # of the checkpoint just replaced
+                    file.unlink(missing_ok=True)
 
 
-def load(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> bool:
-    """Read this worker's file; without one, warn that it starts from the mean, and return False."""
+def load(
+    folder: str | Path,
+    transport: Transport,
+    parts: dict[str, Stateful],
+    load_mean: Callable[[], None] = lambda: None,
+    reader: Callable[[Path], Any] = read,
+) -> bool:
+    """Read this worker's file; without one, warn that it starts from the mean, and return False.
+
+    The framework has loaded its checkpoint before. ``load_mean`` loads what that may have missed,
+    and is called only if the worker's file does not make up for it.
+    """
     place = Path(folder, name(transport))
     if not place.exists():
         warn(place)
+        load_mean()
         return False
-    state = read(place)
+    state = reader(place)
     for key, part in parts.items():
-        part.load_state_dict(state[key])
+        if isinstance(part, nn.Module):
+            load_own_state(part, state[key], load_mean)
+        elif key in state or isinstance(part, ConsensusOptimizer):  # a scaler may be new
+            part.load_state_dict(state[key])
     return True
+
+
+def own_state(
+    model: nn.Module, optimizers: Iterable[ConsensusOptimizer], transport: Transport
+) -> dict[str, Any]:
+    """Return a model's state dict without the frozen tensors of all workers; collective."""
+    keep = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
+    for optimizer in optimizers:
+        held = (p for group in optimizer.param_groups for p in group["params"])
+        keep += [p for p in held if p.requires_grad or p in optimizer.state]
+    state = model.state_dict()
+    return model_state.omit(state, model_state.common(state, transport, keep))
+
+
+def load_own_state(
+    model: nn.Module,
+    state: dict[str, Any],
+    load_mean: Callable[[], None] = lambda: None,
+    strict: bool = True,
+) -> None:
+    """Load what :func:`own_state` returned into a model that holds the frozen tensors."""
+    saved = dict(state)
+    if model_state.fill(state, model.state_dict()):
+        load_mean()
+        state.update(saved)
+        if changed := model_state.fill(state, model.state_dict()):
+            warnings.warn(
+                f"{len(changed)} frozen tensors, such as {changed[0]!r}, differ from those of the "
+                "run that saved, and the checkpoint does not restore them; to continue that run, "
+                "build the model from the same base, in the same dtype",
+                stacklevel=2,
+            )
+    model_state.resize_buffers(model, state)
+    model.load_state_dict(model_state.renamed(state, model), strict=strict)
 
 
 def warn(place: object) -> None:

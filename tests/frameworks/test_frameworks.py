@@ -1,6 +1,6 @@
 """Hugging Face Trainer, Accelerate and Lightning: a tiny ViT trained with each on two real ranks.
 
-All checks run in one job (frameworks_worker.py), because the frameworks take seconds to import.
+All checks run in one job (worker.py, resuming.py): the frameworks take seconds to import.
 The oracle is what the workers held after each step: checkpoints and evaluations are of their mean,
 and a resumed run holds the same bits.
 """
@@ -19,6 +19,7 @@ from torch import Tensor
 from benchmarks import launchers
 from consensus_opt import StackedTransport, local_sgd
 from consensus_opt.integrations import worker_checkpoints
+from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results
 from tests.support.harness import error_of
 from tests.support.launchers import launch
 from tests.support.problems import mlp, same
@@ -30,6 +31,11 @@ CHECKS = (
     "scaler_under_accelerate",
     "wrappers_around_wrappers",
     "lightning",
+    "folders_trainer",
+    "folders_accelerate",
+    "folders_lightning",
+    "frozen_bases",
+    "merging_layers",
 )
 
 Results = dict[str, list[Any]]
@@ -41,12 +47,6 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Results:
     folder = str(tmp_path_factory.mktemp("frameworks"))
     reports = launch("torchrun", 2, "tests.frameworks.worker", [folder, *CHECKS], timeout=280)
     return {name: [r[name] for r in reports] for name in CHECKS}
-
-
-def results(two: Results, name: str) -> list[Any]:
-    failed = [f"rank {m}: {text}" for m, (passed, text) in enumerate(two[name]) if not passed]
-    assert not failed, "\n".join(failed)
-    return [value for _, value in two[name]]
 
 
 def mean_after(ranks: list[Any], step: int) -> Tensor:
@@ -93,6 +93,35 @@ def test_a_run_resumed_from_a_checkpoint_between_rounds_has_the_same_bits(
 def test_the_checkpoint_loads_into_a_plain_model_and_is_the_mean(two: Results, name: str) -> None:
     ranks = results(two, name)
     torch.testing.assert_close(ranks[0]["half"], mean_after(ranks, HALF))
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+@pytest.mark.parametrize("kind", ["link", "copy", "compiled", "released"])
+def test_each_worker_resumes_from_its_own_state(two: Results, name: str, kind: str) -> None:
+    for rank in results(two, f"folders_{name}"):
+        assert_resumed(rank[kind], rank["whole"], atol=1e-5 if kind == "released" else 0)
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_workers_do_not_save_a_frozen_base(two: Results, name: str) -> None:
+    first, second = results(two, f"folders_{name}")[0]["bytes"]
+    assert first + second < 20_000  # the base has 80,000
+
+
+def test_a_frozen_base_comes_from_the_checkpoint_or_is_checked(two: Results) -> None:
+    for rank in results(two, "frozen_bases"):
+        for kind in ("lora", "probe"):
+            weights, told = rank[f"{kind} again"]
+            assert same(weights, rank[kind][0])
+            assert not told
+        assert "build the model from the same base" in rank["other base"][1][0]
+
+
+@pytest.mark.parametrize("name", ["trainer", "accelerate"])
+def test_layers_that_merge_in_eval_keep_their_frozen_weight(two: Results, name: str) -> None:
+    ranks = [rank[name] for rank in results(two, "merging_layers")]
+    assert_local_sgd(ranks, replica_size=1)
+    assert all(rank["base moved"] < 1e-5 for rank in ranks)
 
 
 def test_trainer_counts_optimizer_steps_and_evaluates_the_mean_model(two: Results) -> None:

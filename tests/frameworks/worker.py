@@ -7,6 +7,7 @@ Each check trains the tiny ViT as a user would; test_frameworks.py says what sho
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import shutil
@@ -22,11 +23,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt import Method, dppf, local_sgd
+from tests.frameworks import resuming
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
 from tests.support.vit import HALF, PERIOD, STEPS, Images, loss_on, vit
 
-CHECKS = Checks()
+CHECKS = Checks(resuming.CHECKS)
 RANK = int(os.environ["RANK"])
 METHODS: dict[str, Method] = {
     "local_sgd": local_sgd(PERIOD),
@@ -428,6 +430,7 @@ def lightning(folder: Path) -> dict[str, Any]:
 
 
 def main(folder: str, *names: str) -> None:
+    gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     report(

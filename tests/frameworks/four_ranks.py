@@ -1,0 +1,195 @@
+"""What four ranks run for test_four_ranks.py: workers of two ranks, with DDP and with DeepSpeed.
+
+torchrun --nproc-per-node 4 -m tests.frameworks.four_ranks FOLDER CHECK [CHECK ...]
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import sys
+import warnings
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import accelerate
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file
+from transformers import Trainer
+
+from consensus_opt import local_sgd
+from consensus_opt.integrations.accelerate import Accelerator
+from consensus_opt.integrations.deepspeed import mean_state_dict
+from consensus_opt.integrations.huggingface import ConsensusTrainer
+from tests.frameworks.loops import LOOPS, SAVED, Net, arguments, data, sgd
+from tests.support.launchers import Checks, attempt, report
+from tests.support.vit import PERIOD, Images, loss_on, vit
+
+CHECKS = Checks()
+PAIRS = {"replica_size": 2, "timeout": 60}
+OURS = {"method": local_sgd(PERIOD), "consensus": PAIRS}
+BLOCK = {"method": "local_sgd", "period": PERIOD, "total_steps": "auto", **PAIRS}
+FIRST_IS_BEST = {
+    "load_best_model_at_end": True,
+    "metric_for_best_model": "eval_loss",
+    "greater_is_better": True,
+    "save_total_limit": 1,
+}
+
+
+def replicas(name: str, folder: Path) -> dict[str, Any]:
+    def loop(*given: Any, **changes: Any) -> Any:
+        model = Net()
+        model.register_buffer("statistics", torch.ones(3))  # DDP broadcasts it in each pass
+        return LOOPS[name](model, *given, **OURS | changes)
+
+    return {
+        "whole": loop(folder),
+        "again": loop(folder / "again", str(folder / SAVED)),
+        "files": sorted(file.name for file in folder.glob(f"{SAVED}*/worker-*")),
+        "refused": attempt(lambda: loop(folder, consensus={"replica_size": 3}))[1],
+    }
+
+
+@CHECKS.add
+def one_trainer(folder: Path) -> dict[str, Any]:
+    """The same Trainer evaluates, trains, and then goes back to a checkpoint."""
+    model, seen = Net(), {}
+    given = arguments(folder), None, data(), data(1)
+    trainer = ConsensusTrainer(model, *given, optimizers=sgd(model), **OURS)
+    trainer.evaluate()
+    for name, resume in ("whole", None), ("again", str(folder / SAVED)):
+        seen[name] = model.head.seen = Net().head.seen
+        trainer.train(resume)
+    return seen
+
+
+def config(folder: Path, stage: int, block: Any, gather: bool = True, **more: Any) -> str:
+    automatic = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_clipping")
+    values = dict.fromkeys((*automatic, "gradient_accumulation_steps"), "auto") | more
+    values["zero_optimization"] = {
+        "stage": stage,
+        "reduce_bucket_size": 1000,
+        "stage3_param_persistence_threshold": 0,
+        "stage3_gather_16bit_weights_on_model_save": gather,
+    }
+    folder.mkdir(exist_ok=True)
+    file = folder / f"{dist.get_rank()}.json"
+    file.write_text(json.dumps(values | ({"consensus": block} if block else {})))
+    return str(file)
+
+
+def zero_trainer(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
+    class Mine(ConsensusTrainer if ours else Trainer):
+        def create_optimizer(self, model: Any = None) -> Any:
+            self.optimizer = self.optimizer or sgd(self.model)[0]
+            return self.optimizer
+
+    def train(place: Path, resume: str | None = None) -> Any:
+        file, model = config(folder, stage, None if ours else BLOCK, gather=not ours), Net()
+        given = arguments(place, deepspeed=file, **({} if resume else FIRST_IS_BEST))
+        trainer = Mine(model, given, None, data(), data(1), **(OURS if ours else {}))
+        trainer.train(resume)
+        trainer.evaluate()
+        trainer.save_model(str(place / "final"))
+        dist.barrier()
+        return model.head.seen | {"total_steps": trainer.optimizer.total_steps}
+
+    def exported(place: Path) -> Any:
+        shards = ours and stage == 3
+        state = mean_state_dict(place) if shards else load_file(place / "model.safetensors")
+        return state["head.weight"]
+
+    return {
+        "whole": train(folder),
+        "kept": [place.name for place in folder.glob("checkpoint-*")],
+        "exported": [exported(folder / name) for name in (SAVED, "final")],
+        "again": train(folder / "again", str(folder / SAVED)),
+    }
+
+
+def zero_accelerate(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
+    def train(place: Path, resume: str | None = None) -> Any:
+        accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+        file = config(folder, stage, None if ours else BLOCK, gradient_clipping=0.0)
+        plugin = accelerate.DeepSpeedPlugin(file, zero3_init_flag=False)
+        accelerate.PartialState(cpu=True).distributed_type = accelerate.DistributedType.DEEPSPEED
+        make = partial(Accelerator, **OURS) if ours else accelerate.Accelerator
+        accelerator = make(deepspeed_plugin=plugin)
+        seen = LOOPS["accelerate"](Net(), place, resume, accelerator=accelerator)
+        assert accelerator._models[0].zero_optimization_stage() == stage
+        return seen
+
+    return {"whole": train(folder), "again": train(folder / "again", str(folder / SAVED))}
+
+
+@CHECKS.add
+def zero_pretrained(folder: Path) -> dict[str, Any]:
+    """``from_pretrained`` shards the model at stage 3; the JSON names optimizer and scheduler."""
+    from transformers.integrations.deepspeed import unset_hf_deepspeed_config
+
+    unset_hf_deepspeed_config()
+    kind, test = type(vit()), Images(8, seed=1)
+    vit().save_pretrained(folder / "base")
+    dist.barrier()
+    steps = dict.fromkeys(("warmup_max_lr", "warmup_num_steps", "total_num_steps"), "auto")
+    optimizer = {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}}
+    scheduler = {"type": "WarmupDecayLR", "params": steps}
+    file = config(folder, 3, BLOCK, optimizer=optimizer, scheduler=scheduler)
+    short = {"max_steps": 4, "gradient_accumulation_steps": 1, "warmup_steps": 2}
+    given = arguments(folder, deepspeed=file, per_device_eval_batch_size=2, **short)
+    trainer = Trainer(kind.from_pretrained(folder / "base"), given, None, Images(), test)
+    trainer.train()
+    unset_hf_deepspeed_config()
+    return {
+        "rounds": trainer.optimizer.rounds,
+        "evaluated": trainer.state.log_history[0]["eval_loss"],
+        "exported": loss_on(kind.from_pretrained(folder / SAVED), test),
+    }
+
+
+@CHECKS.add
+def zero_other_blocks(folder: Path) -> dict[str, Any]:
+    def train(kind: Any, block: Any, **ours: Any) -> Any:
+        given = arguments(folder, deepspeed=config(folder, 1, block), max_steps=2)
+        trainer = kind(Net(), given, None, data(), data(1), **ours)
+        trainer.train()
+        return type(trainer).__name__, trainer.model.head.seen["weights"][-1]
+
+    def without_deepspeed() -> str:
+        accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+        plugin = accelerate.DeepSpeedPlugin(config(folder, 1, BLOCK))
+        with warnings.catch_warnings(record=True) as caught:
+            accelerate.Accelerator(cpu=True, deepspeed_plugin=plugin)
+        return " ".join(str(each.message) for each in caught)
+
+    return {
+        "unread": without_deepspeed(),
+        "none": train(Trainer, None),
+        "disabled": train(Trainer, BLOCK | {"enabled": False}),
+        "no method": attempt(lambda: train(ConsensusTrainer, None))[1],
+        "two methods": attempt(lambda: train(ConsensusTrainer, BLOCK, **OURS))[1],
+    }
+
+
+CHECKS.update({name: partial(replicas, name) for name in LOOPS})
+CHECKS.update(
+    (f"{check.__name__}_{stage}_{whose}", partial(check, stage, whose == "ours"))
+    for check in (zero_trainer, zero_accelerate)
+    for stage in range(4)
+    for whose in ("ours", "theirs")
+)
+
+
+def main(folder: str, *names: str) -> None:
+    gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
+    dist.init_process_group("gloo")
+    warnings.filterwarnings("error", category=UserWarning, module="consensus_opt")
+    found = {name: attempt(partial(CHECKS[name], Path(folder, name))) for name in names}
+    report(dist.get_rank(), found)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

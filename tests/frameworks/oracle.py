@@ -1,0 +1,50 @@
+"""Local SGD in plain torch, on the batches that the ranks of ``loops.py`` recorded."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tests.support.vit import HALF, PERIOD, STEPS
+
+LR, MOMENTUM, ACCUMULATE = 0.05, 0.5, 2
+
+
+def loss_of(weight: Tensor, x: Tensor) -> Tensor:
+    return (x @ weight.T - x[:, :3]).square().mean()
+
+
+def assert_local_sgd(ranks: list[Any], replica_size: int) -> None:
+    """Each rank trained with its worker's weights, and evaluated the mean of all workers."""
+    assert not torch.equal(ranks[0]["inputs"][0], ranks[1]["inputs"][0])
+    weights = ranks[0]["weights"][0].repeat(len(ranks) // replica_size, 1, 1).requires_grad_()
+    optimizer, means = torch.optim.SGD([weights], LR, MOMENTUM), []
+    for step in range(1, STEPS + 1):
+        optimizer.zero_grad()
+        for rank, seen in enumerate(ranks):
+            for batch in range((step - 1) * ACCUMULATE, step * ACCUMULATE):
+                own = weights[rank // replica_size]
+                torch.testing.assert_close(seen["weights"][batch], own)
+                (loss_of(own, seen["inputs"][batch]) / ACCUMULATE / replica_size).backward()
+        optimizer.step()
+        if step % PERIOD == 0:
+            weights.data[:] = weights.data.mean(0)
+        if step % HALF == 0:
+            means.append(weights.data.mean(0))
+    for seen in ranks:
+        torch.testing.assert_close(seen["evaluated"][:2], means)
+
+
+def assert_resumed(again: Any, whole: Any, atol: float = 0.0) -> None:
+    """A rank went through the same weights as in the second half of the whole run."""
+    rest = whole["weights"][HALF * ACCUMULATE :]
+    torch.testing.assert_close(again["weights"], rest, rtol=0, atol=atol)
+
+
+def results(job: dict[str, list[Any]], name: str) -> list[Any]:
+    """Return what each rank saw in a check; fail with the traceback where it raised."""
+    failed = [f"rank {m}: {text}" for m, (passed, text) in enumerate(job[name]) if not passed]
+    assert not failed, "\n".join(failed)
+    return [value for _, value in job[name]]

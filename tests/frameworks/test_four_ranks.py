@@ -1,0 +1,71 @@
+"""Workers of two ranks under Trainer, Accelerate and Lightning, with DDP and with ZeRO: one job."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Any
+
+import pytest
+import torch
+
+from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results
+from tests.support.launchers import launch
+from tests.support.vit import HALF, STEPS
+
+FRAMEWORKS = ["trainer", "accelerate", "lightning"]
+WAYS = ["0_theirs", "1_ours", "2_theirs", "3_theirs", "3_ours"]
+"""ZeRO's stage, and whose class is used: theirs with the block, or ours with ``method=``."""
+ZERO = [f"zero_{name}_{way}" for name in FRAMEWORKS[:2] for way in WAYS]
+RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspeed) for n in ZERO)]
+
+
+@pytest.fixture(scope="module")
+def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
+    checks = [*FRAMEWORKS, "one_trainer"]
+    checks += [*ZERO, "zero_pretrained", "zero_other_blocks"] if find_spec("deepspeed") else []
+    folder = str(tmp_path_factory.mktemp("four"))
+    reports = launch("torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], timeout=280)
+    return {name: [report[name] for report in reports] for name in checks}
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_workers_accumulate_train_evaluate_the_mean_and_resume(four: Any, name: str) -> None:
+    ranks = results(four, name)
+    assert_local_sgd([rank["whole"] for rank in ranks], replica_size=2)
+    for rank in ranks:
+        assert_resumed(rank["again"], rank["whole"])
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_each_worker_has_one_file_and_its_size_divides_the_ranks(four: Any, name: str) -> None:
+    for rank in results(four, name):
+        assert rank["files"] == ["worker-0-of-2.pt", "worker-1-of-2.pt"]
+        assert "replica_size is 3, and has to divide the number of ranks, 4" in rank["refused"]
+
+
+@pytest.mark.deepspeed
+@pytest.mark.parametrize("way", WAYS)
+def test_trainer_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> None:
+    for rank in results(four, f"zero_trainer_{way}"):
+        best, _, at_the_end = rank["whole"]["evaluated"]
+        torch.testing.assert_close([at_the_end, *rank["exported"]], [best] * 3)
+        assert rank["kept"] == [f"checkpoint-{HALF}"]
+        assert rank["whole"]["total_steps"] == rank["again"]["total_steps"] == STEPS
+
+
+@pytest.mark.deepspeed
+def test_a_model_that_from_pretrained_shards_is_exported_as_evaluated(four: Any) -> None:
+    for rank in results(four, "zero_pretrained"):
+        assert rank["rounds"] == 1
+        assert rank["exported"] == pytest.approx(rank["evaluated"], rel=1e-5)
+
+
+@pytest.mark.deepspeed
+def test_without_the_block_trainer_is_left_alone_and_ours_needs_one_method(four: Any) -> None:
+    ranks = results(four, "zero_other_blocks")
+    for rank in ranks:
+        assert rank["none"][0] == "Trainer"
+        assert all(torch.equal(rank[key][1], ranks[0]["none"][1]) for key in ("none", "disabled"))
+        assert "block is not read" in rank["unread"]
+        assert "TypeError: there is no method" in rank["no method"]
+        assert "describe the method in only one of the two places" in rank["two methods"]
