@@ -19,8 +19,8 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
-from benchmarks.launch import Worker, launch
-from benchmarks.measuring import Action, among_ranks, medians, write_json
+from benchmarks.common.measuring import Action, among_ranks, medians, write_json
+from benchmarks.train.launch import Worker, launch
 from consensus_opt.topology import MixingMatrix, Ring
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Stream, transfers

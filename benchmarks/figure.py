@@ -11,7 +11,9 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from benchmarks import race_report, store, valley_report
+from benchmarks.common import store
+from benchmarks.race import report as race_report
+from benchmarks.valley import report as valley_report
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results"

@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 from matplotlib.figure import Figure
 
-from benchmarks.report import COLOURS
-from benchmarks.valley_runs import Task, build, one_epoch
+from benchmarks.common.report import COLOURS
+from benchmarks.valley.runs import Task, build, one_epoch
 from consensus_opt import sharpness
 
 REACH = 3.0

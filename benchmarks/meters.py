@@ -26,8 +26,8 @@ from rich.table import Table
 from torch import Tensor
 
 from benchmarks import network
-from benchmarks.measuring import be_a_rank, medians, write_json
-from benchmarks.rounds_runs import resnet50_shapes
+from benchmarks.common.measuring import be_a_rank, medians, write_json
+from benchmarks.rounds.runs import resnet50_shapes
 from consensus_opt import Sketch, StackedTransport
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.topology import topology

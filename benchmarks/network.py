@@ -37,8 +37,8 @@ import torch
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.launchers import ROOT
-from benchmarks.measuring import among_ranks, be_a_rank, slowest, write_json
+from benchmarks.common.launchers import ROOT
+from benchmarks.common.measuring import among_ranks, be_a_rank, slowest, write_json
 from consensus_opt.cli import units
 from consensus_opt.cli.planner import all_reduce_seconds
 from consensus_opt.integrations.torch_distributed import TorchTransport

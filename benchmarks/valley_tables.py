@@ -13,11 +13,11 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks import store
-from benchmarks.report import markdown
-from benchmarks.valley import ADAMW, DIGITS, FASHION, RESNET, SGD, THREE, VIT, key_of
-from benchmarks.valley_report import Run, best_rate, spread
-from benchmarks.valley_runs import OTHER_WIDTHS, Task
+from benchmarks.common import store
+from benchmarks.common.report import markdown
+from benchmarks.valley.__main__ import ADAMW, DIGITS, FASHION, RESNET, SGD, THREE, VIT, key_of
+from benchmarks.valley.report import Run, best_rate, spread
+from benchmarks.valley.runs import OTHER_WIDTHS, Task
 
 RESULTS = Path(__file__).parent / "results" / "valley.json"
 MODELS = {"CNN": DIGITS, "ViT with AdamW": VIT, "ResNet-20": RESNET}

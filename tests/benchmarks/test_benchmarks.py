@@ -14,9 +14,10 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks import data, evaluate, models, options, record, report
-from benchmarks.processes import torchrun
-from benchmarks.train import lr_factor
+from benchmarks.common import data, evaluate, models, report
+from benchmarks.train import options, record
+from benchmarks.train.__main__ import lr_factor
+from benchmarks.train.processes import torchrun
 
 
 @pytest.fixture(scope="module")

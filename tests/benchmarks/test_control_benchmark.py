@@ -11,8 +11,10 @@ import pytest
 import torch
 from rich.console import Console
 
-from benchmarks import control, control_report, control_runs
-from benchmarks.oracle import Oracle, WatchedTransport
+from benchmarks.control import __main__ as control
+from benchmarks.control import report as control_report
+from benchmarks.control import runs as control_runs
+from benchmarks.control.oracle import Oracle, WatchedTransport
 from consensus_opt import Gossip
 from consensus_opt.rounds.telemetry import RoundRecord
 from consensus_opt.topology import topology

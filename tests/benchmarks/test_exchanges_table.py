@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks import exchanges
+from benchmarks.control import exchanges
 from consensus_opt.topology import topology
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 from consensus_opt.topology.polynomial_gossip import polynomial_exchanges

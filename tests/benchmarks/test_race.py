@@ -9,8 +9,9 @@ import pytest
 from matplotlib.image import imread
 from rich.console import Console
 
-from benchmarks import race, race_report
-from benchmarks.measuring import among_ranks
+from benchmarks.common.measuring import among_ranks
+from benchmarks.race import __main__ as race
+from benchmarks.race import report as race_report
 from consensus_opt.cli.planner import all_reduce_seconds
 
 BYTES = 4 * 25_557_032

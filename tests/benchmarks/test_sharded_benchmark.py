@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from benchmarks.options import DEEPSPEED_CONFIG, parse
-from benchmarks.sharded import Found, compare, train
+from benchmarks.sharded.__main__ import Found, compare, train
+from benchmarks.train.options import DEEPSPEED_CONFIG, parse
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,13 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import flatness, methods, store, valley, valley_runs
-from benchmarks.valley_report import best_rate
-from benchmarks.valley_runs import RULES, SharpnessAware, Task, images
+from benchmarks.common import store
+from benchmarks.flatness import __main__ as flatness
+from benchmarks.methods import __main__ as methods
+from benchmarks.valley import __main__ as valley
+from benchmarks.valley import runs as valley_runs
+from benchmarks.valley.report import best_rate
+from benchmarks.valley.runs import RULES, SharpnessAware, Task, images
 from consensus_opt import local_sgd
 
 SHORT = Task(epochs=1)

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 
-from benchmarks import train
+from benchmarks.train import __main__ as train
 from consensus_opt import checkpoint
 
 

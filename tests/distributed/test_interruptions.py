@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import SGD
 
-from benchmarks import launchers
+from benchmarks.common import launchers
 from consensus_opt import (
     ConsensusOptimizer,
     JsonLines,

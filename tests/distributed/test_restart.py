@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from benchmarks import launchers
+from benchmarks.common import launchers
 from tests.support.problems import same
 
 # 12 steps an epoch of two workers; the states are at steps 12, 24, 36, 48.

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from benchmarks import methods, store, valley_tables
+from benchmarks import valley_tables
+from benchmarks.common import store
+from benchmarks.methods import __main__ as methods
 from tests.docs import training_script
 
 ROOT = Path(__file__).parents[2]

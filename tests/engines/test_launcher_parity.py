@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks import parity
+from benchmarks.parity import __main__ as parity
 from tests.support.problems import same
 
 STEPS = 8  # local_sgd(4) ends with a round

@@ -15,7 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks.launchers import ROOT, execute, free_port
+from benchmarks.common.launchers import ROOT, execute, free_port
 from tests.support.harness import run_ranks
 
 EXAMPLES = ROOT / "examples"

@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks import launchers
+from benchmarks.common import launchers
 from consensus_opt import StackedTransport, local_sgd
 from consensus_opt.integrations import worker_checkpoints
 from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results

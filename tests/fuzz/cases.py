@@ -13,7 +13,7 @@ import hypothesis.strategies as st
 import torch
 from torch import Tensor, nn
 
-from benchmarks.reference_target import OfReference
+from benchmarks.control.reference_target import OfReference
 from consensus_opt import (
     AllReduce,
     Every,

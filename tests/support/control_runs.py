@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from benchmarks.oracle import Oracle, WatchedTransport
+from benchmarks.control.oracle import Oracle, WatchedTransport
 from consensus_opt import Method, RoundRecord
 from tests.support.problems import random_rows, stacked
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks import launchers
+from benchmarks.common import launchers
 
 _FOLDER = "CONSENSUS_OPT_REPORTS"
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.reference_target import OfReference
+from benchmarks.control.reference_target import OfReference
 from consensus_opt import (
     ConsensusOptimizer,
     GradientNorm,

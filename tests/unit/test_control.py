@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.oracle import Oracle
+from benchmarks.control.oracle import Oracle
 from consensus_opt import KeepBelow, RoundRecord, consensus_control, gossip_sgd, local_sgd
 from consensus_opt.methods.consensus_distance import of_squares
 from consensus_opt.methods.control import Forecast, Outcome

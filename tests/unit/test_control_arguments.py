@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.reference_target import OfReference
+from benchmarks.control.reference_target import OfReference
 from consensus_opt import GradientNorm, KeepBelow, consensus_control
 from tests.support.control_runs import ALWAYS
 from tests.support.problems import random_rows, stacked

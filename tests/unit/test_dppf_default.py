@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.functional import conv2d, cross_entropy
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
-from benchmarks.data import load
+from benchmarks.common.data import load
 from consensus_opt import ConsensusOptimizer, Method, StackedTransport, dppf, local_sgd
 
 N, BATCH, STEPS = 4, 8, 22

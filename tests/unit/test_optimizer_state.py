@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks import models
-from benchmarks.data import load
-from benchmarks.evaluate import score
+from benchmarks.common import models
+from benchmarks.common.data import load
+from benchmarks.common.evaluate import score
 from consensus_opt import (
     ConsensusOptimizer,
     Method,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.reference_target import OfReference, Recorder
+from benchmarks.control.reference_target import OfReference, Recorder
 from consensus_opt import GradientNorm, JsonLines, consensus_control
 from consensus_opt.methods.consensus_distance import Distance
 from tests.support.control_runs import ALWAYS, WIDTH, N, run

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import launchers
+from benchmarks.common import launchers
 from tests.support import parity, uneven
 from tests.support.harness import error_of, run_ranks
 from tests.support.launchers import launch, launch_loosely

@@ -1,0 +1,1 @@
+"""What the studies share: data, models, launchers, kept runs and the report."""

@@ -1,0 +1,77 @@
+"""Timing between ranks: interleaved, the slowest rank counts, medians of several."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from benchmarks.common.launchers import run
+from consensus_opt.transports import Transport
+
+Action = Callable[[], Any]
+
+
+def slowest(transport: Transport, action: Action) -> float:
+    """Seconds that the slowest rank takes, from a common start; a collective call."""
+    transport.gather(torch.zeros(1))
+    start = time.perf_counter()
+    action()
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+    return float(transport.gather(torch.tensor([time.perf_counter() - start])).max())
+
+
+def medians(
+    transport: Transport, actions: Mapping[str, Action], repetitions: int, warm_up: int = 0
+) -> dict[str, float]:
+    """Median seconds of each action, all of them in turn; a collective call."""
+    times: dict[str, list[float]] = {name: [] for name in actions}
+    for turn in range(warm_up + repetitions):
+        for name, action in actions.items():
+            elapsed = slowest(transport, action)
+            if turn >= warm_up:
+                times[name].append(elapsed)
+    return {name: statistics.median(found) for name, found in times.items()}
+
+
+def be_a_rank(file: Path, measure: Callable[[], Any]) -> None:
+    """Measure as one of torchrun's or a namespace's ranks; rank 0 writes what it found."""
+    dist.init_process_group("gloo", timeout=timedelta(seconds=120))
+    found = measure()
+    if dist.get_rank() == 0:
+        file.write_text(json.dumps(found))
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def write_json(file: Path | None, content: Any) -> None:
+    """Write results to the file that was asked for, if one was."""
+    if file:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(content, indent=1) + "\n")
+
+
+def among_ranks(
+    kind: str, ranks: int, module: str, arguments: Sequence[str], timeout: float = 540
+) -> dict[str, Any]:
+    """Run a module under a launcher and return what its rank 0 wrote to the file `--rank-of`.
+
+    Raises:
+        RuntimeError: A rank failed, or they were not done in time; with what was printed.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "results.json")
+        ended = run(kind, ranks, module, [*arguments, f"--rank-of={file}"], timeout)
+        if ended.status:
+            raise RuntimeError(f"{kind} failed with status {ended.status}:\n{ended.output[-4000:]}")
+        results: dict[str, Any] = json.loads(file.read_text())
+        return results

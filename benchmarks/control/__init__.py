@@ -1,0 +1,1 @@
+"""Study: the accuracy that a bounded consensus distance gives back to a ring."""

@@ -1,0 +1,1 @@
+"""Study: which measure of sharpness predicts the generalization gap."""

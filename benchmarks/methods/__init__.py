@@ -1,0 +1,1 @@
+"""Study: every method of the package on one small task."""

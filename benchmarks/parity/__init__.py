@@ -1,0 +1,1 @@
+"""Study: every launcher trains the same model."""

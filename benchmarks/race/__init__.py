@@ -1,0 +1,1 @@
+"""Study: seconds to the same accuracy behind slow and fast networks."""

@@ -1,0 +1,1 @@
+"""Study: the time, bytes and memory of one round."""

@@ -1,0 +1,1 @@
+"""Study: sharded replicas against whole ones."""

@@ -1,0 +1,1 @@
+"""The trainer of real ranks, for every launcher and engine."""

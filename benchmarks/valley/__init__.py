@@ -1,0 +1,1 @@
+"""Study: the accuracy of DPPF and others with right and wrong labels."""

@@ -1,0 +1,157 @@
+"""Is a wide valley a better model? Methods on clean and on wrong labels, with simulated workers.
+
+    python -m benchmarks.valley --json benchmarks/results/valley.json --kept
+
+All methods see the same batches, and three of them have several learning rates, the best of which
+images held out tell. Runs that the JSON file already holds are not repeated, so that a measurement
+can be stopped and gone on with; `--kept` shows all that it holds. `make run` is a first look: three
+methods, three seeds, one learning rate.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from benchmarks.common import store
+from benchmarks.train.options import positive_int
+from benchmarks.train.processes import torchrun
+from benchmarks.valley.report import draw, overview, table
+from benchmarks.valley.runs import OTHER_WIDTHS, RULES, TRAVEL, Key, Task, train
+
+ALL = ("sync", "SAM", "local SGD", "QSR", "pull alone", "DPPF", "DPPF + SAM")
+THREE = ("sync", "local SGD", "DPPF")
+PERIODIC = ("local SGD", "pull alone", "DPPF")
+WIDTHS = tuple(name for name in RULES if name.startswith(("DPPF, radius", "DPPF, lambda")))
+RIVALS = tuple(f"DPPF, {name}" for name in OTHER_WIDTHS)
+TRAVELLING = tuple(f"local SGD, {name}" for name in TRAVEL)
+DIGITS = Task()
+FASHION = Task("fashion_mnist", batch=32, epochs=20)
+RESNET, VIT = (replace(DIGITS, model=model, epochs=30) for model in ("resnet20", "vit"))
+SGD, ADAMW = (0.01, 0.003, 0.03), (0.003, 0.001, 0.01, 0.03)
+"""Learning rates; the first is that of the methods that have one alone.
+
+Where the smallest or the largest was best, a task has one more.
+"""
+EVIDENCE: list[tuple[Task, Sequence[str], Sequence[float]]] = [
+    (DIGITS, THREE, (*SGD, 0.001)),
+    (replace(DIGITS, redrawn=0.0), THREE, (*SGD, 0.1)),
+    (replace(DIGITS, redrawn=0.4), THREE, (*SGD, 0.001)),
+    (VIT, THREE, (*ADAMW, 0.1)),
+    (replace(VIT, redrawn=0.0), THREE, ADAMW),
+    (RESNET, THREE, (*SGD, 0.001, 0.0003, 0.0001)),
+    (replace(RESNET, redrawn=0.0), THREE, (*SGD, 0.1)),
+    (FASHION, ALL, (0.03,)),
+    (replace(FASHION, redrawn=0.0), ALL, (0.03,)),
+    (DIGITS, (*ALL, *TRAVELLING, *WIDTHS, *RIVALS), SGD[:1]),
+    (replace(DIGITS, redrawn=0.0), (*ALL, *WIDTHS, *RIVALS), SGD[:1]),
+    (replace(DIGITS, redrawn=0.4), ALL, SGD[:1]),
+    (VIT, (*WIDTHS, *RIVALS), ADAMW[:1]),
+    (replace(VIT, redrawn=0.0), (*WIDTHS, *RIVALS), ADAMW[:1]),
+    (replace(DIGITS, workers=8, batch=4), (*PERIODIC, "QSR", "DPPF + SAM"), SGD[:1]),
+    (replace(DIGITS, workers=8, batch=4, redrawn=0.0), PERIODIC, SGD[:1]),
+    (replace(DIGITS, period=16), (*PERIODIC, "QSR", "DPPF + SAM"), SGD[:1]),
+    (replace(DIGITS, period=16, redrawn=0.0), PERIODIC, SGD[:1]),
+    (replace(DIGITS, period=40), PERIODIC, SGD[:1]),
+    (replace(DIGITS, period=40, redrawn=0.0), PERIODIC, SGD[:1]),
+]
+"""Tasks, their methods and learning rates, in the order in which they are run."""
+FIRST_LOOK: list[Key] = [
+    (replace(VIT, redrawn=redrawn), name, 0.01, seed)
+    for redrawn, seeds in ((0.2, 3), (0.0, 1))
+    for seed in range(seeds)
+    for name in THREE
+]
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Make the runs that are missing, then show all that was asked for."""
+    options = parse(arguments)
+    console = Console(width=None if sys.stdout.isatty() else 120)
+    done = {key_of(run): run for run in store.read(options.json)}
+    if not options.kept:
+        missing = [key for key in wanted(options) if key not in done]
+        calls = [[key] for key in missing]
+        if options.first_look:
+            console.print(f"{len(missing)} trainings, in about 4 minutes", style="dim")
+            calls, most = [], max(1, len(missing) // options.jobs)
+            for name in reversed(THREE):  # those with the most work first
+                found = [key for key in missing if key[1] == name]
+                calls += [found[i : i + most] for i in range(0, len(found), most)]
+        for runs in store.make(train, calls, options.jobs):
+            done |= {key_of(run): run for run in runs}
+            store.write(options.json, done.values())
+            for run in runs:
+                console.print(line(run), highlight=False)
+    shown = list(done.values())
+    if options.first_look:
+        console.print(overview(shown))
+    else:
+        for task in dict.fromkeys(key_of(run)[0] for run in shown):
+            console.print(table([run for run in shown if key_of(run)[0] == task]))
+    if figure := draw(shown, options.json.with_suffix(".png")):
+        console.print(f"figure: {figure}")
+    if options.first_look:
+        real_processes(console)
+    return 0
+
+
+def wanted(options: argparse.Namespace) -> list[Key]:
+    """Return the runs to make, one seed after the other."""
+    if options.first_look:
+        return FIRST_LOOK
+    runs = [
+        (task, name, lr, seed)
+        for seed in range(options.seeds)
+        for task, names, rates in EVIDENCE
+        for name in names
+        for lr in rates
+    ]
+    return list(dict.fromkeys(runs))
+
+
+def real_processes(console: Console) -> None:
+    """Train the same task by DPPF once more, in four processes that talk over the network."""
+    console.rule("the same by 4 processes", align="left", style="dim")
+    like = {"model": "vit", "redrawn": 0.2, "epochs": 30, "batch-size": 8, "lr": 0.01}
+    like |= {"method": "dppf", "warmup": 0.05, "weight-decay": 0.05, "out": "runs/processes"}
+    torchrun([f"--{name}={value}" for name, value in like.items()], 4, 600)
+
+
+def key_of(run: dict[str, Any]) -> Key:
+    """Return what identifies a run."""
+    task = Task(**{field: run[field] for field in Task.__dataclass_fields__})
+    return task, run["name"], run["lr"], run["seed"]
+
+
+def line(run: dict[str, Any]) -> str:
+    """Return one run in a line."""
+    return (
+        f"{run['data']} {run['model']}, {run['redrawn']:.0%} of the labels redrawn, {run['name']}, "
+        f"lr {run['lr']:g}, seed {run['seed']}: {run['accuracy']:.1%}, {run['seconds']:.0f} s"
+    )
+
+
+def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
+    """Read the options; a wrong one ends the program with what is allowed."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.valley",
+        description="Accuracy of DPPF and others on clean and on wrong labels.",
+        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--json", type=Path, default=Path("runs/valley.json"), help="file of the results")
+    add("--seeds", type=positive_int, default=5, help="runs of each")
+    add("--first-look", action="store_true", help="three methods on digits, in a few minutes")
+    add("--jobs", type=positive_int, default=1, help="runs at a time, each on one core")
+    return store.parse(parser, arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,291 @@
+"""Training simulated workers by one method, and what their mean model is worth.
+
+Everything but the method is the same in all runs of a task and a seed: the start, the batches, the
+wrong labels. A tenth of the training images is held out with its wrong labels, and is all that a
+choice may look at.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import lru_cache, partial
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import SGD, AdamW
+from torch.optim.lr_scheduler import LambdaLR
+
+from benchmarks.common import models
+from benchmarks.common.data import Split, load, redraw
+from benchmarks.common.evaluate import score
+from benchmarks.train.__main__ import lr_factor
+from benchmarks.train.record import sync_bytes
+from benchmarks.valley.widths import Width
+from consensus_opt import Method, QuadraticSync, dppf, local_sgd
+from consensus_opt.simulation import Simulation
+
+HELD_OUT = 0.1
+
+
+@dataclass(frozen=True)
+class Task:
+    """What is trained; the batch is that of one worker, ``redrawn`` the part of wrong labels.
+
+    ``width`` is that of a cnn.
+    """
+
+    data: str = "digits"
+    model: str = "cnn"
+    redrawn: float = 0.2
+    workers: int = 4
+    batch: int = 8
+    period: int = 4
+    epochs: int = 60
+    width: int = 16
+
+
+Key = tuple[Task, str, float, int]
+"""What is trained, by which method, its learning rate and the seed."""
+
+
+@dataclass(frozen=True)
+class Rule:
+    """A method, of a task and its learning rate; SAM's radius where it runs inside."""
+
+    method: Callable[[Task, float], Method]
+    sam: float = 0.0
+    together: bool = False
+    """One worker takes the batches of all: synchronous SGD, without the messages."""
+    width: tuple[str, float] | None = None
+    """What `Width` makes the rounds by, in place of the package."""
+
+
+TRAVEL: dict[str, Any] = {
+    "bf16": {"compress": "bf16"},
+    "int8": {"compress": "int8"},
+    "overlap": {"overlap": True},
+    "delay 2": {"delay": 2},
+}
+OTHER_WIDTHS = {
+    "5 drifts of each tensor": ("each tensor", 5.0),
+    "5 drifts, without gains and biases": ("no gains or biases", 5.0),
+    "a tenth of the norm": ("norm", 0.1),
+    "three tenths of the norm": ("norm", 0.3),
+    "a loss higher by a fifth": ("loss", 0.2),
+}
+RULES = {
+    "sync": Rule(lambda task, lr: local_sgd(1), together=True),
+    "SAM": Rule(lambda task, lr: local_sgd(1), sam=0.05, together=True),
+    "local SGD": Rule(lambda task, lr: local_sgd(task.period)),
+    "QSR": Rule(lambda task, lr: Method(QuadraticSync(lr * task.period**0.5, task.period))),
+    "pull alone": Rule(lambda task, lr: dppf(task.period, radius=0.0)),
+    "DPPF": Rule(lambda task, lr: dppf(task.period)),
+    "DPPF + SAM": Rule(lambda task, lr: dppf(task.period), sam=0.05),
+    **{
+        f"local SGD, {name}": Rule(lambda task, lr, more=more: local_sgd(task.period, **more))
+        for name, more in TRAVEL.items()
+    },
+    **{
+        f"DPPF, radius {radius}": Rule(lambda task, lr, r=radius: dppf(task.period, radius=r))
+        for radius in (10, 20)
+    },
+    **{
+        f"DPPF, lambda {lam}": Rule(lambda task, lr, push=lam: dppf(task.period, lam=push))
+        for lam in (0.1, 0.3, 1.0)
+    },
+    **{
+        f"DPPF, {name}": Rule(lambda task, lr: local_sgd(1 << 30), width=width)
+        for name, width in OTHER_WIDTHS.items()
+    },
+}
+
+
+class SharpnessAware(Simulation):
+    """Workers that take their gradients at ``x + rho g / ||g||``: SAM.
+
+    Source: Foret et al., "Sharpness-Aware Minimization for Efficiently Improving Generalization",
+    ICLR 2021.
+    """
+
+    rho = 0.0
+    width: Width | None = None
+    known: tuple[Tensor, Tensor] | None = None
+    """Gradients and losses of the next step, where they came from a pass with others."""
+
+    def step(self, x: Tensor, y: Tensor) -> Tensor:
+        if self.width is None:
+            return super().step(x, y)
+        before = self.flat.detach().clone()
+        losses = super().step(x, y)
+        self.width.after_step(before, losses)
+        return losses
+
+    def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        known, self.known = self.known, None
+        if known is not None:
+            return known
+        first, losses = super().gradients(rows, x, y)
+        if not self.rho:
+            return first, losses
+        above = rows + self.rho * first / first.norm(dim=1, keepdim=True).clamp(min=1e-12)
+        return super().gradients(above, x, y)[0], losses
+
+
+def train(*keys: Key) -> list[dict[str, Any]]:
+    """Train by a method at a rate, and return the tasks, the method and what came out.
+
+    Tasks that differ in labels and seeds alone can be trained side by side, which is twice as fast
+    for small models.
+
+    ``accuracy`` is that of the mean model on test images, ``best_epoch`` the accuracy after the
+    epoch whose model was best on the images held out. ``gap`` is the accuracy on the training
+    labels less that on as many wrong labels among the test images. ``sent``: bytes of a worker.
+    """
+    begun = time.perf_counter()
+    made = [build(*key) for key in keys]
+    simulations = [simulation for simulation, *_ in made]
+    curves: list[list[list[float]]] = [[] for _ in keys]
+    for epoch in range(keys[0][0].epochs):
+        every = [
+            batches(split, simulation.n, task, seed, epoch)
+            for (simulation, split, _), (task, _, _, seed) in zip(made, keys, strict=True)
+        ]
+        for found in zip(*every, strict=True):
+            step_together(simulations, found)
+        for (simulation, split, held_out), curve in zip(made, curves, strict=True):
+            mean = simulation.mean()
+            right = [score(mean, *each)[1] / len(each[0]) for each in (held_out, test_of(split))]
+            curve.append([round(value, 4) for value in right])
+    seconds = round((time.perf_counter() - begun) / len(keys), 1)
+    parts = zip(keys, simulations, (split for _, split, _ in made), curves, strict=True)
+    return [{**outcome(*each), "seconds": seconds} for each in parts]
+
+
+def outcome(
+    key: Key,
+    simulation: SharpnessAware,
+    split: Split,
+    curve: list[list[float]],
+) -> dict[str, Any]:
+    """Return what came out of a training, and how it was made."""
+    task, name, lr, seed = key
+    mean = simulation.mean()
+    together = simulation.ensemble(split.test_x).argmax(1)
+    period = 1 if RULES[name].together else task.period
+    rounds = simulation.optimizer.rounds or len(curve) * steps_of(task, split) // period
+    as_gradients = sync_bytes(simulation.flat.shape[1], task.workers, rounds)
+    return {
+        "name": name,
+        "lr": lr,
+        "seed": seed,
+        **asdict(task),
+        "accuracy": curve[-1][1],
+        "held_out": fmean(value for value, _ in curve[-3:]),
+        "best_epoch": max(curve, key=lambda point: point[0])[1],
+        "ensemble": round((together == split.test_y).float().mean().item(), 4),
+        "gap": round(gap_of(mean, split, task.redrawn), 4),
+        "distance": round(simulation.optimizer.consensus_distance(), 3),
+        "norm": round(simulation.flat[0].norm().item(), 2),
+        "parameters": simulation.flat.shape[1],
+        "rounds": rounds,
+        "sent": simulation.optimizer.bytes_sent // task.workers or as_gradients,
+        "steps": simulation.optimizer.clock,
+        "curve": [value for _, value in curve],
+    }
+
+
+def gap_of(model: nn.Module, split: Split, redrawn: float) -> float:
+    """Return the accuracy on the training labels, less that on as many wrong ones in the test.
+
+    With q of them wrong, and evenly so, a model that is right for a part a of the images agrees
+    with ``a (1 - q) + (1 - a) q / 9`` of ten kinds of labels.
+    """
+    trained, tested = (
+        score(model, x, y)[1] / len(x)
+        for x, y in ((split.train_x, split.train_y), (split.test_x, split.test_y))
+    )
+    wrong = redrawn * (1 - 1 / split.classes)
+    return trained - tested * (1 - wrong) - (1 - tested) * wrong / (split.classes - 1)
+
+
+def build(
+    task: Task, name: str, lr: float, seed: int, **optimizer: Any
+) -> tuple[SharpnessAware, Split, tuple[Tensor, Tensor]]:
+    """Return the workers at their start, their data, and the images and labels held out."""
+    torch.set_num_threads(1)
+    split = redraw(images(task.data), task.redrawn, seed)
+    kept = len(split.train_x) - round(HELD_OUT * len(split.train_x))
+    held_out = split.train_x[kept:], split.train_y[kept:]
+    split = replace(split, train_x=split.train_x[:kept], train_y=split.train_y[:kept])
+    torch.manual_seed(seed)
+    rule, total = RULES[name], steps_of(task, split) * task.epochs
+    usual = (
+        partial(AdamW, weight_decay=0.05)
+        if task.model == "vit"
+        else partial(SGD, momentum=0.9, nesterov=True, weight_decay=5e-4)
+    )
+    simulation = SharpnessAware(
+        models.build(task.model, split, "group", task.width),
+        1 if rule.together else task.workers,
+        rule.method(task, lr),
+        partial(usual, lr=lr, **optimizer),
+        total_steps=total,
+    )
+    simulation.rho = rule.sam
+    if rule.width is not None:
+        simulation.width = Width(simulation, task.period, *rule.width)
+    simulation.schedule = LambdaLR(simulation.optimizer, lr_factor("cosine", 0.05, total))
+    return simulation, split, held_out
+
+
+def one_epoch(simulation: Any, split: Split, task: Task, seed: int, epoch: int) -> None:
+    """Let each worker take its batches of an epoch."""
+    for batch in batches(split, simulation.n, task, seed, epoch):
+        step_together([simulation], [batch])
+
+
+def batches(
+    split: Split, n: int, task: Task, seed: int, epoch: int
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the batches of n workers in each step of an epoch."""
+    steps = steps_of(task, split)
+    order = np.random.default_rng([seed, epoch]).permutation(len(split.train_x))
+    rows = torch.from_numpy(order[: steps * task.workers * task.batch])
+    for index in rows.view(steps, n, -1):
+        yield split.train_x[index], split.train_y[index]
+
+
+def step_together(
+    simulations: Sequence[SharpnessAware], found: Sequence[tuple[Tensor, Tensor]]
+) -> None:
+    """Let simulations of one model take a step; the gradients of all come from one pass."""
+    if len(simulations) > 1:
+        rows = torch.cat([simulation.flat.detach() for simulation in simulations])
+        x, y = (torch.cat(parts) for parts in zip(*found, strict=True))
+        made = [part.split(simulations[0].n) for part in simulations[0].gradients(rows, x, y)]
+        for simulation, *known in zip(simulations, *made, strict=True):
+            simulation.known = known
+    for simulation, batch in zip(simulations, found, strict=True):
+        simulation.step(*batch)
+        simulation.schedule.step()
+
+
+def steps_of(task: Task, split: Split) -> int:
+    """Steps of an epoch."""
+    return len(split.train_x) // (task.workers * task.batch)
+
+
+def test_of(split: Split) -> tuple[Tensor, Tensor]:
+    """Return the test images and their labels."""
+    return split.test_x, split.test_y
+
+
+@lru_cache(maxsize=2)
+def images(name: str) -> Split:
+    """Load digits, or the first 10,000 images of Fashion-MNIST at 14x14."""
+    return load(name) if name == "digits" else load(name, limit=10_000, downsample=2)
