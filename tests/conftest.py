@@ -6,6 +6,7 @@ left out and the header says so; in CI the run fails instead, so that nothing go
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import sys
@@ -13,6 +14,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+
+from tests.support import preload
 
 ENGINES = {
     "mpi": ("mpi4py", "mpirun"),
@@ -31,13 +34,21 @@ def missing_engines() -> list[str]:
     ]
 
 
-def pytest_configure() -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "let every process of a job import torch itself (see tests/support/preload)"
+    parser.addoption("--no-preload", action="store_true", help=text)
+
+
+def pytest_configure(config: pytest.Config) -> None:
     missing = missing_engines()
     if missing and os.environ.get("CI"):
         raise pytest.UsageError(
             f"in CI every engine has to be installed, and {', '.join(missing)} is not; "
             "write `make engines`"
         )
+    in_worker = hasattr(config, "workerinput")  # of xdist, which inherits the servers
+    if sys.platform == "linux" and not in_worker and not config.getoption("--no-preload"):
+        config.add_cleanup(preload.start().close)
 
 
 def pytest_report_header() -> str:
@@ -51,3 +62,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = {item for item in items if missing & {mark.name for mark in item.iter_markers()}}
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each garbage collection walks through all that was imported

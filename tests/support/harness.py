@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import gc
 import multiprocessing
 import os
 import pickle
@@ -116,6 +117,7 @@ def _child(
     rank: int, n: int, folder: str, pipe: Any, function: Callable[..., Any], args: tuple[Any, ...]
 ) -> None:
     faulthandler.enable()  # a rank that dies in a native library says where
+    gc.freeze()  # or a garbage collection copies all memory that is shared with the forkserver
     torch.set_num_threads(1)
     try:
         if n > 1:

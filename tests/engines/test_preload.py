@@ -1,0 +1,54 @@
+"""A launcher sees no difference between a preloaded process and a fresh one."""
+
+from __future__ import annotations
+
+import fcntl
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.common import launchers
+from tests.support.preload import FRESH
+
+PROGRAM = """
+import atexit, os, signal, sys
+atexit.register(print, "at exit")
+print(__name__, sys.argv, sys.path[0], os.getcwd(), os.environ["WORD"], file=sys.stderr)
+exec(sys.argv[1])
+"""
+
+
+@pytest.fixture
+def python(tmp_path: Path) -> list[str]:
+    (tmp_path / "program.py").write_text(PROGRAM)
+    return [sys.executable, str(tmp_path / "program.py")]
+
+
+@pytest.mark.parametrize(
+    ("end", "status"), [("sys.exit(85)", 85), ("1 / 0", 1), ("signal.raise_signal(9)", -9)]
+)
+def test_output_and_status_are_those_of_a_fresh_process(
+    python: list[str], end: str, status: int
+) -> None:
+    runs = [launchers.execute([*python, end], 120, {"WORD": "a", **how}) for how in ({}, FRESH)]
+    assert [run.status for run in runs] == [status] * 2
+    preloaded, fresh = ([n for n in run.output.splitlines() if n[0] != " "] for run in runs)
+    assert preloaded == fresh
+
+
+@pytest.mark.parametrize(("name", "status"), [("TERM", 7), ("KILL", -9)])
+def test_a_signal_to_the_started_process_reaches_the_program(
+    python: list[str], name: str, status: int
+) -> None:
+    code = f"""
+import fcntl, time
+fcntl.flock(lock := open(__file__), fcntl.LOCK_EX)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+os.kill(int(os.environ["WORD"]), signal.SIG{name})
+time.sleep(3600)
+"""
+    line = ["sh", "-c", 'WORD=$$ exec "$@"', "sh", *python, code]
+    assert launchers.execute(line, 120).status == status
+    with open(python[1]) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # blocks while the program lives

@@ -1,0 +1,115 @@
+"""Import torch once, and run each program that sitecustomize.py hands over in a fork.
+
+    python server.py DESCRIPTOR_OF_A_LISTENING_SOCKET
+
+The server ends when its standard input closes.
+"""
+
+import gc
+import importlib
+import os
+import pickle
+import runpy
+import signal
+import socket
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+from select import select
+from types import ModuleType
+from typing import NoReturn
+
+from sitecustomize import conditions
+
+# Neither the package nor an engine: what their imports do, and in which order, is under test.
+MODULES = (
+    "torch._dynamo",
+    "torch.distributed.checkpoint",
+    "torch.distributed.launcher",
+    "networkx",
+    "pytest",
+    "sklearn.datasets",
+    "sklearn.metrics",
+    "sklearn.model_selection",
+)
+
+
+def accept(listener: socket.socket) -> socket.socket:
+    """Return each client in a process of its own."""
+    while sys.stdin not in select([listener, sys.stdin], [], [])[0]:
+        gc.disable()
+        for name in MODULES:
+            importlib.import_module(name)
+        gc.freeze()
+        gc.enable()
+        client, _ = listener.accept()
+        if os.fork() == 0:
+            listener.close()
+            return client
+        client.close()
+    with suppress(ChildProcessError):  # so that `time pytest` counts the forks
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    os._exit(0)
+
+
+def take_over(client: socket.socket) -> list[str]:
+    """Return the client's command, in a process with the client's streams and environment."""
+    _, streams, _, _ = socket.recv_fds(client, 1, 3)
+    with client.makefile("rb") as request:
+        theirs, command, environment, folder, sys.path[:] = pickle.load(request)
+    if theirs != conditions():
+        client.sendall(pickle.dumps(None))
+        os._exit(0)
+    os.setsid()
+    ready, tell_ready = os.pipe()
+    if pid := os.fork():
+        supervise(client, pid, tell_ready)
+    os.read(ready, 1)  # the client passes signals on from now
+    for descriptor in (ready, tell_ready, client.detach()):
+        os.close(descriptor)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    os.environ.clear()
+    os.environ.update(environment)
+    os.chdir(folder)
+    return command
+
+
+def supervise(client: socket.socket, pid: int, tell_ready: int) -> NoReturn:
+    """Tell the client how its program ended; kill the program and its forks if the client ends."""
+
+    def tell_status() -> None:
+        client.sendall(pickle.dumps(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
+
+    try:
+        client.sendall(pickle.dumps(pid))
+        os.write(tell_ready, client.recv(1))
+        threading.Thread(target=tell_status).start()
+        client.recv(1)
+    finally:
+        os.killpg(0, signal.SIGKILL)
+
+
+def run(command: list[str]) -> None:
+    """Do what ``python *command`` does, with random numbers as unseeded as there."""
+    sys.modules["torch"].default_generator.seed()
+    sys.modules["numpy"].random.seed()
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    importlib.invalidate_caches()
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if command[0] == "-m":
+        sys.argv = command[1:]
+        sys.path.insert(0, os.getcwd())
+        runpy._run_module_as_main(command[1])  # the public functions drop the module too early
+    else:
+        script = Path(command[0]).absolute()
+        sys.argv, main.__file__ = command, str(script)
+        sys.path.insert(0, str(script.resolve().parent))
+        exec(compile(script.read_bytes(), script, "exec"), vars(main))
+
+
+if __name__ == "__main__":
+    run(take_over(accept(socket.socket(fileno=int(sys.argv[1])))))
