@@ -67,7 +67,7 @@ def save(
     )
     state, (number, files) = _place(folder, optimizer.clock), _file(model, optimizer)
     with optimizer.averaged():
-        frozen = _write_shared(state, model.state_dict(), optimizer)
+        frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
         mean = copy.deepcopy(others.state_dict())
     with raise_on_all_ranks(transport, f"write {state}"):
         worker = {
@@ -155,10 +155,12 @@ def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer)
     """
     _check(optimizer, "save_mean")
     path, transport = Path(path), optimizer.connect()
-    with optimizer.averaged(), raise_on_all_ranks(transport, f"write {path}"):
-        if transport.rank == 0:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write(path, model.state_dict())
+    with optimizer.averaged():
+        mean = optimizer.mean_model.state_dict_of(model)
+        with raise_on_all_ranks(transport, f"write {path}"):
+            if transport.rank == 0:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                write(path, mean)
 
 
 def _write_shared(

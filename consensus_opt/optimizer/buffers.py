@@ -12,6 +12,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import common
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local
 from consensus_opt.transports.transport import Transport
 
@@ -25,7 +26,7 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
     The others stay each rank's own; of those that are saved with the model, a warning says so.
     """
     found, shape = context.inventory.buffers().items(), context.transport.batch
-    own = {f"{n}: {layout(b, shape)}": b for n, b in found if has_mean(b) and not b.is_inference()}
+    own = {f"{n}: {layout(b, shape)}": b for n, b in found if has_mean(b)}
     alike = [own.pop(text) for text in common(ranks, own)]
     modules = (each for model in context.inventory.models for each in model.modules() if own)
     unsaved = {id(m._buffers.get(name)) for m in modules for name in m._non_persistent_buffers_set}
@@ -36,6 +37,23 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
             "keeps its own; if it is a cache, write register_buffer(..., persistent=False)",
         )
     return alike
+
+
+def without_nan(
+    context: Context, buffers: Sequence[Tensor], ranks: Sequence[Transport]
+) -> list[Tensor]:
+    """Return the buffers in which no rank has NaN, and name the ranks that have; collective."""
+    own = [str(i) for i, buffer in enumerate(buffers) if not local(buffer).isnan().any()]
+    healthy = common(ranks, own) if buffers else []
+    if len(healthy) < len(buffers):
+        hit = context.transport.of_worker(torch.tensor([float(len(own) < len(buffers))]))
+        workers = gather_numbers(context.transport, hit.tolist()).nonzero()[:, 0].tolist()
+        context.diagnostics.warn_once(
+            "buffers with NaN",
+            f"workers {workers} have NaN in buffers, which therefore stay each rank's own; to "
+            "mend BatchNorm statistics write optimizer.synchronize(buffers=Recompute(loader))",
+        )
+    return [buffers[int(i)] for i in healthy]
 
 
 def without_mean(buffers: Sequence[Tensor], ranks: Sequence[Transport]) -> dict[int, Tensor]:

@@ -28,6 +28,7 @@ from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import ScaledStep
 from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.mean_model import MeanModel
+from consensus_opt.optimizer.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
 from consensus_opt.rounds import saved
@@ -125,6 +126,7 @@ class ConsensusOptimizer(Collectives):
         warn_of_sync_batch_norm(self.models)
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
+            state_dicts.reassign(carried, self._rounds)
             warn_of_lost_state(method)
         start = [*context.engine.start_values(), *self._untrained(self.models)]
         self._rounds.start(start if broadcast else [])
@@ -135,7 +137,7 @@ class ConsensusOptimizer(Collectives):
         self._wrap(optimizer)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         self._rounds = Rounds(inventory, method)
-        self._is_connected, self._pieces = False, 1
+        self._is_connected, self._pieces, self._overwritten = False, 1, Overwritten()
         vars(self).update(
             workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
         )
@@ -150,8 +152,10 @@ class ConsensusOptimizer(Collectives):
     def _add_models(self, models: Sequence[nn.Module]) -> None:
         """Start modules from rank 0's values; later in training they follow their own worker."""
         self._rounds.context.inventory.listen()
-        if self._broadcast and self.clock == 0:
-            self._rounds.start(self._untrained(models))
+        if self._broadcast and self._last is None and self._rounds.context.transport.size > 1:
+            tensors = self._untrained(models)
+            with self._overwritten.keeping(tensors):
+                self._rounds.start(tensors, if_resumed=False)
 
     @property
     def models(self) -> list[nn.Module]:
@@ -278,6 +282,7 @@ class ConsensusOptimizer(Collectives):
         self._connect()
         if self._rounds.context.join == "stop":
             stop_with_others(self._rounds)
+        self._overwritten.values.clear()
         self._last = step = self._scaled or ScaledStep(self, self._inner)
         # A closure makes gradients in the inner step, and a fused optimizer unscales them there.
         step.has_gradients = not has_closure and step.scale is None
@@ -339,6 +344,8 @@ class ConsensusOptimizer(Collectives):
             own = own or carried
         if own is not None:
             self._rounds.load(own)
+            if self.clock:
+                self._overwritten.restore()
         else:
             self._rounds.reset_memory()
             warnings.warn(

@@ -14,13 +14,19 @@ from itertools import chain, compress
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from consensus_opt.optimizer import means
 from consensus_opt.optimizer.batch_norm import Buffers, Recompute, check_buffers
-from consensus_opt.optimizer.buffers import common_buffers, fit_spectral_norms, without_mean
+from consensus_opt.optimizer.buffers import (
+    common_buffers,
+    fit_spectral_norms,
+    without_mean,
+    without_nan,
+)
 from consensus_opt.optimizer.modes import Modes
-from consensus_opt.optimizer.snapshot import Snapshot, Writes
+from consensus_opt.optimizer.snapshot import Snapshot, make_writable
+from consensus_opt.optimizer.writes import Writes
 from consensus_opt.rounds.agree import layouts
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.rounds.handshake import Call, common
@@ -73,12 +79,16 @@ class MeanModel:
         if buffers == "average" == self.in_place:
             return  # another mean would round anew
         self._open(Call.AVERAGED, buffers)
+        self._enter(buffers, stack, warns)
+
+    def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes, context = Modes(self.models), self._rounds.context
-        snapshot = Snapshot(self.models, modes.written)
+        at_first = Snapshot([], modes.written)
         with ExitStack() as undo:
             undo.callback(setattr, self, "in_place", self.in_place)
-            undo.callback(self._restore, snapshot, modes)
             with modes.training():
+                snapshot = Snapshot(self.models)
+                undo.callback(self._restore, modes, snapshot, at_first)
                 self._average(buffers, snapshot)
                 self.in_place = buffers
                 trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
@@ -87,7 +97,9 @@ class MeanModel:
                     undo.callback(self._inner.train)
                 self._recompute(buffers)
                 if warns:
-                    undo.callback(Writes(context.inventory, snapshot, modes).warn)
+                    undo.callback(Writes(context.inventory, modes, at_first, snapshot).warn)
+            if modes.modules:  # their eval() may have put in other weights, such as an EMA
+                self._average_again()
             stack.callback(undo.pop_all().close)
 
     def synchronize(self, buffers: Buffers) -> None:
@@ -104,11 +116,8 @@ class MeanModel:
     def answer(self, call: Call) -> None:
         """Take part, without data, in a call of the others, after their handshake."""
         if call is Call.AVERAGED:
-            modes = Modes(self.models)
-            snapshot = Snapshot(self.models, modes.written)
-            with ExitStack() as undo, modes.training():
-                undo.callback(self._restore, snapshot, modes)
-                self._average("average", snapshot)
+            with ExitStack() as stack:
+                self._enter("average", stack, warns=False)
         elif call is Call.SYNCHRONIZE:
             self._replace("average")
         elif call is Call.DISTANCE:
@@ -129,6 +138,7 @@ class MeanModel:
 
     def _replace(self, buffers: Buffers) -> None:
         with Modes(self.models).training():
+            make_writable(self.models)
             self._average(buffers)
             self._rounds.drop_flight()
             self._recompute(buffers)
@@ -142,10 +152,10 @@ class MeanModel:
         with self._rounds.context.guard.hold():
             return means.distances(self._rounds.context, self._parameters(self._frozen()))
 
-    def _restore(self, snapshot: Snapshot, modes: Modes) -> None:
+    def _restore(self, modes: Modes, in_training: Snapshot, at_first: Snapshot) -> None:
         if sys.is_finalizing():  # a block that was never left ends with Python
             return
-        modes.restore_in_first_modes(snapshot.restore)
+        modes.restore(in_training.restore, at_first.restore)
         self._rounds.context.refresh()
         self._rounds.accept_writes()
 
@@ -202,7 +212,7 @@ class MeanModel:
                 snapshot.add(parameters)
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
-            differing = self._differing(found, ranks)
+            differing = without_nan(context, self._differing(found, ranks), ranks)
             borrowed = without_mean(differing, ranks)
             self._mean([b for b in differing if id(b) not in borrowed], ranks)
             for level in ranks:
@@ -210,6 +220,28 @@ class MeanModel:
             context.refresh()
         if borrowed and context.shards.size == 1:
             fit_spectral_norms(self.models)
+
+    @torch.no_grad()
+    def _average_again(self) -> None:
+        context = self._rounds.context
+        with context.guard.hold():
+            if differing := self._differing(self._trained(), context.transport.levels()):
+                self._mean(differing, [context.transport])
+                context.refresh()
+
+    @torch.no_grad()
+    def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
+        """Return the state dict of the mean in place, with that of other optimizers' parameters."""
+        context, state = self._rounds.context, model.state_dict()
+        levels, held = context.transport.levels(), model.state_dict(keep_vars=True)
+        names = [name for name, tensor in held.items() if id(tensor) in context.inventory.foreign]
+        with context.guard.hold():
+            shared = context.inventory.named(held[name] for name in common(levels, names))
+            differing = self._differing([p for p in shared.values() if has_mean(p)], levels)
+            copies = {id(p): p.detach().clone() for p in differing}
+            self._mean(list(copies.values()), [context.transport])
+        state.update({name: copies[id(held[name])] for name in names if id(held[name]) in copies})
+        return state
 
     def _mean(self, tensors: Sequence[Tensor], transports: Sequence[Transport]) -> None:
         buckets = self._rounds.context.cut(tensors)

@@ -14,21 +14,27 @@ from torch.nn.parallel import DistributedDataParallel
 
 from consensus_opt.transports.tensors import has_mean
 
-_PLAIN = (nn.Module.train, DistributedDataParallel.train)
+_PLAIN = {nn.Module.train, nn.Module.eval, DistributedDataParallel.train}
 
 
 class Modes:
-    """The modes of all modules with a ``train()`` of their own, and of the modules inside them.
+    """The modes of modules with a ``train()`` or ``eval()`` of their own, and of those inside them.
 
     Attributes:
+        modules: These modules, parents first.
         written: The parameters that a change of mode may write: those of a layer, not of a model.
     """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
-        own = [m for model in models for m in model.modules() if type(m).train not in _PLAIN]
-        self._modules = list(nn.ModuleList(own).modules())[1:]
-        self._first = self._now()
+        found = (module for model in models for module in model.modules())
+        own = [m for m in found if {type(m).train, type(m).eval} - _PLAIN]
+        self.modules = list(nn.ModuleList(own).modules())[1:]
         self.written = [p for m in own for p in m.parameters(_is_layer(m)) if has_mean(p)]
+        self._first = self._now()
+        layers = (vars(m) for m in own if _is_layer(m) and not m.training)
+        self._flags = [
+            (each, {k: v for k, v in each.items() if type(v) is bool}) for each in layers
+        ]
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -40,23 +46,25 @@ class Modes:
         finally:
             self._set(before)
 
-    def restore_in_first_modes(self, restore: Callable[[], None]) -> None:
-        """Restore weights that were copied in the first modes, and return to the current modes."""
-        current = self._now()
-        self._set([True] * len(current))
-        if not all(self._first):
-            restore()  # for caches that eval() computes
+    def restore(self, in_training: Callable[[], None], at_first: Callable[[], None]) -> None:
+        """Restore what was copied in training mode, then what was copied in the first modes."""
+        with self.training():
+            in_training()
             self._set(self._first)
-        restore()
-        self._set(current)
+            at_first()
+            for attributes, flags in self._flags:  # such as "merged", which goes with those bits
+                attributes.update(flags)
 
     def _now(self) -> list[bool]:
-        return [module.training for module in self._modules]
+        return [module.training for module in self.modules]
 
     def _set(self, modes: Sequence[bool]) -> None:
-        for module, mode in zip(self._modules, modes, strict=True):  # parents come first
+        for module, mode in zip(self.modules, modes, strict=True):
             if module.training != mode:
-                module.train(mode)
+                trainable = [(p, p.requires_grad) for p in module.parameters()]
+                (module.train if mode else module.eval)()
+                for parameter, flag in trainable:
+                    parameter.requires_grad = flag
 
 
 def _is_layer(module: nn.Module) -> bool:

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import math
-import sys
 import threading
-import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.optimizer.modes import Modes
-from consensus_opt.rounds.inventory import Inventory
 from consensus_opt.transports.tensors import (
     can_be_averaged,
     checksum,
     in_memory_order,
-    local,
     overwrite,
 )
 
@@ -34,9 +29,11 @@ class Snapshot:
 
     Attributes:
         values: By ``id``, each tensor, a view of its memory, and the copy.
+        later: The snapshots that were made after this one.
     """
 
     def __init__(self, models: Sequence[nn.Module], tensors: Iterable[Tensor] = ()) -> None:
+        make_writable(models)
         modules = (each for model in models for each in model.modules())
         # TorchScript keeps its buffers elsewhere.
         self._buffers = [(m, dict(m._buffers)) for m in modules if hasattr(m._buffers, "update")]
@@ -45,10 +42,10 @@ class Snapshot:
         self._note_places(p for model in models for p in model.parameters())
         self._copy(buffer for model in models for buffer in model.buffers())
         self.add(list(tensors))
-        self._later: WeakSet[Snapshot] = WeakSet()
+        self.later: WeakSet[Snapshot] = WeakSet()
         with _LOCK:
             for earlier in _OPEN:
-                earlier._later.add(self)
+                earlier.later.add(self)
             _OPEN.add(self)
 
     def add(self, tensors: Sequence[Tensor]) -> None:
@@ -69,18 +66,13 @@ class Snapshot:
             if _place(tensor) != _place(own):
                 tensor.data = own
         with _LOCK:
-            for later in self._later:
+            for later in self.later:
                 for key in self.values:
                     later.values.pop(key, None)
 
     def _copy(self, tensors: Iterable[Tensor]) -> None:
         for tensor in tensors:
-            # A cache that was made in inference mode cannot be written outside of it.
-            if (
-                id(tensor) not in self.values
-                and can_be_averaged(tensor)
-                and not tensor.is_inference()
-            ):
+            if id(tensor) not in self.values and can_be_averaged(tensor):
                 self.values[id(tensor)] = tensor, (view := in_memory_order(tensor)), view.clone()
 
     def _note_places(self, parameters: Iterable[Tensor]) -> None:
@@ -90,52 +82,33 @@ class Snapshot:
                 self._places[id(grad)] = grad, grad.data
 
 
-class Writes:
-    """Notices what the user writes to the mean model, which restoring the snapshot will undo."""
+class Overwritten:
+    """What a broadcast replaced in an appended model: a resumed run may have loaded it before."""
 
-    def __init__(self, inventory: Inventory, snapshot: Snapshot, modes: Modes) -> None:
-        self._inventory, self._snapshot, self._modes = inventory, snapshot, modes
-        self._before = self._marks()
+    def __init__(self) -> None:
+        self.values: list[tuple[Tensor, Tensor, Tensor]] = []
 
-    def warn(self) -> None:
-        """Warn if values differ from those of the mean model as it was put in place."""
-        if sys.is_finalizing():
-            return
-        with self._modes.training():
-            now = self._marks()
-        changed = [
-            name
-            for (name, dtype), mark in now.items()
-            if _differs(mark, self._before.get((name, dtype), mark), dtype)
-        ]
-        if changed:
-            warnings.warn(
-                f"{len(changed)} tensors of the mean model were changed after optimizer.eval() or "
-                f"inside averaged() ({', '.join(changed[:3])}), and this worker's own values now "
-                "replace them. To keep a change, such as loaded weights, make it after "
-                "optimizer.train(); to change nothing, call model.eval()",
-                stacklevel=1,
-            )
+    @contextmanager
+    def keeping(self, tensors: Sequence[Tensor]) -> Iterator[None]:
+        """Keep on the CPU those of the tensors that the block changes."""
+        before = [(t, in_memory_order(t).to("cpu", copy=True), checksum(t)) for t in tensors]
+        yield
+        self.values += [(t, own, now) for t, own, mark in before if (now := checksum(t)) != mark]
 
-    @torch.no_grad()
-    def _marks(self) -> dict[tuple[str, torch.dtype], float]:
-        """Return a checksum of each tensor; a norm where a change of mode may round its values."""
-        rounded, weights = set(map(id, self._modes.written)), self._inventory.engine.weights()
-        found = [tensor for tensor, _, _ in self._snapshot.values.values()]
-        found += [weight for weight in weights if weight.requires_grad]
-        return {
-            (name, t.dtype): float(torch.linalg.vector_norm(local(t).abs().double()))
-            if id(t) in rounded
-            else int(checksum(t))
-            for name, t in self._inventory.named(found, private=True).items()
-            if local(t).numel()
-        }
+    def restore(self) -> None:
+        """Restore the tensors that nobody has written since."""
+        for tensor, own, mark in self.values:
+            if int(checksum(tensor)) == int(mark):
+                overwrite(in_memory_order(tensor), own)
 
 
-def _differs(mark: float, before: float, dtype: torch.dtype) -> bool:
-    if isinstance(mark, int):
-        return mark != before
-    return not math.isclose(mark, before, rel_tol=4 * torch.finfo(dtype).eps)
+def make_writable(models: Sequence[nn.Module]) -> None:
+    """Replace buffers that were made in inference mode, and cannot be written outside of it."""
+    with torch.inference_mode(False):
+        for module in (each for model in models for each in model.modules()):
+            for name, buffer in module.named_buffers(recurse=False):
+                if buffer.is_inference():
+                    module._buffers[name] = buffer.clone()
 
 
 def _is_cache(module: nn.Module, name: str, before: Tensor | None) -> bool:

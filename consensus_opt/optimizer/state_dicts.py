@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -47,6 +48,18 @@ def in_own_order(state: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
             by_name = dict(zip(old, group[key], strict=True))
             group[key] = [by_name[name] for name in new]
     return state | {"param_groups": ordered}
+
+
+def reassign(carried: dict[str, Any], rounds: Rounds) -> None:
+    """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
+    before, now = list(chain(*carried.get("names", []))), list(chain(*_names(rounds)))
+    if before != now and sorted(before) == sorted(now):
+        inner = rounds.context.engine.optimizer
+        held = [p for group in inner.param_groups for p in group["params"]]
+        loaded = {
+            n: inner.state.pop(p) for n, p in zip(before, held, strict=True) if p in inner.state
+        }
+        inner.state.update({p: loaded[n] for n, p in zip(now, held, strict=True) if n in loaded})
 
 
 def _names(rounds: Rounds) -> list[list[str]]:

@@ -41,7 +41,7 @@ def agree(
     parts: Participants,
     beside: str,
     sends: Sequence[list[Tensor]],
-    in_step: bool,
+    has_agreed: bool,
 ) -> Agreement:
     """Compare the ranks, and return what all go on with.
 
@@ -52,7 +52,7 @@ def agree(
         parts: The parameters that take part.
         beside: Describes what else has to be the same.
         sends: What extensions send with each parameter.
-        in_step: Whether this rank's clock is known to equal the others'.
+        has_agreed: Whether this rank's clock is known to equal the others'.
 
     Raises:
         RankMismatchError: On all ranks, if they differ.
@@ -75,7 +75,7 @@ def agree(
         if checks
         else 0,
     )
-    mixing = _neighbourhood(context, state) if is_step and in_step else None
+    mixing = _neighbourhood(context, state) if is_step and has_agreed else None
     if mixing is not None and isinstance(transport, PointToPoint) and transport.local_headers:
         agreed = compare_neighbours(transport, own, mixing)
         finite.check(context, agreed.headers | {transport.rank: own}, parts.x, all_know=False)
@@ -87,7 +87,7 @@ def agree(
         _compare_pieces(context, own)
     if is_step and not transport.batch:
         diagnostics.compare(transport.rank, own, agreed.headers)
-    else:
+    elif call is not Call.START:
         diagnostics.check_steps(own, agreed.headers)
     return agreed
 

@@ -14,10 +14,12 @@ from consensus_opt.rounds.handshake import Header
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import local
 
+_NAN = 1 << 20
+
 
 @torch.no_grad()
 def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
-    """Return the number of tensors with an infinity; one with a NaN counts twice.
+    """Return the number of tensors with an infinity; one with a NaN counts ``_NAN`` times.
 
     Where the ``probes``, views of the tensors, are finite, it is 0 after one wait for the device.
     """
@@ -26,7 +28,7 @@ def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
     norms, device = torch._foreach_norm(list(probes)), probes[0].device
     if torch.stack([n if n.device == device else n.to(device) for n in norms]).isfinite().all():
         return 0
-    return sum(2 if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
+    return sum(_NAN if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
 
 
 def check(
@@ -46,6 +48,8 @@ def check(
         counts = {m: count(own, own) for m, own in rows.items()}
         least = min(counts.values())
     ranks = sorted(rank for rank, number in counts.items() if number > least)
+    if not ranks and least < _NAN:  # the model has infinities on purpose, as in a mask
+        return
     text = (
         f"workers {ranks or sorted(counts)} have NaN or infinity in their parameters at step "
         f"{headers[transport.rank].clock:.0f}; look at their batches and devices, lower the "
@@ -55,6 +59,7 @@ def check(
         context.diagnostics.warn_once("finite", text)
         return
     if not all_know:
+        text += ", after optimizer.connect() with a new transport, such as TorchTransport()"
         with suppress(RankMismatchError):
             transport.give_up(text)
     raise NotFiniteError(f"{text}. No other worker has received these values", tuple(ranks))

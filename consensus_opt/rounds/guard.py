@@ -65,7 +65,8 @@ class Guard:
 
     def _refusal(self, error: BaseException) -> PeerError:
         cause = f"{type(error).__name__} {error}".strip().split("\n")[0]
-        return PeerError(
+        kind = type(error) if isinstance(error, PeerError) else PeerError  # engines catch their own
+        return kind(
             f"an earlier call of rank {self._rank} broke off in the middle ({cause}), so its "
             "messages and those of the other ranks no longer match, and parameters may be half "
             "averaged; start all ranks again from the last checkpoint, or load it and give all "

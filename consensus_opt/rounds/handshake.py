@@ -54,7 +54,7 @@ class Header(NamedTuple):
         extra: Hash of what is sent beside the parameters.
         sample: Of the parameters, as :mod:`consensus_opt.rounds.diagnostics` asks for it.
         pace: Seconds that this rank took for a step; nothing is decided by it.
-        not_finite: Number of tensors with an infinity; one with a NaN counts twice.
+        not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
     """
 
     fingerprint: int

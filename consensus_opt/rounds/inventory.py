@@ -3,6 +3,10 @@
 A tensor is known by its name in the model, whatever the order of the optimizer. It is *shared*
 (rounds average it), *private* (this rank's own, never sent), *foreign* (another ConsensusOptimizer
 averages it), or *untrained* (only the mean model averages it).
+
+An optimizer *announces* its parameters to all others when it is made or loaded, and in its next
+step after another one was made. So one that is no longer used has no say, whether Python has
+freed it or not.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import TypeAlias
 from weakref import WeakSet
 
@@ -34,6 +39,7 @@ class Inventory:
 
     Attributes:
         has_private: Whether marks make a tensor private.
+        foreign: By ``id``, the parameters of the models that other optimizers have announced.
         positions: Of each shared parameter in the optimizer, by its name.
         is_named: Whether the names are the model's or the engine's, and not mere positions.
         is_announced: Whether all other inventories know which parameters this one holds.
@@ -44,7 +50,7 @@ class Inventory:
         self.positions: dict[str, int] = {}
         self.is_named = self.is_announced = False
         self._held: list[Tensor] = []
-        self._shared, self._foreign = Named(), dict[int, Tensor]()
+        self._shared, self.foreign = Named(), dict[int, Tensor]()
         self.listen()
         self.announce()
 
@@ -64,7 +70,7 @@ class Inventory:
 
     def untrained(self) -> Named:
         """Return the models' parameters that are neither private nor in a ConsensusOptimizer."""
-        held = {*map(id, (*self.engine.parameters(), *self.engine.weights())), *self._foreign}
+        held = {*map(id, (*self.engine.parameters(), *self.engine.weights())), *self.foreign}
         return self.named(p for m in self.models for p in m.parameters() if id(p) not in held)
 
     def buffers(self) -> Named:
@@ -73,7 +79,7 @@ class Inventory:
 
     def named(self, tensors: Iterable[Tensor], private: bool = False) -> Named:
         """Return tensors by name, ``private`` ones only if asked; the nameless are numbered."""
-        names, ignored = self._names(), set(self._ignored_by_ddp())
+        names, ignored = self._names(), self._private()
         found, nameless = Named(), 0
         for key, tensor in {id(tensor): tensor for tensor in tensors}.items():
             if (
@@ -97,6 +103,19 @@ class Inventory:
             names |= {id(tensor): name for name, tensor in found}
         return names
 
+    def _private(self) -> set[int]:
+        """Return the models' private tensors: a copy, such as an EMA, has lost the marks."""
+        ignored = set(self._ignored_by_ddp())
+        found = [
+            [
+                (_WRAPPERS.sub("", n), t)
+                for n, t in (*model.named_parameters(), *model.named_buffers())
+            ]
+            for model in self.models
+        ]
+        marked = {n for n, t in chain(*found[:1]) if id(t) in ignored or self.engine.is_private(t)}
+        return ignored | {id(tensor) for name, tensor in chain(*found[1:]) if name in marked}
+
     def _ignored_by_ddp(self) -> Iterator[int]:
         for module in (each for model in self.models for each in model.modules()):
             if ignored := set(getattr(module, "_ddp_params_and_buffers_to_ignore", ())):
@@ -117,4 +136,4 @@ class Inventory:
             self.is_announced = True
             for other in set(_LISTENERS) - {self}:
                 found = (p for model in other.models for p in model.parameters())
-                other._foreign |= {id(p): p for p in found if id(p) in held}
+                other.foreign |= {id(p): p for p in found if id(p) in held}

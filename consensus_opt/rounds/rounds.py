@@ -1,4 +1,8 @@
-"""``Rounds`` counts steps, runs a round when one is due, and alone assigns state and context."""
+"""``Rounds`` counts steps, runs a round when one is due, and alone assigns state and context.
+
+``self.state`` is always the present. ``at`` and ``start`` are copies with the clock of one round,
+which is a step ahead with ``overlap``, and behind where a resumed run repeats a round.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +70,7 @@ class Rounds:
         self._uses_gradients = self._measures = False  # in all steps; still in this one
         self._knows_pieces = False  # whether pieces were compared after some training
         self._has_stepped = False  # since the start or the last load
-        self._in_step = False  # whether this rank's clock is known to equal the others'
+        self._has_agreed = False  # whether this rank's clock is known to equal the others'
 
     def _assign(self, **changes: Any) -> None:
         self.state = self.state._replace(**changes)
@@ -149,15 +153,12 @@ class Rounds:
         context, parts = self.context, self.context.participants(at.moved)
         sends = self._sends(at) if beside is None else []
         text = str(list(map(len, sends))) if beside is None else describe(beside)
-        agreed = agree(context, at, call, parts, text, sends, self._in_step)
+        agreed = agree(context, at, call, parts, text, sends, self._has_agreed)
         self._assign(clock=self.state.clock + agreed.clock - at.clock, exchanges=agreed.exchanges)
-        self._in_step = True
+        self._has_agreed = True
         if not agreed.together:
             self._reset("ranks have loaded different steps, or the state of another worker")
-        if call is Call.START or not parts.names <= context.order.keys():
-            self.context = with_order(self.context, parts.names)
-        if context.shards.size > 1 and not self._knows_pieces:
-            self.context, self._knows_pieces = with_whole(self.context), agreed.clock > 0
+        self._agree_on_tensors(call, parts.names)
         if self.context is not context:
             parts, sends = self.context.participants(at.moved), sends and self._sends(at)
         if not agreed.alike:
@@ -168,6 +169,13 @@ class Rounds:
             self._added = []
         parts.x.load()
         return agreed, parts.x, list(chain(*sends))
+
+    def _agree_on_tensors(self, call: Call, names: set[str]) -> None:
+        """Agree on the order of parameters, and on which are whole, where that is not known."""
+        if call is Call.START or not names <= self.context.order.keys():
+            self.context = with_order(self.context, names)
+        if self.context.shards.size > 1 and not self._knows_pieces:
+            self.context, self._knows_pieces = with_whole(self.context), self.state.clock > 0
 
     def _sends(self, at: State) -> list[list[Tensor]]:
         return [
@@ -306,7 +314,7 @@ class Rounds:
         return self._run(self.state.clock, background=False, call=Call.ENDED)
 
     @torch.no_grad()
-    def start(self, tensors: Iterable[Tensor]) -> None:
+    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> None:
         """Compare the ranks, and give all of them rank 0's values of the tensors."""
         context, named = self.context, self.context.inventory.named(tensors)
         if context.transport.size == 1:
@@ -317,7 +325,8 @@ class Rounds:
                 self._assign(period=Period(agreed.clock, agreed.lr, context.engine.lr()))
             if named and not context.inventory.is_named:
                 check_order(context)
-            self._broadcast(named)
+            if if_resumed or agreed.clock == 0:
+                self._broadcast(named)
             if not context.transport.batch:
                 context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
             context.refresh()
@@ -374,7 +383,7 @@ class Rounds:
         elif self.state.worker != worker and self.context.method.remembers_others:
             self._assign(exchanges=0)  # the next handshake shows it, and all ranks reset
         self._assign(workers=workers, worker=worker)
-        self._in_step = False
+        self._has_agreed = False
 
     def _reset_workers(self, why: str) -> None:
         self._reset(why, self.state.launched is not None)

@@ -40,7 +40,7 @@ def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
     found = torch.zeros(batch, dtype=torch.int64, device=rows.device)
     most = 1 << 16 if rows.device.type == "cpu" else 1 << 22  # launches cost more on a GPU
     weights = torch.arange(1, 2 * min(most, rows.shape[-1]) + 1, 2, device=rows.device)
-    for part in torch.split(rows, len(weights), dim=-1):
+    for part in torch.split(rows, most, dim=-1):
         bits = part.double().view(torch.int64)
         bits = bits ^ (bits >> 32)  # round numbers differ in high bits alone, which a sum loses
         found = found * 31 + (bits * weights[: part.shape[-1]]).sum(-1)

@@ -199,6 +199,80 @@ def a_model_that_is_added_before_the_first_step_starts_from_rank_0(rank: int) ->
 
 
 @CHECKS.add
+def an_added_model_keeps_its_experts_and_what_a_resumed_run_has_loaded(rank: int) -> None:
+    model, ema = mlp(), mlp(rank)
+    model[2].weight.allreduce = False
+    first, resumed = (wrap(model.parameters(), model=model) for _ in range(2))
+    train(model, first, range(2), rank)
+    resumed.models.append(ema)
+    assert same([ema[0].weight, ema[2].weight], [mlp(0)[0].weight, mlp(rank)[2].weight])
+    resumed.load_state_dict(first.state_dict())
+    assert same(flat(ema), flat(mlp(rank)))
+
+
+class Swapping(nn.Linear):
+    """Evaluates with other weights, as modules do that keep their own moving average."""
+
+    def train(self, mode: bool = True) -> Swapping:
+        if mode != self.training:
+            other, self.other = self.other, self.weight.detach().clone()
+            self.weight.data.copy_(other)
+        return super().train(mode)
+
+
+class MergingInEval(nn.Linear):
+    """Merges only in its own eval(), which that of a parent does not call."""
+
+    def eval(self) -> MergingInEval:
+        self.train(False).weight.data += self.bias.data
+        self.merged = True
+        return self
+
+    def train(self, mode: bool = True) -> MergingInEval:
+        self.weight.data -= self.bias.data * getattr(self, "merged", False)
+        self.merged = False
+        return super().train(mode)
+
+
+@CHECKS.add
+def modules_that_are_in_eval_mode_already_keep_their_weights(rank: int) -> None:
+    torch.manual_seed(rank)
+    model = nn.Sequential(Swapping(2, 2), MergingInEval(2, 2), MergingInEval(2, 2))
+    model[0].other, own = torch.full((2, 2), float(rank)), flat(model)
+    optimizer = wrap(model.parameters(), model=model, broadcast=False)
+    optimizer.step()
+    model.eval()[2].eval()
+    with optimizer.averaged():
+        assert (model[0].weight == 1.5).all()
+    assert_close(flat(model.train()), own)
+
+
+@CHECKS.add
+def the_saved_mean_has_the_layers_of_another_optimizer(rank: int) -> None:
+    model = mlp()
+    both = [wrap(model[i].parameters(), model=model) for i in (0, 2)]
+    step_all(model, both, rank)
+    mean = {name: of_all(tensor).mean(0) for name, tensor in model.state_dict().items()}
+    with tempfile.TemporaryDirectory() as folder:
+        checkpoint.save_mean(f"{folder}/mean.pt", model, both[1])
+        if rank == 0:
+            assert_close(torch.load(f"{folder}/mean.pt"), mean)
+
+
+@CHECKS.add
+def a_buffer_with_nan_stays_local_and_one_from_inference_mode_does_not(rank: int) -> None:
+    model = mlp()
+    model.mask = nn.Parameter(torch.tensor([0.0, -torch.inf]))  # on purpose: no warning
+    optimizer = wrap(model.parameters(), model=model)
+    model.register_buffer("spoilt", torch.tensor(torch.nan if rank == 1 else 1.0))
+    with torch.inference_mode():
+        model.register_buffer("seen", torch.tensor(2.0 * rank))
+    with pytest.warns(UserWarning, match=r"workers \[1\] have NaN in buffers"):
+        optimizer.synchronize()
+    assert (model.spoilt.isnan(), model.seen) == (rank == 1, 3)
+
+
+@CHECKS.add
 def masks_and_unit_vectors_are_those_of_worker_0(rank: int) -> None:
     model = mlp(rank)
     model.register_buffer("mask", torch.eye(4)[rank] + torch.eye(4)[rank - 1])

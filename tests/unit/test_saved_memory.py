@@ -69,6 +69,14 @@ def test_memory_finds_its_parameter_in_any_order_and_layout(method: Method, chan
     assert Run(method, **change).goes_on_like(Run(method).train(7))
 
 
+def test_momentum_that_a_bare_optimizer_loaded_in_another_order_finds_its_parameter() -> None:
+    run = Run(local_sgd(2)).train(3)
+    inner = torch.optim.SGD([run.model["b"], run.model["a"]])
+    inner.load_state_dict(run.saved())
+    ConsensusOptimizer(inner, local_sgd(2), model=run.model, transport=StackedTransport(4))
+    assert same(inner.state[run.model["a"]], run.optimizer.state[run.model["a"]])
+
+
 def test_an_outer_optimizer_survives_options_that_torch_adds_or_drops() -> None:
     method = diloco(2, outer=partial(torch.optim.Adam, lr=0.1))
     first = Run(method).train(5)
