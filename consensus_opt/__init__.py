@@ -7,7 +7,7 @@ forms an *average* with other workers over a *transport* and lets a *force* move
 
 from consensus_opt import sharpness
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
-from consensus_opt.integrations import deepspeed_hook  # noqa: F401
+from consensus_opt.integrations import deepspeed_hook, huggingface_hook  # noqa: F401
 from consensus_opt.methods.averaging import AllReduce, FlatMean, Gossip, Leader, MovingCentre
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow
