@@ -179,6 +179,9 @@ def test_under_accelerate_an_overflow_holds_the_scheduler_back_and_no_round(two:
 SCRIPT = """
 import torch
 from consensus_opt import local_sgd
+import accelerate
+
+assert accelerate.Accelerator._prepare_deepspeed.__wrapped__  # importing the package is enough
 from consensus_opt.integrations.accelerate import Accelerator
 
 accelerator = Accelerator(method=local_sgd(2))

@@ -1,0 +1,1 @@
+"""Pretrained models, fine-tuned through the examples under Horovod, MPI and DeepSpeed."""
