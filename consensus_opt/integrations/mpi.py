@@ -22,6 +22,7 @@ from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations.engine_transport import EngineTransport
 from consensus_opt.integrations.failure_detection import RollCall, failure
 from consensus_opt.integrations.mpi_process import (
+    EXITS,
     MPI,
     check_running,
     check_thread,
@@ -77,6 +78,9 @@ class MPITransport(EngineTransport):
         self._talk_over(comm)
         check_thread()
         self.takes_threads = _calls_from_anywhere()
+        self._in_world = _ranks_in_world(comm)
+        EXITS.timeouts.add(self.timeout)
+        EXITS.count(self._in_world)
         duplicate, request = self._comm.Idup()
         self.complete([request])
         duplicate.Set_errhandler(MPI.ERRORS_RETURN)
@@ -86,6 +90,7 @@ class MPITransport(EngineTransport):
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()
         wire = flat if flat.device.type == "cpu" else _room(flat, fill=True)
+        EXITS.count(self._in_world)
         request = self._comm.Iallreduce(MPI.IN_PLACE, wire.numpy())
         return _Messages(self, [request], [None], [(flat, wire)])
 
@@ -102,12 +107,15 @@ class MPITransport(EngineTransport):
                 staged[data.data_ptr()] = data if self._is_direct(data) else _room(data, fill=True)
             wire = staged[data.data_ptr()]
             requests.append(self._comm.Isend(self._buffer(wire), peer, _DATA))
-        return _Messages(self, requests, [peer for peer, _ in (*receives, *sends)], landings)
+        peers = [peer for peer, _ in (*receives, *sends)]
+        EXITS.count([self._in_world[peer] for peer in peers])
+        return _Messages(self, requests, peers, landings)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         check_thread()
         data = flat.view(torch.uint8)
         wire = data if data.device.type == "cpu" else _room(data, fill=True)
+        EXITS.count(self._in_world)
         self.complete([self._comm.Ibcast([wire.numpy(), MPI.BYTE], source)])
         _land(wire, data)
 
@@ -116,6 +124,7 @@ class MPITransport(EngineTransport):
         own = values.detach().cpu().contiguous()
         rows = own.new_empty((self.size, *own.shape))
         send, receive = (t.view(torch.uint8).numpy() for t in (own, rows))
+        EXITS.count(self._in_world)
         self.complete([self._comm.Iallgather([send, MPI.BYTE], [receive, MPI.BYTE])])
         return rows
 
@@ -130,6 +139,7 @@ class MPITransport(EngineTransport):
                     continue
                 if waited > self.timeout:
                     raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")
+                EXITS.check(self._in_world)
                 if self._owns and self._tokens.any():
                     raise TimeoutError("another rank gave up")
                 time.sleep(pause)
@@ -234,6 +244,14 @@ def _room(tensor: Tensor, fill: bool = False) -> Tensor:
 def _land(wire: Tensor, target: Tensor) -> None:
     if wire is not target:
         target.copy_(wire, non_blocking=True)
+
+
+def _ranks_in_world(comm: MPI.Intracomm) -> list[int]:
+    group, world = comm.Get_group(), MPI.COMM_WORLD.Get_group()
+    ranks = MPI.Group.Translate_ranks(group, list(range(group.size)), world)
+    group.Free()
+    world.Free()
+    return ranks
 
 
 def _calls_from_anywhere() -> bool:

@@ -10,7 +10,8 @@ import pickle
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
 from multiprocessing.connection import wait
 from typing import Any
 
@@ -49,6 +50,12 @@ def run_ranks(
     if failed:
         raise RankFailed("\n".join(failed))
     return outcomes
+
+
+def side_by_side(job: Callable[[Any], Any], cases: Iterable[Any]) -> dict[Any, Future[Any]]:
+    """Run jobs that mostly wait, four at a time; ``result()`` of a case raises what its job did."""
+    with ThreadPoolExecutor(4) as pool:
+        return {case: pool.submit(job, case) for case in cases}
 
 
 def error_of(program: str) -> str:

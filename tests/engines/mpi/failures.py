@@ -20,10 +20,13 @@ from consensus_opt.integrations.mpi import MPITransport
 from consensus_opt.topology import topology
 from tests.engines.mpi.rank import RANK, SIZE, WORLD, sgd
 from tests.support import uneven
-from tests.support.launchers import report
+from tests.support.launchers import Checks, report
 from tests.support.problems import mlp, train
 
+FAILURES = Checks()
 
+
+@FAILURES.add
 def rank_1_is_lost() -> None:
     """Rank 1 parts from the others, makes two transports, and is silent; three calls find out."""
     parted = ranks_part()
@@ -51,6 +54,7 @@ def peers_missing(call: Callable[[], Any]) -> tuple[tuple[int, ...], str]:
     return (), "nothing"
 
 
+@FAILURES.add
 def raise_on_rank_1() -> None:
     """An ordinary script whose rank 1 fails in its third step, beside a hook of the user."""
 
@@ -68,6 +72,7 @@ def raise_on_rank_1() -> None:
             raise KeyError("on purpose")
 
 
+@FAILURES.add
 def exit_on_rank_1() -> None:
     """Rank 1 ends the program in its third step, and says nothing."""
     model = mlp()
@@ -79,6 +84,7 @@ def exit_on_rank_1() -> None:
     report(RANK, {"step": peers_missing(lambda: train(model, optimizer, range(2, 6), RANK))})
 
 
+@FAILURES.add
 def no_data_on_rank_1() -> None:
     """A script that fails before there is an optimizer, for which the others wait."""
     if RANK == 1:
@@ -86,6 +92,7 @@ def no_data_on_rank_1() -> None:
     ConsensusOptimizer(sgd(mlp()), local_sgd(1), timeout=3600)
 
 
+@FAILURES.add
 def wrong_option_on_rank_1() -> None:
     """One that ends as ``argparse`` does, after an exit that was caught."""
     with suppress(SystemExit):
@@ -96,6 +103,54 @@ def wrong_option_on_rank_1() -> None:
     optimizer.synchronize()
 
 
+@FAILURES.add
+def all_exit_and_rank_0_is_late() -> None:
+    """Rank 2 has exited while its neighbours still wait for rank 0, which then saves."""
+    transport = MPITransport(timeout=3600)
+    time.sleep(2 * (RANK == 0))
+    transport.exchange(torch.ones(8), topology("ring").mixing(SIZE, 0))
+    time.sleep(2 * (RANK == 0))
+    report(RANK, "saved")
+    if RANK == 3:
+        raise SystemExit(85)
+    sys.exit(85)
+
+
+@FAILURES.add
+def status_on_rank_1() -> None:
+    """Rank 1 exits while the other waits for it in a step."""
+    optimizer = ConsensusOptimizer(sgd(mlp()), gossip_sgd("ring"), timeout=3600)
+    optimizer.step()
+    if RANK == 1:
+        sys.exit(85)
+    optimizer.step()
+
+
+@FAILURES.add
+def status_after_the_other_has_ended() -> None:
+    if RANK == 0:
+        time.sleep(1)
+        sys.exit(85)
+
+
+@FAILURES.add
+def system_exit_on_rank_1() -> None:
+    transport = MPITransport(timeout=3)
+    if RANK == 1:
+        raise SystemExit(85)
+    transport.mean(torch.ones(8))
+
+
+@FAILURES.add
+def status_before_the_users_barrier() -> None:
+    MPITransport(timeout=3)
+    if RANK == 1:
+        sys.exit(85)
+    barrier = WORLD.Ibarrier()
+    while not barrier.Test():
+        time.sleep(0.1)
+
+
 def ranks_part() -> dict[str, Any]:
     """Rank 1 skips a step, has other parameters, and leaves its loop early: what the others see."""
     seen: dict[str, Any] = {"skipped": uneven.skip_a_step(RANK, "local_sgd")[-1]}
@@ -104,15 +159,6 @@ def ranks_part() -> dict[str, Any]:
     seen["left"] = uneven.leave_early(RANK, "ring")
     WORLD.Barrier()
     return seen
-
-
-FAILURES = {
-    "rank_1_is_lost": rank_1_is_lost,
-    "raise_on_rank_1": raise_on_rank_1,
-    "exit_on_rank_1": exit_on_rank_1,
-    "no_data_on_rank_1": no_data_on_rank_1,
-    "wrong_option_on_rank_1": wrong_option_on_rank_1,
-}
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import torch
 
 from consensus_opt.transports import all_reduce_bytes
 from tests.support import parity, uneven
-from tests.support.harness import error_of, run_ranks
+from tests.support.harness import error_of, run_ranks, side_by_side
 from tests.support.launchers import launch, launch_loosely
 from tests.support.problems import same
 
@@ -227,9 +227,36 @@ def test_R036_mpi4py_horovod_and_ours_share_mpi_in_any_order(order: str) -> None
             assert seen["again"] == [0.5]
 
 
-def test_R038_an_exception_on_one_rank_ends_the_job_with_its_traceback() -> None:
+ENDS = {
+    "status_before_the_users_barrier": (142, "gives the other ranks 13 s before SIGALRM"),
+    "no_data_on_rank_1": (1, "FileNotFoundError: no data"),
+    "wrong_option_on_rank_1": (1, "wrong option"),
+    "status_on_rank_1": (85, "rank 1 of the job has exited with status 85"),
+    "status_after_the_other_has_ended": (85, "rank 0 exits"),
+    "system_exit_on_rank_1": (1, "rank 1 does not answer rank 0"),
+}
+"""Jobs of two ranks, with their status and a part of their output."""
+
+
+@pytest.fixture(scope="module")
+def failed() -> dict[str, Any]:
+    def run(name: str) -> Any:
+        return launch_loosely("mpirun", 2 if name in ENDS else 4, FAILURES, [name], timeout=180)
+
+    of_four = ("rank_1_is_lost", "raise_on_rank_1", "exit_on_rank_1", "all_exit_and_rank_0_is_late")
+    return side_by_side(run, [*of_four, *ENDS])
+
+
+def test_an_orderly_exit_lets_all_ranks_finish_and_keeps_its_status(failed: dict[str, Any]) -> None:
+    job = failed["all_exit_and_rank_0_is_late"].result()
+    assert (job.status, job.reports) == (85, ["saved"] * 4), job.output
+
+
+def test_R038_an_exception_on_one_rank_ends_the_job_with_its_traceback(
+    failed: dict[str, Any],
+) -> None:
     # The others would wait for an hour; the job ends because rank 1 ends it.
-    job = launch_loosely("mpirun", 4, FAILURES, ["raise_on_rank_1"], timeout=120)
+    job = failed["raise_on_rank_1"].result()
     assert job.status != 0
     assert "KeyError: 'on purpose'" in job.output
     assert "in raise_on_rank_1" in job.output
@@ -238,18 +265,12 @@ def test_R038_an_exception_on_one_rank_ends_the_job_with_its_traceback() -> None
     assert all(step <= 2 for step in job.reports)
 
 
-@pytest.mark.parametrize(
-    ("name", "told"),
-    [
-        ("no_data_on_rank_1", "FileNotFoundError: no data"),
-        ("wrong_option_on_rank_1", "wrong option"),
-    ],
-)
+@pytest.mark.parametrize("name", ENDS)
 def test_a_script_that_fails_early_or_exits_with_an_error_ends_the_job(
-    name: str, told: str
+    failed: dict[str, Any], name: str
 ) -> None:
-    job = launch_loosely("mpirun", 2, FAILURES, [name], timeout=120)
-    assert job.status != 0
+    job, (status, told) = failed[name].result(), ENDS[name]
+    assert job.status == status, job.output
     assert told in job.output
 
 
@@ -259,9 +280,9 @@ def test_a_spawned_data_loader_starts_no_mpi() -> None:
 
 
 @pytest.fixture(scope="module")
-def without_rank_1() -> list[Any]:
+def without_rank_1(failed: dict[str, Any]) -> list[Any]:
     """What each rank saw where rank 1 parts from the others and falls silent."""
-    job = launch_loosely("mpirun", 4, FAILURES, ["rank_1_is_lost"], timeout=180)
+    job = failed["rank_1_is_lost"].result()
     assert None not in job.reports, job.output
     return job.reports
 
@@ -274,8 +295,8 @@ def test_R038_a_silent_rank_is_named_by_all_others_in_every_call(without_rank_1:
             assert text.startswith(f"rank 1 does not answer rank {rank}: ")
 
 
-def test_a_rank_that_exits_without_a_word_is_named_by_all_others() -> None:
-    job = launch_loosely("mpirun", 4, FAILURES, ["exit_on_rank_1"], timeout=120)
+def test_a_rank_that_exits_without_a_word_is_named_by_all_others(failed: dict[str, Any]) -> None:
+    job = failed["exit_on_rank_1"].result()
     for rank in (0, 2, 3):
         ranks, text = job.reports[rank]["step"]
         assert ranks == (1,), text
