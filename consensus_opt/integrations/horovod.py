@@ -9,7 +9,6 @@ in place of ``import horovod.torch as hvd``. Whatever this module does not defin
 from __future__ import annotations
 
 import io
-import os
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -18,20 +17,17 @@ import torch
 from torch import Tensor
 
 from consensus_opt.errors import TIMEOUT
-from consensus_opt.integrations.horovod_transport import (
-    HorovodPeerError,
-    HorovodTransport,
-    hvd,
-    initialization,
-)
+from consensus_opt.integrations.horovod_engine import HorovodEngine
+from consensus_opt.integrations.horovod_state import broadcast_parameters, follow, register_handlers
+from consensus_opt.integrations.horovod_transport import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.rounds.callers import find_caller
-from consensus_opt.rounds.engine import Engine
-from consensus_opt.transports import SoloTransport
 
-__all__ = ["DistributedOptimizer", "HorovodPeerError", "HorovodTransport"]
+__all__ = ["DistributedOptimizer", "HorovodPeerError", "HorovodTransport", "broadcast_parameters"]
+
+register_handlers()
 
 
 def __getattr__(name: str) -> Any:
@@ -61,12 +57,13 @@ class DistributedOptimizer(ConsensusOptimizer):
     Args:
         optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
             which averages gradients inside a node while the models meet over ``process_set``.
-        named_parameters: Accepted and not needed, like ``backward_passes_per_step``,
-            ``num_groups``, ``groups`` and ``sparse_as_dense``.
+        named_parameters: Ranks match parameters by these names, in whatever order they hold them.
+        backward_passes_per_step: Accepted and not needed, like ``num_groups``, ``groups`` and
+            ``sparse_as_dense``.
         compression: Only ``Compression.none``.
         op: Only ``Average``.
         gradient_predivide_factor: Only 1.
-        process_set: The ranks that average; all if not given.
+        process_set: The ranks that average; all if not given. Any other rank trains alone.
         method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
         timeout: Seconds to wait for a peer.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
@@ -92,25 +89,27 @@ class DistributedOptimizer(ConsensusOptimizer):
         timeout: float = TIMEOUT,
         **options: Any,
     ) -> None:
-        for name, is_set in {
-            "compression": compression is not hvd.Compression.none,
-            "op": op != hvd.Average,
-            "gradient_predivide_factor": gradient_predivide_factor != 1.0,
-        }.items():
-            if is_set:
-                raise ValueError(
-                    f"{name} is for gradients that travel, and here only models do; leave it out"
-                )
-        elastic = os.environ.get("HOROVOD_ELASTIC") == "1"
+        _refuse_gradient_options(compression, op, gradient_predivide_factor)
+        engine = HorovodEngine(optimizer, named_parameters or ())
+        transport = engine.first_transport(process_set, timeout)
         super().__init__(
-            optimizer,
-            method,
-            # Under elastic, others may be elsewhere now: the workers meet in the first step.
-            transport=SoloTransport() if elastic else HorovodTransport(process_set, timeout),
-            timeout=timeout,
-            engine=HorovodEngine(optimizer, process_set, timeout, elastic),
-            **options,
+            optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
         )
+        vars(self)["process_set"] = process_set
+        for name, value in {
+            "backward_passes_per_step": backward_passes_per_step,
+            "op": op,
+            "gradient_predivide_factor": gradient_predivide_factor,
+            "sparse_as_dense": sparse_as_dense,
+        }.items():
+            if not hasattr(optimizer, name):  # an inner optimizer of Horovod keeps its own
+                setattr(self, name, value)
+        follow(self)
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Set the attribute, and tell an inner optimizer of Horovod."""
+        self.backward_passes_per_step = passes
+        getattr(self.inner, "set_backward_passes_per_step", lambda _: None)(passes)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state; to ``broadcast_optimizer_state`` none, after loading the root's.
@@ -146,25 +145,22 @@ class DistributedOptimizer(ConsensusOptimizer):
         """Make all workers equal to the mean, parameters and floating-point buffers; collective."""
         super().synchronize(buffers)
 
+    def __getstate__(self) -> dict[str, Any]:
+        state = super().__getstate__()
+        return state | {"held": (*state["held"], self.workers.engine)}
 
-class HorovodEngine(Engine):
-    """An optimizer in a Horovod job, whose workers may come and go.
 
-    Args:
-        optimizer: The inner optimizer.
-        process_set: The ranks that average.
-        timeout: Seconds to wait for a peer.
-        elastic: Whether the workers have to find each other first.
-    """
-
-    def __init__(self, optimizer: Any, process_set: Any, timeout: float, elastic: bool) -> None:
-        super().__init__(optimizer)
-        self._process_set, self._timeout = process_set, timeout
-        self._initialization = object() if elastic else initialization()
-
-    def new_transport(self) -> HorovodTransport | None:
-        """Return a transport where ``hvd.init()`` was called again since."""
-        if self._initialization is initialization():
-            return None
-        self._initialization = initialization()
-        return HorovodTransport(self._process_set, self._timeout)
+def _refuse_gradient_options(compression: Any, op: Any, predivide_factor: float) -> None:
+    for name, is_set, advice in (
+        (
+            "compression",
+            compression is not hvd.Compression.none,
+            ", and write method=local_sgd(4, compress='bf16') to halve the bytes",
+        ),
+        ("op", op != hvd.Average, "; in place of hvd.Sum, multiply the loss by hvd.size()"),
+        ("gradient_predivide_factor", predivide_factor != 1.0, ""),
+    ):
+        if is_set:
+            raise ValueError(
+                f"{name} is for sending gradients, and here models are sent; leave it out{advice}"
+            )

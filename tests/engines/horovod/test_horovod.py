@@ -34,12 +34,20 @@ HABITS = (
     "state_only_on_some_ranks",
     "resumed_on_rank_0",
 )
+SURFACE = (
+    "a_script_gives_what_it_gives_under_bare_horovod",
+    "named_parameters_match_parameters_in_any_order",
+    "ranks_outside_the_process_set_train_alone",
+    "weights_that_are_loaded_alone_stay_without_gradients",
+    "memory_stays_unless_weights_are_loaded_alone",
+    "training_goes_on_from_a_mean_model_that_was_committed",
+)
 PARTING = ("uneven_data", "parted", "late_peer")
 NUMBERS = (14, 15, 16, 18, 19, 20, 22, 23, 24, 26, 27, 28, 30, 31, 32)
 ROWS = tuple(f"r{number:03}" for number in NUMBERS)
 JOBS = {
     (GLOO, 4): (*ENGINE, *SETS, *HABITS, *ROWS, *PARTING),
-    (GLOO, 2): (*ENGINE, "r020", "r026"),
+    (GLOO, 2): (*ENGINE, *SURFACE, "r020", "r026"),
     (GLOO, 1): ("r034",),
     (MPI, 4): (*ENGINE, *SETS, "state_only_on_some_ranks", "r014", "r020", "r022", *PARTING),
 }
@@ -171,6 +179,11 @@ def test_a_rank_that_ends_ends_the_job_and_others_name_it_as_far_as_they_get(
 
 
 # ---------------------------------------------------------------------------- Horovod's habits
+
+
+@pytest.mark.parametrize("name", SURFACE)
+def test_horovods_surface(name: str) -> None:
+    found(name, GLOO, 2)  # the ranks assert: see surface.py
 
 
 def test_arguments_that_need_gradients_to_travel_are_refused() -> None:
@@ -366,7 +379,7 @@ def _is_the_inner_optimizer_alone(result: dict[str, Any]) -> None:
 # ---------------------------------------------------------------------------- elastic
 
 
-def test_elastic_goes_on_after_a_death_and_takes_in_a_new_worker(tmp_path: Path) -> None:
+def run_elastic(tmp_path: Path, module: str, argument: str) -> str:
     """Horovod's own driver, with two names of this machine as two machines."""
     script, hosts = tmp_path / "discover.sh", tmp_path / "hosts"
     script.write_text(f"#!/bin/sh\ncat {hosts}\n")
@@ -374,10 +387,19 @@ def test_elastic_goes_on_after_a_death_and_takes_in_a_new_worker(tmp_path: Path)
     hosts.write_text("localhost:1\n127.0.0.1:1\n")
     line = [str(Path(sys.executable).parent / "horovodrun"), "--gloo", "-np", "2"]
     line += ["--min-np", "1", "--max-np", "2", "--host-discovery-script", str(script)]
-    line += [sys.executable, "-m", "tests.engines.horovod.elastic", str(tmp_path)]
+    line += [sys.executable, "-m", f"tests.engines.horovod.{module}", argument]
     run = launchers.execute([sys.executable, *line], 150)
     assert run.status == 0, run.output[-6000:]
+    return run.output
 
+
+@pytest.mark.parametrize("where", ["inside", "after"])
+def test_elastic_goes_on_after_a_death_in_validation(tmp_path: Path, where: str) -> None:
+    assert "1 worker ends at step 9" in run_elastic(tmp_path, "validation", where)
+
+
+def test_elastic_goes_on_after_a_death_and_takes_in_a_new_worker(tmp_path: Path) -> None:
+    run_elastic(tmp_path, "elastic", str(tmp_path))
     logs = [[json.loads(n) for n in file.open()] for file in tmp_path.glob("*.jsonl")]
     (survivor,) = (log for log in logs if any(note["event"] == "error" for note in log))
     (new,) = (log for log in logs if log[0]["event"] == "begin" and log[0]["step"] == 8)

@@ -2,7 +2,7 @@
 
     horovodrun -np 4 python -m tests.engines.horovod.worker CHECK [CHECK ...]
 
-A check is a function of horovod_transport.py, horovod_habits.py or horovod_cases.py.
+A check is a function of transport.py, habits.py, cases.py or surface.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ import torch
 
 import consensus_opt.integrations.horovod as hvd
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd
-from tests.engines.horovod import cases as horovod_cases
-from tests.engines.horovod import habits as horovod_habits
-from tests.engines.horovod import transport as horovod_transport
+from tests.engines.horovod import cases, habits, surface, transport
 from tests.engines.horovod.rank import TIMEOUT, sgd
 from tests.support.launchers import attempt, report
 from tests.support.problems import mlp, train
@@ -24,7 +22,7 @@ from tests.support.problems import mlp, train
 
 def main(names: Iterable[str]) -> None:
     torch.set_num_threads(1)
-    checks = {**horovod_transport.CHECKS, **horovod_habits.CHECKS, **horovod_cases.CHECKS}
+    checks = {**transport.CHECKS, **habits.CHECKS, **cases.CHECKS, **surface.CHECKS}
     hvd.init(process_sets="dynamic")
     report(hvd.rank(), {name: attempt(checks[name]) for name in names})
     hvd.barrier()
