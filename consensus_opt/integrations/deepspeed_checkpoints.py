@@ -16,15 +16,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.checkpoint import read, write
+from consensus_opt.checkpoint.files import read, write
 from consensus_opt.integrations import deepspeed_layout as layout
+from consensus_opt.integrations.deepspeed_optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed_replica import lent
-from consensus_opt.optimizer import KEY, ConsensusOptimizer
+from consensus_opt.optimizer import KEY
 
 
-def keep_checkpoints(
-    engine: Any, consensus: ConsensusOptimizer, replica_links: bool = True
-) -> None:
+def keep_checkpoints(engine: Any, consensus: EngineOptimizer, replica_links: bool = True) -> None:
     """Make the engine save and load its own worker, with the state of consensus."""
     checkpoints = _Checkpoints(engine, consensus, replica_links)
     engine.save_checkpoint, engine.load_checkpoint = checkpoints.save, checkpoints.load
@@ -67,7 +66,7 @@ def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[
 class _Checkpoints:
     """``save_checkpoint`` and ``load_checkpoint`` of one worker's engine."""
 
-    def __init__(self, engine: Any, consensus: ConsensusOptimizer, replica_links: bool) -> None:
+    def __init__(self, engine: Any, consensus: EngineOptimizer, replica_links: bool) -> None:
         self._engine, self._consensus = engine, consensus
         self._save, self._load = engine.save_checkpoint, engine.load_checkpoint
         self._worker, self._rank = consensus.transport.rank, engine.mpu.get_data_parallel_rank()
@@ -153,7 +152,10 @@ class _Checkpoints:
             else:
                 self._load_first_release(embedded)
         if given.get("load_module_only") or not given.get("load_optimizer_states", True):
+            if hasattr(self._engine.optimizer, "refresh_fp32_params"):  # stage 0 omits it
+                self._engine.optimizer.refresh_fp32_params()
             self._consensus.reset_memory()
+        self._consensus.loaded_weights.clear()
         return path, client_state
 
     def _own_tag(self, root: Path, tag: Any) -> Any:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 
 from consensus_opt.integrations.deepspeed_engine import DeepSpeedEngine, Masters
+from consensus_opt.integrations.deepspeed_loads import LoadedWeights
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.rounds.telemetry import JsonLines
 from consensus_opt.transports import Transport
 
@@ -47,6 +51,31 @@ class EngineOptimizer(ConsensusOptimizer):
             engine=DeepSpeedEngine(masters),
             **options,
         )
+        self.loaded_weights = LoadedWeights(engine, self)
+
+    @contextmanager
+    def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
+        self._prepare_masters()
+        with super().averaged(buffers):
+            yield
+
+    def eval(self, buffers: Buffers = "average") -> None:
+        self._prepare_masters()
+        super().eval(buffers)
+
+    def synchronize(self, buffers: Buffers = "average") -> None:
+        self._prepare_masters()
+        super().synchronize(buffers)
+
+    def _prepare_masters(self) -> None:
+        inner: Any = self.inner
+        offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())
+        if any(each.name.endswith("_params") for each in offloaded):
+            raise RuntimeError(
+                "engine.offload_states() has moved away the weights, of which the mean is formed; "
+                "call engine.reload_states() first"
+            )
+        self.loaded_weights.before_mean()
 
     @property
     def step_applied(self) -> bool:

@@ -5,6 +5,8 @@ Results are what the engine did; what it should have done is in test_deepspeed.p
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from tests.engines.deepspeed.rank import (
     error,
     make,
     masters,
+    rank,
     rounded,
     sgd,
     train,
@@ -93,6 +96,36 @@ def saved_by_fewer(folder: Path) -> dict[str, Any]:
     engine = of(1)
     engine.load_checkpoint(place, tag="last")
     return {"clock": consensus_of(engine).clock, "loaded": weights(engine).tolist()}
+
+
+class Kill:
+    """Kills rank 1 when it is saved."""
+
+    def __reduce__(self) -> Any:
+        if rank() == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return int, ()
+
+
+@CHECKS.add
+def killed_while_saving(folder: Path) -> None:
+    engine = train(make(2, consensus={"method": "local_sgd", "period": 9}), range(2))
+    engine.save_checkpoint(folder / "killed", "last")
+    train(engine, [2]).save_checkpoint(folder / "killed", "last", {"end": Kill()})
+
+
+@CHECKS.add
+def after_the_kill(folder: Path) -> dict[str, Any]:
+    engine, place = make(2), folder / "killed"
+    left = [each.name for each in place.glob(".*")]
+    engine.load_checkpoint(place)
+    engine.save_checkpoint(place, "last")
+    return {
+        "left behind": left,
+        "step": engine.global_steps,
+        "loaded": masters(engine),
+        "after the next save": list(place.glob(".*")),
+    }
 
 
 @CHECKS.add

@@ -1,4 +1,4 @@
-"""Jobs of DeepSpeed's launcher: checks of worker.py, and what ranks report."""
+"""Jobs with DeepSpeed: checks of worker.py, and what ranks report."""
 
 from __future__ import annotations
 
@@ -14,14 +14,19 @@ RESUMED = ["0-fp32", "0-bf16", "1-bf16", "2-fp16", "3-fp32", "3-bf16"]
 Reports = list[dict[str, Any]]
 
 
-def launch(folder: Path, n: int, checks: list[str]) -> Reports:
-    job = launch_loosely(
-        "deepspeed", n, "tests.engines.deepspeed.worker", [str(folder), *checks], timeout=480
-    )
+def launch(folder: Path, n: int, checks: list[str], launcher: str = "torchrun") -> Reports:
+    """DeepSpeed's own launcher imports DeepSpeed twice, so only one job uses it."""
+    arguments = [str(folder), *checks]
+    env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
+    job = launch_loosely(launcher, n, "tests.engines.deepspeed.worker", arguments, 480, env)
     silent = [rank for rank, report in enumerate(job.reports) if report is None]
     assert not silent, f"ranks {silent} reported nothing:\n{job.output[-4000:]}"
     failures = [report["failed"] for report in job.reports if "failed" in report]
-    assert job.status == 0, "\n".join([*failures, job.output[-4000:]])
+    if checks[-1] == "killed_while_saving":
+        expected = job.status != 0 and "failed" not in job.reports[1]
+    else:
+        expected = job.status == 0
+    assert expected, "\n".join([*failures, job.output[-4000:]])
     return job.reports
 
 

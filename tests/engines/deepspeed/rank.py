@@ -29,6 +29,8 @@ RESUMED = [(0, "fp32"), (0, "bf16"), (1, "bf16"), (2, "fp16"), (3, "fp32"), (3, 
 
 def run(checks: Mapping[str, Callable[..., Any]], folder: str, *names: str) -> None:
     torch.set_num_threads(1)
+    if hasattr(os, "SCHED_BATCH"):  # gloo's threads would preempt the sender, and spin on its lock
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     deepspeed.utils.logger.setLevel(logging.ERROR)
     # The CPU computes in fp16, only slowly; DeepSpeed wants oneDNN to do it.
     get_accelerator().is_fp16_supported = lambda: True
@@ -37,15 +39,23 @@ def run(checks: Mapping[str, Callable[..., Any]], folder: str, *names: str) -> N
     try:
         for name in names:
             results[name] = checks[name](Path(folder))
-            gc.collect()  # engines hold themselves, and their process groups
+            free_engines()
+            report(rank(), results)
     except BaseException:
         # The other ranks cannot go on either.
         results["failed"] = f"{name} on rank {rank()}:\n{traceback.format_exc()}"
-        raise
-    finally:
         report(rank(), results)
+        raise
     dist.barrier()
     dist.destroy_process_group()
+
+
+def free_engines() -> None:
+    """ZeRO's hooks keep an engine alive, and each of its process groups has a thread that polls."""
+    for engine in [each for each in gc.get_objects() if type(each) is deepspeed.DeepSpeedEngine]:
+        engine.destroy()
+    engine = None
+    gc.collect()
 
 
 def rank() -> int:

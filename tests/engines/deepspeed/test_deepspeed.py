@@ -81,17 +81,17 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def four(folder: Path) -> Reports:
     blocks = {name: block for name, (block, _, _) in METHODS.items()}
     (folder / "methods.json").write_text(json.dumps(blocks))
-    return launch(folder, 4, AT_FOUR)
+    return launch(folder, 4, AT_FOUR, "deepspeed")
 
 
 @pytest.fixture(scope="module")
 def two(folder: Path, four: Reports) -> Reports:
-    return launch(folder, 2, ["clips", "loads"])
+    return launch(folder, 2, ["clips", "loads", "killed_while_saving"])
 
 
 @pytest.fixture(scope="module")
-def one(folder: Path, four: Reports) -> Reports:
-    return launch(folder, 1, ["alone", "loads"])
+def one(folder: Path, two: Reports) -> Reports:
+    return launch(folder, 1, ["alone", "loads", "after_the_kill"])
 
 
 # -------------------------------------------------------------------------- trajectories
@@ -274,6 +274,16 @@ def test_R147_saved_at_4_loads_at_2_and_at_1(
             found = report["loads"][name]
             assert found["loaded"] == four[rank]["saves"][name]["saved"]
             assert (found["clock"], found["later"], found["finite"]) == (3, 5, True)
+
+
+def test_a_job_that_is_killed_while_it_saves_resumes_from_the_checkpoint_before(
+    one: Reports,
+) -> None:
+    found = one[0]["after_the_kill"]
+    assert found["left behind"] == [".last.draft"]
+    assert found["step"] == 2
+    close(torch.tensor(found["loaded"]), stacked(2, local_sgd(9), steps=2)[-1][0])
+    assert found["after the next save"] == []
 
 
 def test_workers_that_are_gone_leave_nothing_behind_that_is_loaded(four: Reports) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,9 +13,11 @@ import torch
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, local_sgd
+from consensus_opt.deprecation import moved
 from consensus_opt.integrations import deepspeed_block
 from consensus_opt.integrations import deepspeed_config as configuration
 from consensus_opt.integrations.deepspeed import initialize
+from consensus_opt.methods import recipes
 from tests.support.harness import error_of
 from tests.support.problems import mlp
 
@@ -51,6 +55,52 @@ def test_the_block_takes_the_arguments_of_each_recipe() -> None:
 
 
 @pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ({"overlap": "false", "broadcast": "False"}, {"broadcast": False}),
+        ({"overlap": "yes", "broadcast": 0}, {"overlap": True, "broadcast": False}),
+        ({"period": "8", "total_steps": 1e4}, {"period": 8, "total_steps": 10_000}),
+        ({"target": "5e-2", "during": ["0", "0.8"]}, {"target": 0.05, "during": (0.0, 0.8)}),
+        ({"compress": "none", "telemetry": "false"}, {"telemetry": None}),
+        ({"period": "auto", "replica_size": "auto", "total_steps": "auto"}, {"total_steps": 70}),
+        ({"method": "Consensus-Control", "enabled": True}, {}),
+    ],
+)
+def test_values_mean_what_people_mean_by_them(typed: Any, meant: Any) -> None:
+    block = {"method": "consensus_control", "topology": "ring"} | typed
+    config = {"consensus": block, "scheduler": {"params": {"total_num_steps": 70}}}
+    options = {key: meant.pop(key) for key in deepspeed_block.OPTIONS if key in meant}
+    expected = recipes.consensus_control("ring", **meant), options
+    assert repr(deepspeed_block.consensus(config)) == repr(expected)
+
+
+@pytest.mark.deepspeed
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    config, file = {"consensus": {"method": "dppf"}}, tmp_path / "config.json"
+    file.write_text(json.dumps(config), encoding)
+    assert deepspeed_block.read_config({"config": file}) == config
+
+
+def test_a_method_that_was_renamed_keeps_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    finder = moved(recipes.__name__, push_pull="consensus_opt.dppf")
+    monkeypatch.setattr(recipes, "__getattr__", finder, raising=False)
+    with pytest.warns(DeprecationWarning, match="dppf"):
+        assert deepspeed_block.consensus({"consensus": {"method": "push_pull"}})[0] == dppf()
+
+
+@pytest.mark.deepspeed
+def test_deepspeed_reads_the_block_also_when_it_is_imported_after_the_package() -> None:
+    error = error_of(
+        "import importlib.util, sys, consensus_opt\n"
+        "assert importlib.util.find_spec('deepspeed') and 'deepspeed' not in sys.modules\n"
+        "from deepspeed import initialize\n"
+        "initialize(config={'optimizer': {'type': 'SGD'}, 'consensus': {'method': 'local_sgd'}})"
+    )
+    assert "lacks 'period'" in error
+
+
+@pytest.mark.parametrize(
     ("block", "said"),
     [
         (None, "deepspeed.initialize()"),
@@ -64,6 +114,15 @@ def test_the_block_takes_the_arguments_of_each_recipe() -> None:
         ),
         ({"method": "local_sgd", "period": 4, "state": "control_variates"}, '"state": "average"'),
         ({"method": "local_sgd", "period": 0}, "period"),
+        ({"method": ["dppf"]}, "gossip_sgd"),
+        ({"method": "local_sgd", "period": "auto"}, "'period', which has no default"),
+        ({"method": "dppf", "period": "1.000"}, "'period' in the 'consensus' block is '1.000'"),
+        ({"method": "dppf", "period": True}, "a whole number"),
+        ({"method": "dppf", "pull": "0,5"}, "such as 0.5"),
+        ({"method": "dppf", "timeout": "10m"}, "without unit"),
+        ({"method": "dppf", "overlap": "maybe"}, "true or false"),
+        ({"method": "dppf", "telemetry": "true"}, "the path of a file"),
+        ({"method": local_sgd(4), "period": 2}, "unknown key 'period'"),
     ],
 )
 def test_a_wrong_block_is_told_what_is_known(block: Any, said: str) -> None:
@@ -80,6 +139,7 @@ def test_a_wrong_block_is_told_what_is_known(block: Any, said: str) -> None:
         ({"tensor_parallel": {"autotp_size": 2}}, "several ranks"),
         ({"sequence_parallel_size": 2, "data_parallel_size": 2}, "several ranks"),
         ({"optimizer": {"type": "OneBitAdam"}}, "AdamW"),
+        ({"zero_optimization": {"zero_quantized_gradients": "true"}}, '"compress"'),
         ({"train_batch_size": 6}, "a multiple of 4"),
     ],
 )

@@ -1,4 +1,4 @@
-"""DeepSpeed with replicas of two ranks: shards_worker.py under its launcher.
+"""DeepSpeed with replicas of two ranks: the checks of shards.py.
 
 The oracle is the same training with two whole replicas as stacked workers, without DeepSpeed, each
 on the batches of its two ranks.
@@ -24,7 +24,7 @@ from consensus_opt import (
     mgrawa,
 )
 from consensus_opt.integrations.deepspeed_config import LOCAL_SIZES, replica_size
-from tests.support.launchers import launch_loosely
+from tests.engines.deepspeed.jobs import Reports, launch
 from tests.support.problems import DTYPES, gradient, mlp
 
 STEPS = 5
@@ -40,20 +40,13 @@ CHECKS = [
     *("pieces_uneven", "pieces_partly_trained", "pieces_beside_others"),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
-Reports = list[dict[str, Any]]
 
 engine = pytest.mark.deepspeed
 
 
 @pytest.fixture(scope="module")
 def four(tmp_path_factory: pytest.TempPathFactory) -> Reports:
-    arguments = [str(tmp_path_factory.mktemp("deepspeed")), *CHECKS]
-    job = launch_loosely(
-        "deepspeed", 4, "tests.engines.deepspeed.shards_worker", arguments, timeout=480
-    )
-    failures = [str((report or {}).get("failed", "")) for report in job.reports]
-    assert job.status == 0, "\n".join([*failures, job.output[-4000:]])
-    return job.reports
+    return launch(tmp_path_factory.mktemp("deepspeed"), 4, CHECKS)
 
 
 def oracle(

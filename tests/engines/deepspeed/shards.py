@@ -1,11 +1,7 @@
-"""What each rank runs in the tests of DeepSpeed with replicas of two ranks.
-
-deepspeed --num_accelerators 4 --module tests.engines.deepspeed.shards_worker FOLDER CHECK...
-"""
+"""What each rank runs in the tests of DeepSpeed with replicas of two ranks."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +17,6 @@ from tests.engines.deepspeed.rank import (
     masters,
     overflow,
     rank,
-    run,
     sgd,
     train,
     trainable,
@@ -227,7 +222,3 @@ def pieces_beside_others(folder: Path) -> dict[str, Any]:
         "seen": [int(i) for _, labels in shared for i in labels],
         "refused": error(lambda: make(2, replica_size=3)),
     }
-
-
-if __name__ == "__main__":
-    run(CHECKS, *sys.argv[1:])

@@ -1,0 +1,116 @@
+"""What each rank runs in the tests of what people do with the files of a checkpoint."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import warnings
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint as export
+
+from consensus_opt.integrations.deepspeed import consensus_of, mean_state_dict
+from tests.engines.deepspeed.loads import DILOCO
+from tests.engines.deepspeed.rank import error, make, rank, train, weights
+from tests.engines.deepspeed.released import write as released
+from tests.engines.deepspeed.scripts import LOCAL, flat, start
+from tests.support.launchers import Checks
+
+CHECKS = Checks()
+
+
+@CHECKS.add
+def exports(folder: Path) -> dict[int, Any]:
+    """Two workers of two ranks save between rounds."""
+    found = {}
+    for stage in (0, 2, 3):
+        place, zero = folder / f"exports {stage}", {"gather_16bit_weights_on_model_save": True}
+        engine = train(make(stage, consensus=LOCAL | {"replica_size": 2}, zero=zero), range(2))
+        engine.save_checkpoint(place)
+        engine.save_16bit_model(place, "first.bin")
+        with consensus_of(engine).averaged():
+            engine.save_16bit_model(place, "mean.bin")
+        dist.barrier()
+        own = [weights(engine)]
+        first = [flat(torch.load(place / "first.bin"))]
+        if stage:
+            view = place / f"replica_{rank() // 2}"
+            own += [flat(export(view)), flat(export(view, "global_step2"))]
+            first += [flat(export(place))]
+        train(engine, [2]).load_checkpoint(place / "replica_0")
+        mean = [flat(mean_state_dict(place)), flat(torch.load(place / "mean.bin"))]
+        found[stage] = {"own": own, "first": [*first, weights(engine)], "mean": mean}
+    return found
+
+
+@CHECKS.add
+def moved_tag(folder: Path) -> dict[str, Any]:
+    """The folder of a tag is moved away and renamed; each shard has a memory of its own."""
+    place, block = folder / "moved", DILOCO | {"replica_size": 2}
+    engine = train(make(2, consensus=block), range(3))
+    engine.save_checkpoint(place)
+    if rank() == 0:
+        shutil.move(place / "global_step3", folder / "best")
+    train(engine, range(3, 6)).save_checkpoint(place)
+    resumed = make(2, consensus=block)
+    resumed.load_checkpoint(folder, "best")
+    same = torch.equal(weights(train(resumed, range(3, 6))), weights(engine))
+    unsavable = {"function": lambda: None}
+    engine = train(start(LOCAL, 0), [0])
+    engine.save_checkpoint(folder / "broken")
+    error(lambda: train(engine, [1]).save_checkpoint(folder / "broken", client_state=unsavable))
+    engine.load_checkpoint(folder / "broken")
+    return {
+        "same": same,
+        "left": [name for each in place.glob("replica_*") for name in os.listdir(each)],
+        "step after a failed save": engine.global_steps,
+    }
+
+
+@CHECKS.add
+def local_disks(folder: Path) -> dict[Any, Any]:
+    """Two machines of two ranks, each with a disk of its own, save twice under one tag."""
+    found = {}
+    for stage, size in ((0, 1), (2, 2), (3, 1)):
+        disks = [folder / f"machine {m}" / str(stage) for m in range(2)]
+        disk, other = disks[rank() // 2], disks[1 - rank() // 2]
+        with patch.dict(os.environ, LOCAL_RANK=str(rank() % 2)):
+            local = {"use_node_local_storage": True}
+            engine = start(LOCAL | {"replica_size": size}, stage, checkpoint=local)
+        for step in range(2):
+            train(engine, [step]).save_checkpoint(disk, "last")
+        saved = weights(engine)
+        train(engine, [2]).load_checkpoint(disk)
+        refused = error(lambda engine=engine, other=other: engine.load_checkpoint(other))
+        found[stage] = torch.equal(weights(engine), saved), engine.global_steps, refused
+    return found
+
+
+@CHECKS.add
+def first_release(folder: Path) -> dict[str, Any]:
+    """Load what release 0.1.0 saved, train on, and save under the same tag."""
+    if rank() == 0:
+        shutil.unpack_archive(Path(released.__file__).with_name("checkpoints.zip"), folder)
+    dist.barrier()
+    found = {}
+    for name, case in released.CASES.items():
+        engine = released.make(*case)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            epoch = engine.load_checkpoint(folder / name)[1]["epoch"]
+        found[name] = {
+            "counters": [epoch, consensus_of(engine).clock, engine.global_samples],
+            "warned": any("memory" in str(each.message) for each in caught),
+            "outputs": [released.train(engine, steps) for steps in (0, 3)],
+            "expected": torch.load(folder / f"{name}_outputs_{rank()}.pt"),
+            "steps": [],
+        }
+        engine.save_checkpoint(folder / name, "global_step3")
+        for place in (folder / name, folder / name / "replica_1"):
+            engine.load_checkpoint(place)
+            found[name]["steps"].append(engine.global_steps)
+    return found

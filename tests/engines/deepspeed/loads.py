@@ -1,0 +1,88 @@
+"""What each rank runs in the tests of weights that are loaded without the optimizer's state."""
+
+from __future__ import annotations
+
+import copy
+from pathlib import Path
+from typing import Any
+
+import deepspeed
+import torch
+
+from consensus_opt.integrations.deepspeed import consensus_of
+from tests.engines.deepspeed.rank import loss_of, train, weights
+from tests.engines.deepspeed.scripts import start
+from tests.support.launchers import Checks
+from tests.support.problems import mlp
+
+CHECKS = Checks()
+DILOCO = {"method": "diloco", "period": 2}
+MEMORIES = {
+    "diloco": DILOCO,
+    "slowmo": {"method": "slowmo", "period": 2},
+    "easgd": {"method": "easgd", "period": 2},
+    "delayed": {"method": "local_sgd", "period": 2, "delay": 1},
+    "overlapped": {"method": "local_sgd", "period": 1, "overlap": True},
+    "compressed": {"method": "local_sgd", "period": 2, "compress": "int8"},
+}
+WAYS = ("module only", "no optimizer", "module", "engine", "load_module_state_dict")
+
+
+def load(engine: Any, way: str, place: Path, state: dict[str, Any]) -> None:
+    if way == "module only":
+        engine.load_checkpoint(place, "first", load_module_only=True, load_optimizer_states=False)
+    elif way == "no optimizer":
+        engine.load_checkpoint(place, "first", load_optimizer_states=False)
+    else:
+        with deepspeed.zero.GatheredParameters(list(engine.parameters()), modifier_rank=0):
+            if way == "module":
+                engine.module.load_state_dict(state)
+            elif way == "engine":
+                engine.load_state_dict({f"module.{name}": value for name, value in state.items()})
+            else:
+                engine.load_module_state_dict({"module": state})
+        getattr(engine.optimizer, "refresh_fp32_params", lambda: None)()
+
+
+@CHECKS.add
+def weights_alone(folder: Path) -> dict[str, float]:
+    """How far the loaded weights move in steps without gradients."""
+    cases = [(name, 0, "fp32", 1) for name in MEMORIES]
+    cases += [("diloco", 0, "bf16", 1), ("diloco", 2, "fp32", 2), ("diloco", 3, "fp32", 2)]
+    moved = {}
+    for name, stage, dtype, size in cases:
+        engine = start(MEMORIES[name] | {"replica_size": size}, stage, dtype)
+        place, first = folder / f"{name} {stage} {dtype}", weights(engine)
+        engine.save_checkpoint(place, "first", save_latest=False)
+        for way in WAYS:
+            load(train(engine, range(2)), way, place, mlp().state_dict())
+            for _ in range(2):
+                engine.backward(0 * loss_of(engine, 0))
+                engine.step()
+            moved[f"{place.name}, {way}"] = float((weights(engine) - first).abs().max())
+    return moved
+
+
+@CHECKS.add
+def loaded_apart(folder: Path) -> Any:
+    """The consensus distance at once and ten rounds later, where workers have loaded different ones."""
+    engine = train(start(DILOCO, 2), range(3))
+    engine.save_checkpoint(folder / "apart")
+    engine.load_checkpoint(folder / "apart", load_module_only=True)
+    return [consensus_of(train(engine, range(n))).consensus_distance() for n in (0, 19)]
+
+
+@CHECKS.add
+def swapped(folder: Path) -> dict[int, Any]:
+    """Other weights are loaded and evaluated, and then the worker's own again."""
+    found = {}
+    for stage in (0, 2):
+        engine = train(start(DILOCO, stage), range(3))
+        own = copy.deepcopy(engine.module.state_dict())
+        engine.module.load_state_dict(mlp(5).state_dict())
+        with consensus_of(engine).averaged():
+            evaluated = weights(engine)
+        engine.module.load_state_dict(own)
+        undisturbed = weights(train(start(DILOCO, stage), range(4)))
+        found[stage] = evaluated, torch.equal(weights(train(engine, [3])), undisturbed)
+    return found

@@ -1,0 +1,229 @@
+"""Scripts that know nothing of consensus, each run without the block and with ``local_sgd(1)``.
+
+With plain SGD the mean of the workers' steps is the step along the mean gradient, so the two runs
+have to agree; test_deepspeed_scripts.py compares them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import warnings
+from argparse import Namespace
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import deepspeed
+import torch
+import torch.distributed as dist
+from deepspeed import initialize as imported_before_the_package
+from deepspeed.moe.layer import MoE
+from deepspeed.moe.utils import split_params_into_different_moe_groups_for_optimizer
+from deepspeed.runtime.zero.offload_config import OffloadStateTypeEnum
+from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+from torch import Tensor, nn
+
+from consensus_opt.integrations.deepspeed import consensus_of
+from tests.engines.deepspeed.rank import (
+    MEAN,
+    config,
+    error,
+    free_engines,
+    loss_of,
+    rank,
+    train,
+    weights,
+)
+from tests.support.launchers import Checks
+from tests.support.problems import mlp
+
+CHECKS = Checks()
+Block = dict[str, Any] | None
+LOCAL = {"method": "local_sgd", "period": 9}
+
+
+def start(block: Block, stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any:
+    """An engine with plain SGD, from DeepSpeed's own ``initialize``."""
+    model = mlp() if model is None else model
+    made = config(stage, dtype, block, zero_allow_untested_optimizer=True, **more)
+    made["zero_optimization"]["stage3_gather_16bit_weights_on_model_save"] = True
+    if block is None:
+        del made["consensus"]
+    group = {"params": list(model.parameters()), "name": "all"}
+    optimizer = torch.optim.SGD(split_params_into_different_moe_groups_for_optimizer(group), 0.1)
+    return deepspeed.initialize(model=model, optimizer=optimizer, config=made)[0]
+
+
+def flat(state: dict[str, Tensor]) -> Tensor:
+    return torch.cat([state[name].flatten() for name in mlp().state_dict()])
+
+
+def compared(script: Callable[..., Any], folder: Path, stages: Any, sizes: Any) -> dict[Any, Any]:
+    """By stage and replica size: what the script finds without the block, and with it."""
+    results = {}
+    for stage in stages:
+        place = folder / script.__name__ / str(stage)
+        bare = script(None, stage, place / "bare")
+        for size in sizes:
+            ours = script(MEAN | {"replica_size": size}, stage, place / str(size))
+            results[stage, size] = bare, ours
+        free_engines()
+    return results
+
+
+def counters(engine: Any) -> list[Any]:
+    return [
+        *(engine.global_steps, engine.global_samples, engine.micro_steps, engine.skipped_steps),
+        *(each() for each in engine.get_batch_info()),
+        *(engine.dp_world_size, engine.world_size, dist.get_rank(engine.data_parallel_group)),
+        *(engine.config["train_batch_size"], engine.tput_timer.batch_size),
+        *(engine.get_lr(), engine.was_step_applied()),
+    ]
+
+
+def usual(block: Block, stage: int, place: Path) -> dict[str, Any]:
+    """Train, save, export, resume, and change the batch size."""
+    warm_up = {"type": "WarmupLR", "params": {"warmup_num_steps": 3, "warmup_max_lr": 0.1}}
+    settings = {"train_batch_size": 64, "scheduler": warm_up}
+    engine = start(block, stage, **settings)
+    found: dict[str, Any] = {"nothing saved": engine.load_checkpoint(place)}
+    train(engine, range(6)).save_checkpoint(place, client_state={"epoch": 7})
+    engine.save_checkpoint(place, "best", save_latest=False)
+    engine.save_16bit_model(place)
+    dist.barrier()
+    tag = (place / "latest").read_text()
+    found["files"] = tag, sorted(os.listdir(place))
+    found["files of rank 0"] = sorted(p.name for p in (place / tag).glob("*rank_0_*"))
+    found["16 bit"] = flat(torch.load(place / "pytorch_model.bin"))
+    found["exported"] = flat(
+        get_fp32_state_dict_from_zero_checkpoint(place)
+        if stage
+        else torch.load(place / tag / "mp_rank_00_model_states.pt", weights_only=False)["module"]
+    )
+    found["counters"] = [counters(engine)]
+    engine.destroy()
+    engine = start(block, stage, model=mlp(1), **settings)
+    client_state = engine.load_checkpoint(place)[1]
+    found["client state"] = sorted(client_state), client_state["epoch"]
+    found["uneven batch"] = error(lambda: engine.set_train_batch_size(48))
+    engine.set_train_batch_size(32)
+    found["counters"].append(counters(train(engine, range(6, 8))))
+    engine.set_train_micro_batch_size(2)
+    found["counters"].append(counters(engine))
+    found["data"] = [x.tolist() for x in engine.deepspeed_io(range(16), num_local_io_workers=0)]
+    return found | {"weights": weights(engine)}
+
+
+def unusual(block: Block, stage: int, place: Path) -> dict[str, Any]:
+    """The other ways to take a step, one after another."""
+    with deepspeed.zero.Init(enabled=stage == 3, dtype=torch.float32):
+        model = mlp()
+    engine, found = start(block, stage, model=model), {}
+    scheduler = torch.optim.lr_scheduler.StepLR(engine.basic_optimizer, 1, 0.5)
+    engine.backward(loss_of(engine, 0))
+    engine.optimizer.step()
+    engine.optimizer.zero_grad()
+    scheduler.step()
+    found["optimizer.step()"] = weights(engine)
+    if stage:
+        engine.scale(loss_of(engine, 1)).backward()
+        engine.step()
+        found["loss.backward()"] = weights(engine)
+    with engine.coalesce_grad_reduction() if stage else engine.no_sync():
+        engine.backward(loss_of(engine, 2))
+        engine.backward(loss_of(engine, 3))
+    if not stage:
+        engine.allreduce_gradients()
+    engine.step()
+    found["one reduction"] = weights(engine)
+    for step in (4, 5):
+        engine.set_gradient_accumulation_boundary(step == 5)
+        train(engine, [step])
+    engine.empty_partition_cache()
+    return found | {"own boundary": weights(engine), "steps": engine.global_steps}
+
+
+class Experts(nn.Module):
+    def __init__(self, ranks: int = 2) -> None:
+        super().__init__()
+        self.rest = mlp(rank())
+        self.layer = MoE(6, nn.Linear(6, 6), 2, ranks, min_capacity=8, use_rts=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.rest(self.layer(x)[0])
+
+
+def with_experts(block: Block, stage: int, place: Path) -> dict[str, Any]:
+    engine = start(block, stage, model=Experts())
+    first = weights(engine)
+    train(engine, range(2)).save_checkpoint(place)
+    engine = start(block, stage, model=Experts())
+    engine.load_checkpoint(place)
+    return {"start": first, "weights": weights(train(engine, [2]))}
+
+
+@CHECKS.add
+def both_ways(folder: Path) -> dict[str, Any]:
+    return {
+        "usual": compared(usual, folder, range(4), (1, 2)),
+        "unusual": compared(unusual, folder, range(4), (1, 2)),
+        "with_experts": compared(with_experts, folder, range(3), ["auto"]),
+    }
+
+
+@CHECKS.add
+def local_steps(folder: Path) -> dict[str, Any]:
+    """Weights after steps whose gradients DeepSpeed would reduce over all ranks."""
+    found = {}
+    engine = start(LOCAL, 1, "bf16", data_types={"grad_accum_dtype": "fp32"})
+    loss_of(engine, 0).backward()
+    engine.step()
+    found["loss.backward()"] = weights(engine)
+    engine = start(LOCAL, 0)
+    engine.backward(loss_of(engine, 0))
+    engine.allreduce_gradients()
+    engine.step()
+    found["allreduce_gradients()"] = weights(engine)
+    for ranks in (1, 2):
+        engine = train(start(LOCAL, 0, model=Experts(ranks)), [0])
+        found[f"ep_size={ranks}"] = weights(engine)[-42:]
+    return found
+
+
+@CHECKS.add
+def hook(folder: Path) -> dict[str, Any]:
+    """For each way to start an engine: whether it has consensus, and the warnings of the block."""
+    named = config(optimizer={"type": "SGD", "params": {"lr": 0.1}})
+    file = folder / f"marked_{rank()}.json"
+    file.write_text(json.dumps(named), "utf-8-sig")
+    misspelt = {key.replace("consensus", "Concensus"): value for key, value in named.items()}
+    ways = {
+        "file": (deepspeed.initialize, str(file)),
+        "imported before": (imported_before_the_package, named),
+        "disabled": (deepspeed.initialize, named | {"consensus": MEAN | {"enabled": "false"}}),
+        "no optimizer": (deepspeed.initialize, config()),
+        "misspelt": (deepspeed.initialize, misspelt),
+        "past the hook": (deepspeed.initialize.__wrapped__, named),
+    }
+    found = {}
+    for name, (initialize, given) in ways.items():
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            engine = initialize(Namespace(deepspeed_config=given), mlp())[0]
+        has_consensus = error(lambda engine=engine: consensus_of(engine))[0] == "none"
+        found[name] = has_consensus, any("block" in str(each.message) for each in caught)
+    return found
+
+
+@CHECKS.add
+def refusals(folder: Path) -> dict[str, Any]:
+    """Errors, by the advice that they should give."""
+    pipeline = deepspeed.PipelineModule(list(mlp()), num_stages=1)
+    engine = train(start(MEAN, 3), [0])
+    engine.offload_states([OffloadStateTypeEnum.lp_params], pin_memory=False)
+    return {
+        "torch.nn.Sequential": error(lambda: start(MEAN, 0, model=pipeline)),
+        '"replica_size": 2': error(lambda: start(MEAN | {"replica_size": 1}, 0, model=Experts())),
+        "engine.reload_states()": error(consensus_of(engine).eval),
+    }

@@ -1,0 +1,127 @@
+"""A script that is right under DeepSpeed alone is right with the block: one job of four ranks."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import pytest
+import torch
+from torch.nn.utils import parameters_to_vector
+from torch.testing import assert_close
+
+from tests.engines.deepspeed.jobs import Reports, launch
+from tests.support.problems import mlp
+
+pytestmark = pytest.mark.deepspeed
+
+CHECKS = [
+    *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
+    *("weights_alone", "loaded_apart", "swapped", "both_ways"),
+]
+SCRIPTS = [
+    *product(["usual", "unusual"], range(4), [1, 2]),
+    *product(["with_experts"], range(3), ["auto"]),
+]
+
+
+@pytest.fixture(scope="module")
+def four(tmp_path_factory: pytest.TempPathFactory) -> Reports:
+    return launch(tmp_path_factory.mktemp("deepspeed"), 4, CHECKS)
+
+
+@pytest.mark.parametrize(("script", "stage", "size"), SCRIPTS)
+def test_averaging_in_every_step_gives_the_weights_counters_and_files_of_the_bare_engine(
+    four: Reports, script: str, stage: int, size: Any
+) -> None:
+    for report in four:
+        bare, ours = report["both_ways"][script][stage, size]
+        for key, expected in bare.items():
+            if isinstance(expected, torch.Tensor):
+                assert_close({key: ours[key]}, {key: expected}, rtol=0, atol=1e-6)
+            else:
+                assert ours[key] == expected, key
+
+
+def test_gradients_stay_inside_a_worker_however_they_are_reduced(four: Reports) -> None:
+    for way, first in four[0]["local_steps"].items():
+        assert not any(torch.equal(first, each["local_steps"][way]) for each in four[1:]), way
+
+
+def test_a_block_is_read_or_warned_of(four: Reports) -> None:
+    assert four[0]["hook"] == {
+        "file": (True, False),
+        "imported before": (True, False),
+        "disabled": (False, False),
+        "no optimizer": (False, True),
+        "misspelt": (False, True),
+        "past the hook": (False, True),
+    }
+
+
+def test_what_cannot_work_says_what_to_write(four: Reports) -> None:
+    for report in four:
+        for advice, (_, text) in report["refusals"].items():
+            assert advice in text
+
+
+@pytest.mark.parametrize("stage", [0, 2, 3])
+def test_exports_give_worker_0_any_worker_or_the_mean(four: Reports, stage: int) -> None:
+    own = torch.stack([report["exports"][stage]["own"][0] for report in four])
+    assert (own[0] - own[2]).abs().max() > 0.01
+    for rank, report in enumerate(four):
+        for kind, expected in {"own": own[rank], "first": own[0], "mean": own.mean(0)}.items():
+            for exported in report["exports"][stage][kind]:
+                assert_close(exported, expected)
+
+
+def test_the_folder_of_a_tag_holds_all_of_its_step(four: Reports) -> None:
+    for report in four:
+        assert report["moved_tag"]["same"]
+        assert [n for n in report["moved_tag"]["left"] if "step" in n] == ["global_step6"] * 2
+
+
+def test_a_save_that_fails_does_not_become_the_latest(four: Reports) -> None:
+    assert [report["moved_tag"]["step after a failed save"] for report in four] == [1] * 4
+
+
+@pytest.mark.parametrize("stage", [0, 2, 3])
+def test_machines_resume_from_disks_of_their_own(four: Reports, stage: int) -> None:
+    for report in four:
+        same, step, (kind, text) = report["local_disks"][stage]
+        assert (same, step, kind) == (True, 2, "FileNotFoundError")
+        assert "another machine's disk" in text
+
+
+@pytest.mark.parametrize("name", ["whole", "stage_2", "stage_3"])
+def test_checkpoints_of_the_first_release_go_on_with_its_numbers(four: Reports, name: str) -> None:
+    """At stages 1 and 2 that release saved the outer optimizer of a worker's first shard alone."""
+    for report in four:
+        found = report["first_release"][name]
+        assert found["counters"] == [7, 3, 48]
+        assert found["warned"] == (name == "stage_2")
+        known = 1 if found["warned"] else 2
+        assert_close(found["outputs"][:known], found["expected"][:known])
+        assert found["steps"] == [6, 6]
+
+
+def test_no_memory_of_a_method_moves_weights_that_were_loaded_alone(four: Reports) -> None:
+    for report in four:
+        assert len(report["weights_alone"]) == 45
+        assert {way: far for way, far in report["weights_alone"].items() if far > 1e-6} == {}
+
+
+def test_workers_that_load_weights_from_between_rounds_meet_again(four: Reports) -> None:
+    """Each starts its outer optimizer from its own weights; a round halves that difference."""
+    before, after = four[0]["loaded_apart"]
+    assert after < before / 100
+
+
+@pytest.mark.parametrize("stage", [0, 2])
+def test_weights_that_are_loaded_for_an_evaluation_leave_no_trace(
+    four: Reports, stage: int
+) -> None:
+    for report in four:
+        evaluated, undisturbed = report["swapped"][stage]
+        assert_close(evaluated, parameters_to_vector(mlp(5).parameters()))
+        assert undisturbed
