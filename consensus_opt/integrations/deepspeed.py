@@ -99,6 +99,7 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
     engine = _worker_engine(_checked(arguments, config), config, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", TIMEOUT))
+    dist.barrier()  # or a rank that raises below closes groups to which others still connect
     consensus = EngineOptimizer(engine, method, transport, shards, **options)
     setattr(engine, _ATTRIBUTE, consensus)
     keep_checkpoints(engine, consensus, replica_links)

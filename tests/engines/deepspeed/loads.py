@@ -65,7 +65,7 @@ def weights_alone(folder: Path) -> dict[str, float]:
 
 @CHECKS.add
 def loaded_apart(folder: Path) -> Any:
-    """The consensus distance at once and ten rounds later, where workers have loaded different ones."""
+    """The consensus distance at once and ten rounds later; workers load different weights."""
     engine = train(start(DILOCO, 2), range(3))
     engine.save_checkpoint(folder / "apart")
     engine.load_checkpoint(folder / "apart", load_module_only=True)
