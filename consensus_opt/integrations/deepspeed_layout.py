@@ -62,6 +62,16 @@ def worker_folders(root: Path, tag: str) -> list[Path]:
     return [root / f"replica_{m}" / tag for m in range(saved)] or [root / tag]
 
 
+def check_present(folder: Path) -> None:
+    """Raise ``FileNotFoundError`` if a worker's folder holds no model."""
+    if not any(folder.glob("*_model_states.pt")):
+        raise FileNotFoundError(
+            f"{folder} should hold a worker's model and does not: the save was interrupted, or the "
+            "files are on another machine's disk; copy the whole folder of the tag here, or pass "
+            "an earlier tag"
+        )
+
+
 def holds_checkpoint(folder: Path) -> bool:
     """Return whether saving into this folder would overwrite a checkpoint."""
     return any(_SAVED.fullmatch(each.name) for each in folder.glob("*"))
