@@ -52,9 +52,8 @@ class Gossip:
 
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the topology does not fit this number of workers."""
-        weights = self.topology.mixing(size).weights
-        fixed = self.topology.cycle(size) == 1 and np.allclose(weights, weights.T)
-        if self.accelerated and not fixed:
+        mixing, fixed = self.topology.mixing(size), self.topology.cycle(size) == 1
+        if self.accelerated and not (fixed and np.allclose(mixing.weights, mixing.weights.T)):
             raise ValueError(
                 f"{type(self.topology).__name__} is not symmetric or changes over time, and only "
                 "a fixed one can be accelerated; use 'ring' or 'torus', or accelerated=False"
@@ -117,7 +116,7 @@ class Leader(Weighted):
     by = "loss"
 
     def weights(self, measured: Matrix) -> Matrix:
-        weights: Matrix = np.eye(len(measured))[np.argmin(measured)]
+        weights: Matrix = np.eye(1, len(measured), int(np.argmin(measured)))[0]
         return weights
 
 

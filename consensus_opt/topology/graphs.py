@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -50,21 +51,39 @@ class Topology(ABC):
         """Return the (n, n) weights; n fits, and 0 <= phase < cycle(n)."""
 
 
-# 32 holds a cycle of every periodic topology up to n = 16384; at n = 1024 it is 256 MB at most.
+class _ByRows(Topology):
+    """A topology whose rule gives a rank its row without the whole matrix."""
+
+    def _weights(self, n: int, phase: int) -> Matrix:
+        return np.array(self._matrix(n, phase).weights)
+
+    @abstractmethod
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
+        """Return the lazy matrix; a subclass that overrides ``_weights`` gets a dense one."""
+
+
+# 32 holds a cycle of every periodic topology up to n = 16384.
 @lru_cache(maxsize=32)
 def _mixing(topology: Topology, n: int, phase: int) -> MixingMatrix:
+    if isinstance(topology, _ByRows) and type(topology)._weights is _ByRows._weights:
+        return topology._matrix(n, phase)
     return MixingMatrix(topology._weights(n, phase))
 
 
-class Undirected(Topology):
+class Undirected(_ByRows):
     """One fixed undirected graph with Metropolis-Hastings weights w_ij = 1/(1 + max(d_i, d_j))."""
 
-    def _weights(self, n: int, phase: int) -> Matrix:
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
         graph = self._graph(n)
-        linked = nx.to_numpy_array(graph, nodelist=sorted(graph), weight=None) > 0
-        np.fill_diagonal(linked, False)
-        degree = linked.sum(axis=1)
-        return _fill_diagonal(np.where(linked, 1.0 / (1.0 + np.maximum.outer(degree, degree)), 0.0))
+        nodes = sorted(graph)
+        ranks = {node: rank for rank, node in enumerate(nodes)}
+        peers = [[ranks[peer] for peer in graph.neighbors(node) if peer != node] for node in nodes]
+
+        def links(i: int) -> dict[int, float]:
+            return {j: 1 / (1 + max(len(peers[i]), len(peers[j]))) for j in peers[i]}
+
+        mixing = _symmetric(len(nodes), links)
+        return MixingMatrix(mixing.weights) if graph.is_directed() else mixing
 
     @abstractmethod
     def _graph(self, n: int) -> nx.Graph:
@@ -77,6 +96,11 @@ class Complete(Undirected):
 
     def _graph(self, n: int) -> nx.Graph:
         return nx.complete_graph(n)
+
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
+        if type(self)._graph is not Complete._graph:
+            return super()._matrix(n, phase)
+        return _symmetric(n, lambda i: {j: 1 / n for j in range(n) if j != i})
 
 
 @dataclass(frozen=True)
@@ -123,20 +147,19 @@ class Torus(Undirected):
 
 
 @dataclass(frozen=True)
-class StaticExponential(Topology):
+class StaticExponential(_ByRows):
     """Rank i weighs itself and ranks i + 1, i + 2, i + 4, ... (mod n) equally; directed.
 
     Source: Ying et al., "Exponential Graph is Provably Efficient for Decentralized Deep Training",
     NeurIPS 2021.
     """
 
-    def _weights(self, n: int, phase: int) -> Matrix:
-        offsets = [0, *(2**k for k in range(_doublings(n)))]
-        return sum((_shift(n, offset) for offset in offsets), np.zeros((n, n))) / len(offsets)
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
+        return _circulant(n, [0, *(2**k for k in range(_doublings(n)))])
 
 
 @dataclass(frozen=True)
-class OnePeerExponential(Topology):
+class OnePeerExponential(_ByRows):
     """In phase k, half from oneself and half from rank i + 2^k (mod n): one message each, directed.
 
     The cycle of ceil(log2 n) phases gives the exact mean if n is a power of two.
@@ -147,12 +170,12 @@ class OnePeerExponential(Topology):
     def cycle(self, n: int) -> int:
         return max(1, _doublings(n))
 
-    def _weights(self, n: int, phase: int) -> Matrix:
-        return (np.eye(n) + _shift(n, 2**phase)) / 2
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
+        return _circulant(n, [0, 2**phase % n])
 
 
 @dataclass(frozen=True)
-class BaseGraph(Topology):
+class BaseGraph(_ByRows):
     """The Base-(k+1) graph: at most k peers in a phase, the exact mean after a cycle, for every n.
 
     Source: Takezawa et al., NeurIPS 2023, arXiv 2305.11420; constructed in ``base_graph``.
@@ -167,11 +190,9 @@ class BaseGraph(Topology):
         self.validate(n)
         return len(base_graph(n, self.k))
 
-    def _weights(self, n: int, phase: int) -> Matrix:
-        weights = np.zeros((n, n))
-        for i, j, weight in base_graph(n, self.k)[phase]:
-            weights[i, j] = weights[j, i] = weight
-        return _fill_diagonal(weights)
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
+        links = base_graph(n, self.k)[phase]
+        return _symmetric(n, lambda m: {j if i == m else i: w for i, j, w in links if m in (i, j)})
 
 
 def _doublings(n: int) -> int:
@@ -179,12 +200,19 @@ def _doublings(n: int) -> int:
     return (n - 1).bit_length()
 
 
-def _shift(n: int, offset: int) -> Matrix:
-    """Return the permutation by which rank i takes what rank i + offset (mod n) has."""
-    return np.roll(np.eye(n), offset, axis=1)
+def _circulant(n: int, offsets: list[int]) -> MixingMatrix:
+    """Return the matrix in which rank i weighs the ranks i + offset (mod n) equally."""
+    first = np.bincount(offsets, minlength=n) / len(offsets)
+    return MixingMatrix._lazy(n, lambda i: np.roll(first, i), lambda j: np.roll(first[::-1], j + 1))
 
 
-def _fill_diagonal(weights: Matrix) -> Matrix:
-    """Let every rank keep what it does not give; ``weights`` has a zero diagonal."""
-    np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))
-    return weights
+def _symmetric(n: int, links: Callable[[int], dict[int, float]]) -> MixingMatrix:
+    """Return the matrix in which rank i weighs its peers by ``links(i)`` and keeps the rest."""
+
+    def row(rank: int) -> Matrix:
+        weights, peers = np.zeros(n), links(rank)
+        weights[list(peers)] = list(peers.values())
+        weights[rank] = 1.0 - weights.sum()
+        return weights
+
+    return MixingMatrix._lazy(n, row, row)

@@ -6,12 +6,16 @@ disagree on whether a message is on its way.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 
 import numpy as np
 import numpy.typing as npt
 
 Matrix = npt.NDArray[np.float64]
+Line = Callable[[int], Matrix]
+"""Returns the row, or the column, of a rank: (n,)."""
 
 _SUM_TOLERANCE = 1e-9
 
@@ -43,10 +47,37 @@ class MixingMatrix:
         weights.setflags(write=False)
         object.__setattr__(self, "weights", weights)
 
+    @classmethod
+    def _lazy(cls, n: int, row: Line, column: Line) -> MixingMatrix:
+        """Return a matrix that builds one rank's row and column, and ``weights`` only if read."""
+        mixing = object.__new__(cls)
+
+        def cached(line: Line) -> Line:
+            return lru_cache(1)(lambda rank: line(range(n)[rank]))  # IndexError, as of an array
+
+        vars(mixing).update(_n=n, _row=cached(row), _column=cached(column))
+        return mixing
+
+    def __getattr__(self, name: str) -> Matrix:
+        if name != "weights" or "_n" not in vars(self):
+            raise AttributeError(f"'MixingMatrix' object has no attribute {name!r}")
+        dense = MixingMatrix(np.stack([self._row(rank) for rank in range(self.n)]))
+        vars(self).update(weights=dense.weights, _row=dense._row, _column=dense._column)
+        return dense.weights
+
+    def __getstate__(self) -> dict[str, object]:
+        return {"weights": self.weights} if "_n" in vars(self) else vars(self)
+
+    def _row(self, rank: int) -> Matrix:
+        return self.weights[rank, :]
+
+    def _column(self, rank: int) -> Matrix:
+        return self.weights[:, rank]
+
     @property
     def n(self) -> int:
         """Number of workers."""
-        return len(self.weights)
+        return vars(self).get("_n") or len(self.weights)
 
     @property
     def messages(self) -> int:
@@ -55,16 +86,16 @@ class MixingMatrix:
 
     def self_weight(self, rank: int) -> float:
         """Return W[rank, rank]: what ``rank`` keeps of its own."""
-        return float(self.weights[rank, rank])
+        return float(self._row(rank)[rank])
 
     def receives(self, rank: int) -> tuple[tuple[int, float], ...]:
         """Return the (peer, weight) pairs that ``rank`` mixes in, ascending, without itself."""
-        row = self.weights[rank]
+        row = self._row(rank)
         return tuple((int(j), float(row[j])) for j in np.flatnonzero(row) if j != rank)
 
     def sends(self, rank: int) -> tuple[int, ...]:
         """Return the peers that mix in what ``rank`` sends, ascending, without itself."""
-        return tuple(int(m) for m in np.flatnonzero(self.weights[:, rank]) if m != rank)
+        return tuple(int(m) for m in np.flatnonzero(self._column(rank)) if m != rank)
 
     @property
     def lambda_2(self) -> float:
