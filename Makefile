@@ -35,12 +35,12 @@ lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
 format: $(STAMPS)/lint ## rewrite the code as ruff formats it
 	@$(IN_ENV) ruff check --fix . ; ruff format .
 
-bench: $(STAMPS)/report ## time single rounds against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links)
-	@$(IN_ENV) python -m benchmarks.rounds --ranks 2 4 --json runs/rounds.json $(ARGS)
+bench: $(STAMPS)/report ## time single rounds against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
+	@$(IN_ENV) python -m benchmarks.rounds --json runs/rounds.json $(ARGS)
 
 gpu: ## check NCCL, engines, compiled models and speed on GPUs (at most 8 minutes); does nothing without one
 	@if ! test -e /dev/nvidiactl; then echo "There is no GPU here: nothing was checked."; \
-	elif python3 -c 'import networkx, torch; assert torch.cuda.is_available()' 2>/dev/null; then \
+	elif python3 -c 'import networkx, numpy, sklearn, torch, tqdm; assert torch.__version__ >= (2, 6) and torch.cuda.is_available()' 2>/dev/null; then \
 		python3 -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); \
 	else $(MAKE) --no-print-directory $(STAMPS)/report && $(IN_ENV) \
 		python -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); fi

@@ -7,11 +7,10 @@ It reads benchmarks/results/first_look.json and race.json, and writes docs/figur
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
-from matplotlib.figure import Figure
-
-from benchmarks.common import store
+from benchmarks.common import report, store
 from benchmarks.race import report as race_report
 from benchmarks.valley import report as valley_report
 
@@ -21,12 +20,8 @@ RESULTS = ROOT / "benchmarks" / "results"
 
 def main(path: Path = ROOT / "docs" / "figure.png") -> None:
     """Draw both panels."""
-    figure = Figure(figsize=(11, 3.9), layout="constrained")
-    left, right = figure.subplots(1, 2)
-    valley_report.panel(left, store.read(RESULTS / "first_look.json"), redrawn=0.2)
-    race_report.panel(right, store.read(RESULTS / "race.json"))
-    figure.savefig(path, dpi=130)
-    print(f"figure: {path}")
+    left = partial(valley_report.panel, runs=store.read(RESULTS / "first_look.json"), redrawn=0.2)
+    report.figure(path, [left, partial(race_report.panel, runs=store.read(RESULTS / "race.json"))])
 
 
 if __name__ == "__main__":

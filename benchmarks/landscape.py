@@ -14,7 +14,8 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.common.report import COLOURS
-from benchmarks.valley.runs import Task, build, one_epoch
+from benchmarks.common.simulated import batches
+from benchmarks.valley.runs import Task, build
 from consensus_opt import sharpness
 
 REACH = 3.0
@@ -28,8 +29,7 @@ def main() -> None:
     out: Path = parser.parse_args().out
     task = Task()
     workers, split, _ = build(task, "DPPF, radius 20", 0.01, seed=0)
-    for epoch in range(task.epochs):
-        one_epoch(workers, split, task, 0, epoch)
+    workers.fit(batches(split, task.workers * task.batch, 0, range(task.epochs)))
 
     def loss() -> object:
         return workers.losses(split.train_x, split.train_y)

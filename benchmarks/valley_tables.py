@@ -7,7 +7,6 @@ Rates that are named "best" are those of images held out, for each method by its
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -134,11 +133,5 @@ def all_tables() -> list[str]:
     return [made.best(), made.by_rate(), made.settings(), made.methods(), made.widths()]
 
 
-def main() -> int:
-    """Print the tables."""
-    print("\n\n".join(all_tables()))
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    print("\n\n".join(all_tables()))

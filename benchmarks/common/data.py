@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gzip
 import math
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -112,6 +113,16 @@ def batches(
         )
     order = np.random.default_rng([seed, epoch]).permutation(samples)
     return [torch.from_numpy(part) for part in np.array_split(order, steps * size)[rank::size]]
+
+
+def stream(
+    split: Split, batch_size: int, rank: int, size: int, seed: int, epochs: Iterable[int]
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the images and labels of one worker's `batches`, epoch after epoch."""
+    samples = len(split.train_x)
+    for epoch in epochs:
+        for part in batches(samples, batch_size, rank=rank, size=size, seed=seed, epoch=epoch):
+            yield split.train_x[part], split.train_y[part]
 
 
 def steps_per_epoch(samples: int, batch_size: int, size: int) -> int:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -27,9 +26,10 @@ def quality(model: nn.Module, optimizer: Optimizer, split: Split, worker: Worker
 
     Every worker has to call this, and every worker gets the same answer.
     """
-    own = score(model, split.test_x, split.test_y)[1] / len(split.test_x)
+    own = accuracy(model, split.test_x, split.test_y)
     distance = optimizer.consensus_distance() if isinstance(optimizer, ConsensusOptimizer) else 0.0
-    with mean_model(model, optimizer, split) as mean:
+    with optimizer.averaged() if isinstance(optimizer, ConsensusOptimizer) else nullcontext():
+        mean = with_own_statistics(model, split.train_x)
         share = slice(worker.rank, None, worker.size)
         mine = score(mean, split.test_x[share], split.test_y[share])
     losses, corrects, accuracies = zip(*worker.gather([*mine, own]), strict=True)
@@ -40,16 +40,6 @@ def quality(model: nn.Module, optimizer: Optimizer, split: Split, worker: Worker
         "worker_accuracy": accuracies,
         "consensus_distance": distance,
     }
-
-
-@contextmanager
-def mean_model(model: nn.Module, optimizer: Optimizer, split: Split) -> Iterator[nn.Module]:
-    """The mean of the workers, ready to be evaluated; collective.
-
-    With synchronous SGD each worker is the mean already.
-    """
-    with optimizer.averaged() if isinstance(optimizer, ConsensusOptimizer) else nullcontext():
-        yield with_own_statistics(model, split.train_x)
 
 
 def with_own_statistics(model: nn.Module, images: Tensor) -> nn.Module:
@@ -74,6 +64,11 @@ def score(model: nn.Module, images: Tensor, labels: Tensor) -> tuple[float, int]
         loss += F.cross_entropy(outputs, y, reduction="sum").item()
         correct += int((outputs.argmax(1) == y).sum())
     return loss, correct
+
+
+def accuracy(model: nn.Module, images: Tensor, labels: Tensor) -> float:
+    """The fraction of the images that the model labels correctly."""
+    return score(model, images, labels)[1] / len(images)
 
 
 def traffic(optimizer: Optimizer, model: nn.Module, steps: int, worker: Worker) -> dict[str, Any]:

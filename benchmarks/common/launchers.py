@@ -45,6 +45,13 @@ class Run:
     output: str
     seconds: float
 
+    def checked(self) -> Run:
+        """Return this run; raise `LaunchError` if it failed."""
+        if self.status:
+            line = " ".join(self.command)
+            raise LaunchError(f"{line} ended with status {self.status}:\n{self.output[-6000:]}")
+        return self
+
 
 class LaunchError(RuntimeError):
     """A launcher failed or ran out of time; the message ends with what was printed."""
@@ -104,6 +111,7 @@ def execute(
             status = None
         finally:
             _kill_marked(mark)
+            process.terminate()  # without /proc no mark is found
             process.wait()
             _remove_shared_memory(port)
         output.seek(0)

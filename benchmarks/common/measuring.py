@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import statistics
 import tempfile
@@ -43,6 +44,14 @@ def medians(
     return {name: statistics.median(found) for name, found in times.items()}
 
 
+def command_line(study: str, description: str) -> argparse.ArgumentParser:
+    """Return the parser of a study that starts its own ranks, which get `--rank-of`."""
+    parser = argparse.ArgumentParser(f"python -m benchmarks.{study}", description=description)
+    parser.add_argument("--json", type=Path, help="where to write the results")
+    parser.add_argument("--rank-of", type=Path, help=argparse.SUPPRESS)
+    return parser
+
+
 def be_a_rank(file: Path, measure: Callable[[], Any]) -> None:
     """Measure as one of torchrun's or a namespace's ranks; rank 0 writes what it found."""
     dist.init_process_group("gloo", timeout=timedelta(seconds=120))
@@ -70,8 +79,5 @@ def among_ranks(
     """
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "results.json")
-        ended = run(kind, ranks, module, [*arguments, f"--rank-of={file}"], timeout)
-        if ended.status:
-            raise RuntimeError(f"{kind} failed with status {ended.status}:\n{ended.output[-4000:]}")
-        results: dict[str, Any] = json.loads(file.read_text())
-        return results
+        run(kind, ranks, module, [*arguments, f"--rank-of={file}"], timeout).checked()
+        return json.loads(file.read_text())

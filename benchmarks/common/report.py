@@ -1,18 +1,19 @@
-"""Results for people: a few lines of text, and a figure of loss, distance and accuracy."""
+"""The tables and figures of all studies, and the summary of one training."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
-Epochs = Sequence[Mapping[str, Any]]
+Run = Mapping[str, Any]
 LABELS = {
     "train_loss": ("Training loss (mean over the workers)", "cross-entropy"),
     "consensus_distance": ("Consensus distance (end of the epoch)", "distance from the mean model"),
-    "test_accuracy": ("Test accuracy (line: mean model, band: workers)", "%"),
+    "test_accuracy": ("Test accuracy (line: mean model, band: workers)", "fraction"),
 }
 COLOURS = ("#4c4c4c", "#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00")
 
@@ -36,11 +37,11 @@ def summary(result: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def spread(values: Sequence[float]) -> str:
+def spread(values: Sequence[float], digits: int = 1) -> str:
     """Return the mean, and the standard deviation of several; nothing for none."""
     if len(values) < 2:
-        return "".join(f"{value:.1f}" for value in values)
-    return f"{fmean(values):.1f} ± {stdev(values):.1f}"
+        return "".join(f"{value:.{digits}f}" for value in values)
+    return f"{fmean(values):.{digits}f} ± {stdev(values):.{digits}f}"
 
 
 def markdown(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -49,51 +50,76 @@ def markdown(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def draw(runs: Mapping[str, Epochs], path: Path) -> Path | None:
-    """Draw one or several runs over their epochs; returns None where matplotlib is missing."""
+def grouped(runs: Iterable[Run], key: Callable[[Run], Any]) -> dict[Any, list[Run]]:
+    """Return the runs for each value of a key, in the order of their first run."""
+    found: dict[Any, list[Run]] = {}
+    for run in runs:
+        found.setdefault(key(run), []).append(run)
+    return found
+
+
+def by_name(runs: Iterable[Run]) -> dict[str, list[Run]]:
+    """Return the runs of each method."""
+    return grouped(runs, lambda run: run["name"])
+
+
+def table(title: str, headings: Sequence[str], rows: Iterable[Any], caption: str = "") -> Any:
+    """Return a table for `show`: names in the first column, numbers in the others."""
+    from rich.table import Table  # `make gpu` runs without rich
+
+    view = Table(title=title, caption=caption)
+    for place, heading in enumerate(headings):
+        view.add_column(heading, justify="right" if place else "left", no_wrap=not place)
+    for row in rows:
+        view.add_row(*row)
+    return view
+
+
+def show(*tables: Any) -> None:
+    """Print tables."""
+    from rich.console import Console
+
+    Console(width=None if sys.stdout.isatty() else 140).print(*tables)
+
+
+def figure(path: Path, panels: Sequence[Callable[[Any], None]], columns: int = 2) -> None:
+    """Save a figure in which each function draws one panel; say so where matplotlib is missing."""
     try:
         from matplotlib.figure import Figure
     except ModuleNotFoundError:
         print("no figure: `pip install consensus-opt[report]` brings matplotlib")
-        return None
-    figure = Figure(figsize=(12, 3.9), layout="constrained")
-    panels = dict(zip(LABELS, figure.subplots(1, 3), strict=True))
-    for (name, epochs), colour in zip(runs.items(), COLOURS, strict=False):
-        _add_run(panels, name, epochs, colour)
-    for key, axes in panels.items():
-        title, unit = LABELS[key]
-        axes.set_title(title, fontsize=10, loc="left")
-        axes.set(xlabel="epoch", ylabel=unit)
-        axes.spines[["top", "right"]].set_visible(False)
-        axes.grid(alpha=0.25, linewidth=0.6)
-    panels["train_loss"].set_yscale("log")
-    panels["test_accuracy"].set_ylim(_lowest_accuracy(runs) - 1, 100.5)
-    handles, names = panels["train_loss"].get_legend_handles_labels()
-    figure.legend(
-        handles, names, loc="outside lower center", ncols=len(names), frameon=False, fontsize=10
-    )
-    figure.savefig(path, dpi=150)
-    return path
+        return
+    rows = len(panels) // columns
+    drawing = Figure(figsize=(5.5 * columns, 3.9 * rows), layout="constrained")
+    for draw, axes in zip(panels, drawing.subplots(rows, columns, squeeze=False).flat, strict=True):
+        draw(axes)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    drawing.savefig(path, dpi=130)
+    print(f"figure: {path}")
 
 
-def _add_run(panels: Mapping[str, Any], name: str, epochs: Epochs, colour: str) -> None:
-    """Draw sync dashed and above the others, which it would hide or be hidden by."""
-    style = {"linestyle": "--", "zorder": 3} if name == "sync" else {}
+def style(axes: Any, title: str, legend: str = "best", **labels: Any) -> None:
+    """Give a panel its title, labels, grid and legend."""
+    axes.set_title(title, fontsize=11, loc="left")
+    axes.set(**labels)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(alpha=0.25, linewidth=0.6)
+    if axes.get_legend_handles_labels()[0]:
+        axes.legend(frameon=False, fontsize=9, loc=legend)
+
+
+def draw(epochs: Sequence[Run], path: Path) -> None:
+    """Draw loss, consensus distance and accuracy of one training over its epochs."""
     x = [epoch["epoch"] for epoch in epochs]
-    for key, axes in panels.items():
-        scale = 100 if key == "test_accuracy" else 1
-        y = [math.nan if epoch[key] is None else scale * epoch[key] for epoch in epochs]
-        axes.plot(x, y, color=colour, label=name, linewidth=1.5, **style)
-    workers = [[100 * accuracy for accuracy in epoch["worker_accuracy"]] for epoch in epochs]
-    low, high = [min(each) for each in workers], [max(each) for each in workers]
-    panels["test_accuracy"].fill_between(x, low, high, color=colour, alpha=0.15, linewidth=0)
 
+    def panel(key: str, axes: Any) -> None:
+        axes.plot(x, [epoch[key] for epoch in epochs], color=COLOURS[1])
+        if key == "test_accuracy":
+            low, high = ([end(epoch["worker_accuracy"]) for epoch in epochs] for end in (min, max))
+            axes.fill_between(x, low, high, color=COLOURS[1], alpha=0.15, linewidth=0)
+            axes.set_ylim(min(low[len(x) // 4 :]) - 0.01, 1.005)  # the start would flatten the rest
+        title, unit = LABELS[key]
+        scale = "log" if key == "train_loss" else "linear"
+        style(axes, title, xlabel="epoch", ylabel=unit, yscale=scale)
 
-def _lowest_accuracy(runs: Mapping[str, Epochs]) -> float:
-    """The lowest accuracy in %, of a mean model or a worker, after the first quarter of training.
-
-    Below it there is only the start, which would flatten what there is to compare.
-    """
-    later = [epoch for epochs in runs.values() for epoch in epochs[len(epochs) // 4 :]]
-    lowest: float = min(min(epoch["test_accuracy"], *epoch["worker_accuracy"]) for epoch in later)
-    return 100 * lowest
+    figure(path, [partial(panel, key) for key in LABELS], columns=3)

@@ -10,7 +10,19 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+from benchmarks.train.options import positive_int
+
 Run = dict[str, Any]
+
+
+def command_line(study: str, description: str, jobs: bool = True) -> argparse.ArgumentParser:
+    """Return the parser of a study that keeps its runs."""
+    parser = argparse.ArgumentParser(f"python -m benchmarks.{study}", description=description)
+    parser.formatter_class, add = argparse.ArgumentDefaultsHelpFormatter, parser.add_argument
+    add("--json", type=Path, default=Path(f"runs/{study}.json"), help="file of the results")
+    if jobs:
+        add("--jobs", type=positive_int, default=1, help="runs at a time, each on one core")
+    return parser
 
 
 def parse(
@@ -44,8 +56,24 @@ def write(path: Path, runs: Iterable[Run]) -> None:
     partial.replace(path)
 
 
+def extend(
+    options: argparse.Namespace, train: Callable[..., Any], calls: Sequence[Any], line: str
+) -> list[Run]:
+    """Add the run or runs of each call to the file, print `line` of each, and return all."""
+    runs = read(options.json)
+    for found in () if options.kept else make(train, calls, getattr(options, "jobs", 1)):
+        for run in found if isinstance(found, list) else [found]:
+            runs.append(run)
+            write(options.json, runs)
+            print(line.format(**run), flush=True)
+    return runs
+
+
 def make(train: Callable[..., Run], calls: Sequence[tuple[Any, ...]], jobs: int) -> Iterator[Run]:
-    """Make runs, several at a time, and yield each result when it is there."""
+    """Make runs, several at a time, and yield each result when it is there.
+
+    With several jobs `train` must not be from a `__main__.py`, which they cannot import.
+    """
     if jobs == 1:
         yield from (train(*call) for call in calls)
         return

@@ -12,49 +12,32 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any
 
-from rich.console import Console
-
-from benchmarks.common import store
+from benchmarks.common import report, store
 from benchmarks.common.data import DATA_SETS
 from benchmarks.control.report import draw, table
-from benchmarks.control.runs import (
-    RULES,
-    SETTINGS,
-    Phases,
-    Setting,
-    needs_reference,
-    phases_of,
-    setting_of,
-    train,
-)
+from benchmarks.control.runs import RULES, SETTINGS, Phases, Setting, setting_of, train
 from benchmarks.train.options import natural, positive, positive_int
 
 Key = tuple[Setting, str, int]
 Done = dict[Key, dict[str, Any]]
+LINE = "{data} {workers} workers, {name}, seed {seed}: {accuracy:.2%}, {seconds:.0f} s"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make the runs that are missing, then show all that was asked for."""
     options = parse(arguments)
-    console = Console(width=None if sys.stdout.isatty() else 120)
-    done = read(options.json)
+    done = {key_of(run): run for run in store.read(options.json)}
     asked = list(done) if options.kept else wanted(options)
-    for ready in waves(asked):
-        missing = [key for key in ready if key not in done]
-        calls = [(*key, reference(key, done)) for key in missing]
-        for number, result in enumerate(store.make(train, calls, options.jobs), start=1):
-            done[key_of(result)] = result
-            store.write(options.json, done.values())
-            console.print(f"{number}/{len(missing)} {line(result)}", highlight=False)
-    shown = [done[key] for key in asked]
-    for task in dict.fromkeys((run["data"], run["workers"]) for run in shown):
-        console.print(table(shown, task))
-    if figure := draw(shown, options.json.with_suffix(".png")):
-        console.print(f"figure: {figure}")
+    rings = [(s, "ring", seed) for s, name, seed in asked if name.startswith("Xi_max")]
+    for keys in (rings, asked):  # first the uncontrolled rings that others refer to
+        calls = [(*key, reference(key, done)) for key in dict.fromkeys(keys) if key not in done]
+        done = {key_of(run): run for run in store.extend(options, train, calls, LINE)}
+    tasks = report.grouped(map(done.get, asked), lambda run: (run["data"], run["workers"])).values()
+    report.show(*map(table, tasks))
+    draw(tasks, options.json.with_suffix(".png"))
     return 0
 
 
@@ -68,23 +51,11 @@ def wanted(options: argparse.Namespace) -> list[Key]:
     return [(s, name, seed) for s in settings for name in options.runs for seed in options.seeds]
 
 
-def waves(asked: Sequence[Key]) -> Iterator[list[Key]]:
-    """Yield runs in two waves: first those of the uncontrolled ring that others refer to."""
-    rings = [(s, "ring", seed) for s, name, seed in asked if needs_reference(name)]
-    first = list(dict.fromkeys(rings))
-    yield first
-    yield [key for key in asked if key not in first]
-
-
 def reference(key: Key, done: Done) -> Phases:
     """Return Xi_max of the phases of the uncontrolled ring, where the rule needs it."""
     setting, name, seed = key
-    return phases_of(done[setting, "ring", seed]) if needs_reference(name) else ()
-
-
-def read(path: Path) -> Done:
-    """Return the runs that a file holds; none where there is no file."""
-    return {key_of(run): run for run in store.read(path)}
+    phases = done[setting, "ring", seed]["xi_max"] if name.startswith("Xi_max") else ()
+    return tuple((phase["start"], phase["end"], phase["largest"]) for phase in phases)
 
 
 def key_of(run: dict[str, Any]) -> Key:
@@ -93,23 +64,10 @@ def key_of(run: dict[str, Any]) -> Key:
     return setting, run["name"], run["seed"]
 
 
-def line(run: dict[str, Any]) -> str:
-    """Return one run in a line."""
-    return (
-        f"{run['data']} {run['workers']} workers, {run['name']}, seed {run['seed']}: "
-        f"{run['accuracy']:.2%}, {run['exchanges']:.2f} exchanges a step, {run['seconds']:.0f} s"
-    )
-
-
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the options; a wrong one ends the program with what is allowed."""
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.control",
-        description="Accuracy and exchanges of controlled and uncontrolled rings.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
-    )
+    parser = store.command_line("control", __doc__)
     add = parser.add_argument
-    add("--json", type=Path, default=Path("runs/control.json"), help="file of the results")
     add("--data", nargs="+", choices=DATA_SETS, default=["fashion_mnist"], help="data sets")
     sizes = sorted({workers for _, workers in SETTINGS})
     add("--workers", type=int, nargs="+", choices=sizes, default=sizes, help="simulated workers")
@@ -117,7 +75,6 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--runs", nargs="+", choices=list(RULES), default=list(RULES), metavar="NAME", help="rules")
     add("--epochs", type=positive_int, help="passes over the data, if not those of the task")
     add("--lr", type=positive, help="highest learning rate, if not that of the task")
-    add("--jobs", type=positive_int, default=1, help="runs at a time, each on one core")
     return store.parse(parser, arguments)
 
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any
 
 from rich.table import Table
 
-from benchmarks.common.report import COLOURS
+from benchmarks.common import report
+from benchmarks.common.report import COLOURS, Run, by_name
 
-Run = Mapping[str, Any]
-Task = tuple[str, int]
 CURVES = ("ring", "4 accelerated", "Xi_max/4, first half", "0.25 phi")
 """Runs whose distance is drawn."""
 GROUPS: dict[str, Callable[[str], bool]] = {
@@ -23,15 +23,6 @@ GROUPS: dict[str, Callable[[str], bool]] = {
     "target: ρ φ": lambda name: "phi" in name,
 }
 COLUMNS = ("exchanges", "1st half", "/ oracle", "held", "exactly", "accuracy", "closed", "seeds")
-
-
-def by_name(runs: Sequence[Run], task: Task) -> dict[str, list[Run]]:
-    """Return the runs of a task by the name of their rule, in the order of their first seed."""
-    found: dict[str, list[Run]] = {}
-    for run in runs:
-        if (run["data"], run["workers"]) == task:
-            found.setdefault(run["name"], []).append(run)
-    return found
 
 
 def gap_closed(name: str, found: Mapping[str, Sequence[Run]]) -> float | None:
@@ -46,27 +37,23 @@ def gap_closed(name: str, found: Mapping[str, Sequence[Run]]) -> float | None:
     return (own - ring) / (sync - ring) if sync != ring else None
 
 
-def table(runs: Sequence[Run], task: Task) -> Table:
+def table(runs: Sequence[Run]) -> Table:
     """One row for each rule: means over the seeds, with the deviation of the accuracy."""
-    found = by_name(runs, task)
-    first = next(iter(found.values()))[0]
-    view = Table(
-        title=f"{first['data']}, {first['workers']} workers x {first['batch']}, "
-        f"learning rate {first['lr']:g}, {first['steps']} steps, cnn of {first['parameters']:,}",
-        caption="exchanges a step; held: share of the controlled rounds at or below a target that "
-        "can be reached, by the control's own measurement and exactly; closed: share of the gap "
-        "between ring and sync",
+    found, first = by_name(runs), runs[0]
+    title = (
+        f"{first['data']}, {first['workers']} workers x {first['batch']}, "
+        f"learning rate {first['lr']:g}, {first['steps']} steps, cnn of {first['parameters']:,}"
     )
-    for heading in ("rule", *COLUMNS):
-        view.add_column(heading, justify="left" if heading == "rule" else "right", no_wrap=True)
-    for name, each in found.items():
-        view.add_row(name, *_row(name, each, found))
-    return view
+    caption = (
+        "exchanges a step; held: share of the controlled rounds at or below a target that "
+        "can be reached, by the control's own measurement and exactly; closed: share of the gap "
+        "between ring and sync"
+    )
+    rows = [[name, *_row(name, each, found)] for name, each in found.items()]
+    return report.table(title, ["rule", *COLUMNS], rows, caption)
 
 
 def _row(name: str, runs: Sequence[Run], found: Mapping[str, Sequence[Run]]) -> list[str]:
-    accuracies = [100 * run["accuracy"] for run in runs]
-    deviation = f" ± {stdev(accuracies):.2f}" if len(runs) > 1 else ""
     closed = gap_closed(name, found)
     sync = name == "sync"
     return [
@@ -75,7 +62,7 @@ def _row(name: str, runs: Sequence[Run], found: Mapping[str, Sequence[Run]]) -> 
         _cell(_mean(runs, "of_oracle"), "{:.2f}"),
         _cell(_mean(runs, "held"), "{:.1%}"),
         _cell(_mean(runs, "held_exactly"), "{:.1%}"),
-        f"{fmean(accuracies):.2f}{deviation}",
+        report.spread([100 * run["accuracy"] for run in runs], digits=2),
         "" if closed is None or sync or name == "ring" else f"{closed:.0%}",
         str(len(runs)),
     ]
@@ -90,32 +77,14 @@ def _cell(value: float | None, form: str) -> str:
     return "" if value is None else form.format(value)
 
 
-def draw(runs: Sequence[Run], path: Path) -> Path | None:
+def draw(tasks: Iterable[Sequence[Run]], path: Path) -> None:
     """Draw accuracy over exchanges, and the distance in training, one row of panels a task."""
-    try:
-        from matplotlib.figure import Figure
-    except ModuleNotFoundError:
-        print("no figure: `pip install consensus-opt[report]` brings matplotlib")
-        return None
-    tasks = list(dict.fromkeys((run["data"], run["workers"]) for run in runs))
-    figure = Figure(figsize=(11, 3.8 * len(tasks)), layout="constrained")
-    panels = figure.subplots(len(tasks), 2, squeeze=False)
-    for (left, right), task in zip(panels, tasks, strict=True):
-        found = by_name(runs, task)
-        _accuracies(left, found)
-        _distances(right, found)
-        left.set_title(f"{task[0]}, {task[1]} workers: test accuracy", fontsize=10, loc="left")
-        right.set_title("consensus distance (dotted: its target)", fontsize=10, loc="left")
-        for axes in (left, right):
-            axes.spines[["top", "right"]].set_visible(False)
-            axes.grid(alpha=0.25, linewidth=0.6)
-            if axes.get_legend_handles_labels()[0]:
-                axes.legend(frameon=False, fontsize=8)
-    figure.savefig(path, dpi=110)
-    return path
+    panels = (_accuracies, _distances)
+    report.figure(path, [partial(panel, task) for task in tasks for panel in panels])
 
 
-def _accuracies(axes: Any, found: Mapping[str, Sequence[Run]]) -> None:
+def _accuracies(task: Sequence[Run], axes: Any) -> None:
+    found = by_name(task)
     for (label, belongs), colour in zip(GROUPS.items(), COLOURS, strict=False):
         rows = [runs for name, runs in found.items() if belongs(name)]
         points = sorted(
@@ -129,9 +98,11 @@ def _accuracies(axes: Any, found: Mapping[str, Sequence[Run]]) -> None:
         axes.axhline(level, color="black", linestyle="--", linewidth=1, label="sync")
     axes.set(xlabel="exchanges a step, mean over training", ylabel="%", xscale="log")
     axes.set_xticks([1, 2, 3, 5, 10], ["1", "2", "3", "5", "10"])
+    report.style(axes, "{data}, {workers} workers: test accuracy".format(**task[0]))
 
 
-def _distances(axes: Any, found: Mapping[str, Sequence[Run]]) -> None:
+def _distances(task: Sequence[Run], axes: Any) -> None:
+    found = by_name(task)
     for name, colour in zip(CURVES, COLOURS, strict=False):
         if name not in found:
             continue
@@ -140,3 +111,4 @@ def _distances(axes: Any, found: Mapping[str, Sequence[Run]]) -> None:
         limits = [float("nan") if target is None else target for target in targets]
         axes.plot(steps, limits, color=colour, linestyle=":", linewidth=1.2)
     axes.set(xlabel="step", ylabel="distance from the mean model", yscale="log")
+    report.style(axes, "consensus distance (dotted: its target)")

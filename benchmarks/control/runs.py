@@ -17,23 +17,20 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import numpy as np
 import torch
 from torch.optim import SGD
-from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.common import models
-from benchmarks.common.data import Split, load
+from benchmarks.common.data import Split
 from benchmarks.common.evaluate import score
+from benchmarks.common.simulated import Trainer, batches, images
 from benchmarks.control.oracle import Oracle, WatchedTransport
 from benchmarks.control.reference_target import OfReference, Recorder
-from benchmarks.train.__main__ import lr_factor
 from consensus_opt import GradientNorm, Method, consensus_control, gossip_sgd, local_sgd
 from consensus_opt.methods.averaging import Gossip
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.rounds.telemetry import RoundRecord, Sink
-from consensus_opt.simulation import Simulation
 
 EVERY = 8
 """Steps between two exact measurements, which are points of the curves."""
@@ -108,11 +105,6 @@ RULES: dict[str, Rule] = {
 """Rules by name; a rule takes Xi_max of each phase of the uncontrolled ring."""
 
 
-def needs_reference(name: str) -> bool:
-    """Tell whether a rule refers to the uncontrolled ring of the same seed."""
-    return name.startswith("Xi_max")
-
-
 def train(setting: Setting, name: str, seed: int, phases: Phases = ()) -> dict[str, Any]:
     """Train once.
 
@@ -128,7 +120,7 @@ def train(setting: Setting, name: str, seed: int, phases: Phases = ()) -> dict[s
     """
     begun = time.perf_counter()
     torch.set_num_threads(1)
-    split = task(setting.data)
+    split = images(setting.data)
     steps = len(split.train_x) // (setting.workers * setting.batch)
     total = steps * setting.epochs
     method = RULES[name](phases)
@@ -140,44 +132,34 @@ def train(setting: Setting, name: str, seed: int, phases: Phases = ()) -> dict[s
         if name == "ring":
             sinks.append(Recorder(reference, total))
         torch.manual_seed(seed)
-        simulation = Simulation(
+        simulation = Trainer(
             models.build("cnn", split),
             setting.workers,
             method,
             partial(SGD, lr=setting.lr, momentum=0.9, nesterov=True, weight_decay=1e-4),
+            schedule=("step", 0.1),
             total_steps=total,
             telemetry=sinks,
         )
         if oracle is not None:
             simulation.optimizer.connect(WatchedTransport(setting.workers, oracle))
-        exact = _run(simulation, split, setting, seed, steps)
+        exact = _run(simulation, split, setting, seed)
         recorded = json.loads(reference.read_text())["phases"] if name == "ring" else None
     loss, correct = score(simulation.mean(), split.test_x, split.test_y)
-    images = len(split.test_x)
     return {
         "name": name,
         "seed": seed,
         **asdict(setting),
         "steps": total,
         "parameters": simulation.flat.shape[1],
-        "accuracy": correct / images,
-        "loss": _short(loss / images),
+        "accuracy": correct / len(split.test_x),
+        "loss": _short(loss / len(split.test_x)),
         "xi_max": recorded,
         **_exchanges(records, total),
         **_held(records, oracle),
         "curve": _curve(records, exact),
         "seconds": time.perf_counter() - begun,
     }
-
-
-def task(name: str) -> Split:
-    """Load digits, or the first 10,000 images of Fashion-MNIST at 14x14."""
-    return load(name) if name == "digits" else load(name, limit=10_000, downsample=2)
-
-
-def phases_of(ring: Mapping[str, Any]) -> Phases:
-    """Return Xi_max of each phase from the result of the uncontrolled ring."""
-    return tuple((p["start"], p["end"], p["largest"]) for p in ring["xi_max"])
 
 
 def _oracle(method: Method, workers: int) -> Oracle | None:
@@ -188,21 +170,13 @@ def _oracle(method: Method, workers: int) -> Oracle | None:
     return Oracle(average.topology.mixing(workers, 0), rule.max_exchanges, average.accelerated)
 
 
-def _run(
-    simulation: Simulation, split: Split, setting: Setting, seed: int, steps: int
-) -> dict[int, float]:
+def _run(trainer: Trainer, split: Split, setting: Setting, seed: int) -> dict[int, float]:
     """Make all steps; return the exact distance after every eighth."""
-    schedule = LambdaLR(simulation.optimizer, lr_factor("step", 0.1, steps * setting.epochs))
-    workers, batch = setting.workers, setting.batch
     exact: dict[int, float] = {}
-    for epoch in range(setting.epochs):
-        order = np.random.default_rng([seed, epoch]).permutation(len(split.train_x))
-        indices = torch.from_numpy(order[: steps * workers * batch]).view(steps, workers, batch)
-        for index in indices:
-            simulation.step(split.train_x[index], split.train_y[index])
-            schedule.step()
-            if simulation.optimizer.clock % EVERY == 0:
-                exact[simulation.optimizer.clock] = simulation.optimizer.consensus_distance()
+    for batch in batches(split, setting.workers * setting.batch, seed, range(setting.epochs)):
+        trainer.fit([batch])
+        if trainer.optimizer.clock % EVERY == 0:
+            exact[trainer.optimizer.clock] = trainer.optimizer.consensus_distance()
     return exact
 
 

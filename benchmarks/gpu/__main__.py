@@ -1,8 +1,8 @@
-"""Does all work on this machine's GPUs? Four ranks over NCCL, and trainings by every engine.
+"""Does all work on this machine's GPUs? Ranks over NCCL, and trainings by every engine.
 
     make gpu
 
-Ranks share a GPU where there are fewer. Each check runs in processes of its own, with a time limit;
+There are four ranks, or two on a single GPU. Each check has its own processes and a time limit;
 one that fails is reported, and the others go on. ``--device cpu`` runs them over gloo.
 """
 
@@ -27,23 +27,14 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 from torch.optim import SGD
 
-from benchmarks.common import data, launchers
-from benchmarks.common.measuring import among_ranks, medians, write_json
-from benchmarks.parity.runs import METHODS, stacked, train
+import consensus_opt as co
+from benchmarks.common import launchers
+from benchmarks.common.measuring import among_ranks, command_line, medians, write_json
+from benchmarks.parity.runs import METHODS, against_stacked
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
-from consensus_opt import (
-    ConsensusOptimizer,
-    Method,
-    PeerError,
-    consensus_control,
-    dppf,
-    gossip_sgd,
-    local_sgd,
-)
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
-RANKS = 4
 TIME = 480.0
 """Seconds for all checks together."""
 LIMIT = 90.0
@@ -52,16 +43,26 @@ Findings = dict[str, Any]
 
 def methods(worker: Worker) -> Findings:
     """Compare each method with the same training of stacked workers."""
-    overlapped = {
-        "overlap": {"method": "gossip_sgd", "topology": "ring", "overlap": True},
-        "delay, bf16": {"method": "local_sgd", "period": 4, "delay": 2, "compress": "bf16"},
+    every = METHODS | {
+        "overlap": co.gossip_sgd("ring", overlap=True),
+        "delay, bf16": co.local_sgd(4, delay=2, compress="bf16"),
     }
-    split, found = data.load("digits").to(worker.device), {}
-    for name, recipe in {**METHODS, **overlapped}.items():
-        everyone = worker.transport.gather(train(recipe, split, worker, 12)[0])
-        expected = stacked(recipe, split, worker.size, 12)[0].cpu()
-        found[name] = ((everyone - expected).abs().max() / expected.abs().max()).item()
-    assert max(found.values()) < 0.01, found
+    return differences(every, worker)
+
+
+def replicas(worker: Worker) -> Findings:
+    """Do the same with `replica_size=2`: DDP averages gradients while a round is in flight."""
+    if worker.size < 4:
+        return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
+    every = {"overlap": co.local_sgd(4, overlap=True), "delay": co.local_sgd(4, delay=2)}
+    return differences(every, worker, "node")
+
+
+def differences(
+    every: dict[str, co.Method], worker: Worker, sharding: str | None = None
+) -> Findings:
+    found = {n: against_stacked(m, worker, 12, sharding)["difference"] for n, m in every.items()}
+    assert all(difference < 0.01 for difference in found.values()), found
     return {"largest difference, relative": found}
 
 
@@ -71,7 +72,7 @@ def compiled(worker: Worker) -> Findings:
     model = Odd().to(worker.device)
     network = torch.compile(model) if worker.first else model
     inner = SGD(model.parameters(), lr=0.01)
-    optimizer = ConsensusOptimizer(inner, local_sgd(4), transport=worker.transport)
+    optimizer = co.ConsensusOptimizer(inner, co.local_sgd(4), transport=worker.transport)
     for _ in range(7):  # all of them on the same data; the last three steps without a round
         optimizer.zero_grad()
         network(torch.randn(16, 33, device=worker.device)).square().mean().backward()
@@ -99,14 +100,14 @@ class Odd(nn.Module):
 def dead_rank(worker: Worker) -> Findings:
     """Let the last rank end without a word; the others have to name it in time."""
     dead = worker.size - 1
-    step = stepper(worker, local_sgd(1), TorchTransport(timeout=10.0))
+    step = stepper(worker, co.local_sgd(1), TorchTransport(timeout=10.0))
     step()
     if worker.rank == dead:
         os._exit(0)
     begun, raised = time.perf_counter(), None
     try:
         step()
-    except PeerError as error:
+    except co.PeerError as error:
         raised = error
     assert raised is not None, "a round without one of the ranks raised nothing"
     assert raised.ranks == (dead,), raised
@@ -117,11 +118,11 @@ def waits(worker: Worker) -> Findings:
     """Count how often a step lets the host wait for the GPU: without a round, and with one."""
     if worker.device.type == "cpu":
         return {"left out": "there is no GPU to wait for"}
-    allowed = {
-        "local SGD": (local_sgd(2), 0),
-        "gossip": (gossip_sgd("ring", 2), 0),
-        "DPPF": (dppf(2), 1),
-        "control": (consensus_control("ring", period=2), 2),
+    allowed = {  # one wait of each round checks that the parameters are finite
+        "local SGD": (co.local_sgd(2), 1),
+        "gossip": (co.gossip_sgd("ring", 2), 1),
+        "DPPF": (co.dppf(2), 2),
+        "control": (co.consensus_control("ring", period=2), 3),
     }
     found = {}
     for name, (method, _) in allowed.items():
@@ -141,34 +142,34 @@ def synchronizations(action: Callable[[], Any]) -> int:
         torch.cuda.set_sync_debug_mode("warn")
         action()
         torch.cuda.set_sync_debug_mode("default")
-    return sum("synchronizing" in str(warning.message) for warning in caught)
+    return sum("called a synchronizing" in str(warning.message) for warning in caught)
 
 
 def overlap(worker: Worker) -> Findings:
-    """Time four steps with a round that is waited for, and with one that travels meanwhile."""
+    """Time steps with rounds that are waited for, and with rounds in the background."""
     contenders = {
-        "no round": local_sgd(1 << 20),
-        "a round": local_sgd(4),
-        "overlap=True": local_sgd(4, overlap=True),
-        "delay=4": local_sgd(4, delay=4),
-        "delay=4, bf16": local_sgd(4, delay=4, compress="bf16"),
+        "no round": co.local_sgd(1 << 20),
+        "a round": co.local_sgd(4),
+        "overlap=True": co.local_sgd(4, overlap=True),
+        "delay=4": co.local_sgd(4, delay=4),
+        "delay=4, bf16": co.local_sgd(4, delay=4, compress="bf16"),
     }
 
-    def period(step: Callable[[], None]) -> None:
-        for _ in range(4):
+    def periods(step: Callable[[], None]) -> None:
+        for _ in range(40):  # a timing ends by waiting for the GPU, and so for the last round
             step()
 
-    actions = {n: partial(period, stepper(worker, method)) for n, method in contenders.items()}
-    seconds = medians(worker.transport, actions, repetitions=9, warm_up=2)
-    return {"times four local steps": {n: s / seconds["no round"] for n, s in seconds.items()}}
+    actions = {n: partial(periods, stepper(worker, method)) for n, method in contenders.items()}
+    seconds = medians(worker.transport, actions, repetitions=3, warm_up=1)
+    return {"times local steps": {n: s / seconds["no round"] for n, s in seconds.items()}}
 
 
-def stepper(worker: Worker, method: Method, transport: Any = None) -> Callable[[], None]:
+def stepper(worker: Worker, method: co.Method, transport: Any = None) -> Callable[[], None]:
     """Return a training step of eight layers: on a GPU 8.4 M parameters, and 0.1 M without one."""
-    batch, width = (8192, 1024) if worker.device.type == "cuda" else (64, 128)
+    batch, width = (2048, 1024) if worker.device.type == "cuda" else (64, 128)
     model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8))).to(worker.device)
     x = torch.randn(batch, width, device=worker.device)
-    optimizer = ConsensusOptimizer(
+    optimizer = co.ConsensusOptimizer(
         SGD(model.parameters(), lr=1e-3),
         method,
         transport=transport or worker.transport,
@@ -188,7 +189,8 @@ def cost(worker: Worker) -> Findings:
     return rounds_runs.measure(9, worker.device)
 
 
-CHECKS = {each.__name__: each for each in (methods, compiled, dead_rank, waits, overlap, cost)}
+_CHECKS = (methods, replicas, compiled, dead_rank, waits, overlap, cost)
+CHECKS = {each.__name__: each for each in _CHECKS}
 """What ranks do together; rank 0 returns what it found."""
 ENGINES = {
     "fsdp2": ("torch", "torchrun", ["--sharding=fsdp2"]),
@@ -201,6 +203,8 @@ ENGINES = {
 
 def be_checked(name: str, device: str, file: Path) -> NoReturn:
     """Be one of the ranks of a check."""
+    if name == "replicas":  # as docs/large-models.md tells users to
+        os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
     with launch(device, "torch") as worker:
         found = CHECKS[name](worker)
         if worker.first:
@@ -208,30 +212,29 @@ def be_checked(name: str, device: str, file: Path) -> NoReturn:
         os._exit(0)  # NCCL may wait for ever for a rank that is dead
 
 
-def train_by(engine: str, device: str, timeout: float) -> Findings:
+def train_by(engine: str, device: str, ranks: int, timeout: float) -> Findings:
     """Train digits by an engine."""
     _, launcher, options = ENGINES[engine]
     with tempfile.TemporaryDirectory() as out:
         line = ["--epochs=8", f"--device={device}", f"--out={out}", *options]
-        ended = launchers.run(launcher, RANKS, "benchmarks.train", line, timeout)
-        if ended.status:
-            raise RuntimeError(f"{launcher} ended with status {ended.status}:\n{ended.output}")
+        line.append(f"--replica-size={ranks // 2}")
+        launchers.run(launcher, ranks, "benchmarks.train", line, timeout).checked()
         accuracy = json.loads(Path(out, "result.json").read_text())["test_accuracy"]
     assert accuracy > 0.8, accuracy
     return {"accuracy": accuracy}
 
 
-def check(name: str, device: str, timeout: float) -> Findings:
+def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     """Run one check in processes of its own, and return what came out, or what went wrong."""
     if name in ENGINES and not find_spec(ENGINES[name][0]):
         return {"left out": f"{ENGINES[name][0]} is not installed"}
     begun = time.monotonic()
     try:
         if name in ENGINES:
-            found = train_by(name, device, timeout)
+            found = train_by(name, device, ranks, timeout)
         else:
             line = [f"--device={device}", f"--check={name}"]
-            found = among_ranks("torchrun", RANKS, "benchmarks.gpu", line, timeout)
+            found = among_ranks("torchrun", ranks, "benchmarks.gpu", line, timeout)
     except (RuntimeError, AssertionError, OSError) as error:
         found = {"failed": str(error)[-3000:]}
     return {"took": round(time.monotonic() - begun, 1), **found}
@@ -239,13 +242,12 @@ def check(name: str, device: str, timeout: float) -> Findings:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser = command_line("gpu", __doc__)
     everything = [*CHECKS, *ENGINES]
     parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    parser.add_argument("--json", type=Path, help="where to write what was found")
+    parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")
     parser.add_argument("--check", choices=CHECKS, help=argparse.SUPPRESS)
-    parser.add_argument("--rank-of", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.check:
         be_checked(options.check, options.device, options.rank_of)
@@ -253,10 +255,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print("torch finds no GPU here: nothing was checked, and nothing written")
         return 0
     gpu = torch.cuda.get_device_name() if options.device == "cuda" else "none"
-    results: Findings = {"gpu": gpu, "torch": torch.__version__, "ranks": RANKS}
+    gpus = torch.cuda.device_count() if options.device == "cuda" else 0
+    ranks = options.ranks or (2 if gpus == 1 else 4)
+    if 0 < gpus < ranks:
+        print("Ranks share a GPU, which NCCL does not support: a check that hangs may be NCCL's.")
+    results: Findings = {"gpu": gpu, "torch": torch.__version__, "ranks": ranks}
     end = time.monotonic() + TIME
     for name in options.checks:
-        results[name] = check(name, options.device, max(1.0, min(LIMIT, end - time.monotonic())))
+        timeout = max(1.0, min(LIMIT, end - time.monotonic()))
+        results[name] = check(name, options.device, ranks, timeout)
         print(f"{name}: {json.dumps(results[name], indent=1)}", flush=True)
         write_json(options.json, results)
     return int(any("failed" in results[name] for name in options.checks))

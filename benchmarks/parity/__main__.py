@@ -12,7 +12,6 @@ status is 1 where a method does worse.
 
 from __future__ import annotations
 
-import argparse
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -20,12 +19,12 @@ from pathlib import Path
 
 import torch
 from rich.console import Console
-from rich.table import Table
 from torch import Tensor
 
-from benchmarks.common import data, launchers
-from benchmarks.common.measuring import write_json
+from benchmarks.common import data, launchers, report
+from benchmarks.common.measuring import command_line, write_json
 from benchmarks.parity.runs import METHODS, stacked
+from consensus_opt import Gossip
 
 ROUNDING = 1e-6
 REASONS = 1e-4
@@ -77,11 +76,7 @@ def run(kind: str, n: int, steps: int, timeout: float = 240.0) -> dict[str, Trai
     """
     with tempfile.TemporaryDirectory() as folder:
         arguments = ["--engine", ENGINES[kind], "--steps", str(steps), "--out", folder]
-        ended = launchers.run(kind, n, "benchmarks.parity.runs", arguments, timeout)
-        if ended.status:
-            raise launchers.LaunchError(
-                f"{kind} ended with status {ended.status}:\n{ended.output[-6000:]}"
-            )
+        launchers.run(kind, n, "benchmarks.parity.runs", arguments, timeout).checked()
         ranks = [torch.load(Path(folder, f"{rank}.pt")) for rank in range(n)]
     return {
         name: Trained(*(torch.stack(each) for each in zip(*(r[name] for r in ranks), strict=True)))
@@ -94,10 +89,10 @@ def reference(n: int, steps: int) -> dict[str, Trained]:
     split, threads = data.load("digits"), torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        ended = {name: stacked(block, split, n, steps) for name, block in METHODS.items()}
+        ended = {name: stacked(method, split, n, steps) for name, method in METHODS.items()}
     finally:
         torch.set_num_threads(threads)
-    return {name: Trained(rows, log.repeat(n, 1, 1)) for name, (rows, log) in ended.items()}
+    return {name: Trained(rows, log.repeat(n, 1, 1)) for name, (rows, log, _) in ended.items()}
 
 
 def compare(found: dict[str, Trained], expected: dict[str, Trained]) -> dict[str, Difference]:
@@ -109,7 +104,7 @@ def _difference(name: str, found: Trained, expected: Trained) -> Difference:
     largest = (found.parameters - expected.parameters).abs().max().item()
     relative = largest / expected.parameters.abs().max().item()
     same_bits = torch.equal(found.parameters, expected.parameters)
-    if METHODS[name]["method"] in ("gossip_sgd", "consensus_control"):
+    if isinstance(METHODS[name].average, Gossip):
         allowed = same_bits and decided_alike(found, expected)
     else:
         allowed = relative <= ROUNDING
@@ -129,17 +124,10 @@ def decided_alike(found: Trained, expected: Trained) -> bool:
 
 def show(differences: dict[str, dict[str, Difference]], n: int, steps: int) -> None:
     """Print a table: a line for each launcher, a column for each method."""
-    table = Table(
-        title=f"Largest difference of a parameter from {n} stacked workers after {steps} steps",
-        caption=f"gossip: the same bits, and control the same exchanges; others: at most "
-        f"{ROUNDING:g} of the largest parameter",
-    )
-    table.add_column("launcher")
-    for name in METHODS:
-        table.add_column(name, justify="right")
-    for kind, row in differences.items():
-        table.add_row(kind, *(_cell(row[name]) for name in METHODS))
-    Console().print(table)
+    title = f"Largest difference of a parameter from {n} stacked workers after {steps} steps"
+    caption = f"allowed: none in gossip and control, else {ROUNDING:g} of the largest parameter"
+    rows = [[kind, *map(_cell, row.values())] for kind, row in differences.items()]
+    report.show(report.table(title, ["launcher", *METHODS], rows, caption))
 
 
 def _cell(difference: Difference) -> str:
@@ -149,11 +137,10 @@ def _cell(difference: Difference) -> str:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run all launchers, one after the other; returns the exit status."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser = command_line("parity", __doc__)
     parser.add_argument("--launchers", nargs="+", choices=ENGINES, default=list(ENGINES))
     parser.add_argument("--workers", type=int, default=4, help="number of workers")
     parser.add_argument("--steps", type=int, default=24, help="steps of each training")
-    parser.add_argument("--json", type=Path, help="where to write the differences")
     options = parser.parse_args(arguments)
     expected = reference(options.workers, options.steps)
     differences = {}

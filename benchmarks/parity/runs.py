@@ -9,53 +9,33 @@ Everything but the engine is fixed: digits, an MLP, the order of the images by r
 from __future__ import annotations
 
 import argparse
-import math
 from collections.abc import Iterator
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.func import functional_call
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-import consensus_opt
+import consensus_opt as co
 from benchmarks.common import data
 from benchmarks.common.models import build
 from benchmarks.train.launch import ENGINES, Worker, launch
-from consensus_opt import (
-    ConsensusOptimizer,
-    GradientNorm,
-    Method,
-    RoundRecord,
-    StackedTransport,
-)
+from benchmarks.train.trainer import distribute, fit
 
-Recipe = dict[str, Any]
-
-METHODS: dict[str, Recipe] = {
-    "local_sgd": {"method": "local_sgd", "period": 4},
-    "ring gossip": {"method": "gossip_sgd", "topology": "ring"},
-    "one-peer gossip": {"method": "gossip_sgd", "topology": "one_peer_exponential"},
-    "dppf": {"method": "dppf", "alpha": 0.1, "lam": 0.5, "period": 4},
-    "control": {
-        "method": "consensus_control",
-        "topology": "ring",
-        "target": GradientNorm(0.04),
-        "during": (0.0, 0.75),
-    },
+METHODS = {
+    "local_sgd": co.local_sgd(4),
+    "ring gossip": co.gossip_sgd("ring"),
+    "one-peer gossip": co.gossip_sgd("one_peer_exponential"),
+    "dppf": co.dppf(4, alpha=0.1, lam=0.5),
+    "control": co.consensus_control("ring", co.GradientNorm(0.04), during=(0.0, 0.75)),
 }
-"""By name, as the "consensus" block of a DeepSpeed configuration."""
-
 BATCH = 32
-
-
-def recipe(block: Recipe) -> Method:
-    """The method of a block."""
-    arguments = {key: value for key, value in block.items() if key != "method"}
-    method: Method = getattr(consensus_opt, block["method"])(**arguments)
-    return method
+Ended = tuple[Tensor, Tensor, int]
+"""Parameters after the last step, the `decisions`, and the bytes that a rank or worker sent."""
 
 
 def model_of(split: data.Split) -> nn.Module:
@@ -71,98 +51,71 @@ def sgd(parameters: Any) -> torch.optim.Optimizer:
 
 def batches(split: data.Split, rank: int, size: int, steps: int) -> Iterator[tuple[Tensor, Tensor]]:
     """The batches of one worker."""
-    samples = len(split.train_x)
-    endless = (
-        part
-        for epoch in count(1)
-        for part in data.batches(samples, BATCH, rank=rank, size=size, seed=0, epoch=epoch)
-    )
-    for part in islice(endless, steps):
-        yield split.train_x[part], split.train_y[part]
+    return islice(data.stream(split, BATCH, rank, size, 0, count(1)), steps)
 
 
-def flat(model: nn.Module) -> Tensor:
-    """All parameters in one vector."""
-    return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
+def flat(model: nn.Module, sharding: str | None = None) -> Tensor:
+    """All parameters in one vector; a collective call where they are sharded."""
+    parameters = list(model.parameters())
+    if sharding == "fsdp2":
+        parameters = [parameter.full_tensor() for parameter in parameters]
+    elif sharding == "zero3":
+        from deepspeed.utils import safe_get_full_fp32_param
+
+        parameters = [safe_get_full_fp32_param(parameter) for parameter in parameters]
+    return torch.cat([parameter.detach().flatten() for parameter in parameters])
 
 
-class Log:
-    """A telemetry sink that keeps what was decided in each round."""
-
-    def __init__(self) -> None:
-        self._rounds: list[tuple[float, ...]] = []
-
-    def __call__(self, record: RoundRecord) -> None:
-        """Keep one round."""
-        known = (record.distance, record.target)
-        numbers = (math.nan if number is None else number for number in known)
-        self._rounds.append((record.step, record.exchanges, *numbers))
-
-    def table(self) -> Tensor:
-        """Step, exchanges, distance and target of each round, (rounds, 4); NaN where unknown."""
-        return torch.tensor(self._rounds, dtype=torch.float64)
+def decisions(log: list[co.RoundRecord]) -> Tensor:
+    """Step, exchanges, distance and target of each round, (rounds, 4); NaN where unknown."""
+    return torch.tensor(np.array([(r.step, r.exchanges, r.distance, r.target) for r in log], float))
 
 
-def train(block: Recipe, split: data.Split, worker: Worker, steps: int) -> tuple[Tensor, Tensor]:
-    """Train on this worker's batches; returns its parameters after the last step, and its log."""
-    model, log = model_of(split), Log()
-    network, optimizer = _wrap(model, block, worker, steps, log)
-    for images, labels in batches(split, worker.rank, worker.size, steps):
-        optimizer.zero_grad()
-        loss = F.cross_entropy(network(images), labels)
-        network.backward(loss) if hasattr(network, "backward") else loss.backward()
-        optimizer.step()
-    return flat(model), log.table()
+def train(
+    method: co.Method, split: data.Split, worker: Worker, steps: int, sharding: str | None = None
+) -> Ended:
+    """Train on this rank's batches; with a sharding, two ranks are one worker."""
+    model, log = model_of(split), []
+    inner, more = sgd(model.parameters()), {"total_steps": steps, "telemetry": log.append}
+    network, optimizer = distribute(model, inner, method, worker, sharding, **more)
+    list(fit(network, optimizer, batches(split, worker.rank, worker.size, steps)))
+    ended = flat(model, sharding), decisions(log), optimizer.bytes_sent
+    optimizer.synchronize()  # no round stays in flight on the transport of the next training
+    return ended
 
 
-def _wrap(model: nn.Module, block: Recipe, worker: Worker, steps: int, log: Log) -> tuple[Any, Any]:
-    if worker.engine != "deepspeed":
-        return model, ConsensusOptimizer(
-            sgd(model.parameters()),
-            recipe(block),
-            transport=worker.transport,
-            total_steps=steps,
-            telemetry=log,
-        )
-    from consensus_opt.integrations import deepspeed
-
-    config = {
-        "train_micro_batch_size_per_gpu": BATCH,
-        "gradient_clipping": 0.0,  # DeepSpeed clips at norm 1 by default
-        "consensus": {**block, "total_steps": steps, "telemetry": log},
-    }
-    engine = deepspeed.initialize(model=model, optimizer=sgd(model.parameters()), config=config)[0]
-    return engine, engine
-
-
-def stacked(block: Recipe, split: data.Split, n: int, steps: int) -> tuple[Tensor, Tensor]:
-    """Train n workers as the rows of one tensor; returns their parameters, (n, P), and their log.
+def stacked(method: co.Method, split: data.Split, n: int, steps: int, ranks: int = 1) -> Ended:
+    """Train n workers as the rows of one tensor; each takes the batches of so many ranks.
 
     Each worker's gradient is computed from a copy of its parameters, which begins where a process's
     own would: the bits of a matrix product depend on the place of its factors in memory.
     """
-    model, log = model_of(split), Log()
+    model, log = model_of(split), []
     rows = nn.Parameter(flat(model).repeat(n, 1))
-    optimizer = ConsensusOptimizer(
-        sgd([rows]),
-        recipe(block),
-        transport=StackedTransport(n),
-        total_steps=steps,
-        telemetry=log,
-    )
-    names, parameters = zip(*model.named_parameters(), strict=True)
-    lengths = [parameter.numel() for parameter in parameters]
-    for everyone in zip(*(batches(split, m, n, steps) for m in range(n)), strict=True):
+    more = {"transport": co.StackedTransport(n), "total_steps": steps, "telemetry": log.append}
+    optimizer = co.ConsensusOptimizer(sgd([rows]), method, **more)
+    streams = [batches(split, rank, n * ranks, steps) for rank in range(n * ranks)]
+    for everyone in zip(*streams, strict=True):
         gradients = []
-        for row, (images, labels) in zip(rows.detach(), everyone, strict=True):
-            own = row.clone().requires_grad_()
-            pieces = zip(own.split(lengths), parameters, strict=True)
-            weights = dict(zip(names, (p.view(like.shape) for p, like in pieces), strict=True))
-            F.cross_entropy(functional_call(model, weights, (images,)), labels).backward()
-            gradients.append(own.grad)
-        rows.grad = torch.stack(gradients)
+        for rank, (images, labels) in enumerate(everyone):
+            vector_to_parameters(rows[rank // ranks].detach().clone(), model.parameters())
+            loss = F.cross_entropy(model(images), labels)
+            gradients.append(parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()])))
+        rows.grad = torch.stack(gradients).view(n, ranks, -1).mean(1)
         optimizer.step()
-    return rows.detach(), log.table()
+    return rows.detach(), decisions(log), optimizer.bytes_sent // n
+
+
+def against_stacked(
+    method: co.Method, worker: Worker, steps: int, sharding: str | None = None
+) -> dict[str, float]:
+    """Return the largest relative difference from stacked workers, and a rank's share of bytes."""
+    split, ranks = data.load("digits").to(worker.device), 2 if sharding else 1
+    own, _, sent = train(method, split, worker, steps, sharding)
+    rows, _, whole = stacked(method, split, worker.size // ranks, steps, ranks)
+    difference = (own - rows[worker.rank // ranks]).abs().max() / rows.abs().max()
+    worst = np.max(worker.gather([difference.item(), sent / whole]), axis=0).tolist()
+    return {"difference": worst[0], "share_of_bytes": worst[1]}
 
 
 def main() -> None:
@@ -175,7 +128,7 @@ def main() -> None:
     torch.set_num_threads(1)
     split = data.load("digits")
     with launch(engine=options.engine) as worker:
-        ended = {k: train(block, split, worker, options.steps) for k, block in METHODS.items()}
+        ended = {k: train(each, split, worker, options.steps)[:2] for k, each in METHODS.items()}
         torch.save(ended, options.out / f"{worker.rank}.pt")
 
 

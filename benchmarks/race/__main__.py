@@ -15,7 +15,6 @@ holds are not repeated, so that a measurement can be stopped and gone on with.
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -24,12 +23,10 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
 from benchmarks import network
-from benchmarks.common import data, store
+from benchmarks.common import data, report, store
 from benchmarks.common.measuring import be_a_rank
-from benchmarks.race.report import draw, tables
+from benchmarks.race.report import panel, tables
 from benchmarks.race.runs import CONTENDERS, STEP_SECONDS, build, race
 from benchmarks.train.options import natural, positive_int
 
@@ -46,30 +43,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
         job = partial(race, options.methods, options.seed, options.rank_of.parent)
         be_a_rank(options.rank_of, job)
         return 0
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    console = Console(width=None if sys.stdout.isatty() else 120)
-    runs = store.read(options.json)
-    if not options.kept:
-        if "decent-dp" not in HERE:
-            console.print("decent-dp is left out; pip install decent-dp brings it")
-        for seed, link in product(range(options.seeds), options.networks):
-            done = [run["name"] for run in runs if (run["seed"], run["network"]) == (seed, link)]
-            if missing := [name for name in options.methods if name not in done]:
-                found = measure(link, seed, missing, options.workers)
-                runs += [{"network": link, **run} for run in found]
-                store.write(options.json, runs)
-                console.print(f"{link}, seed {seed}: {', '.join(missing)}", highlight=False)
-    console.print(*tables(runs))
-    if figure := draw(runs, options.json.with_suffix(".png")):
-        console.print(f"figure: {figure}")
+    if not options.kept and "decent-dp" not in HERE:
+        print("decent-dp is left out; pip install decent-dp brings it")
+    done = {(run["seed"], run["network"], run["name"]) for run in store.read(options.json)}
+    calls = []
+    for seed, link in product(range(options.seeds), options.networks):
+        if missing := [name for name in options.methods if (seed, link, name) not in done]:
+            calls.append((link, seed, missing, options.workers))
+    runs = store.extend(options, measure, calls, "{network}, seed {seed}: {name}")
+    report.show(*tables(runs))
+    report.figure(options.json.with_suffix(".png"), [partial(panel, runs=runs)], columns=1)
     return 0
 
 
 def measure(link: str, seed: int, names: Sequence[str], workers: int) -> list[dict[str, Any]]:
     """Race behind links over which an all-reduce takes as many steps as it does in the cluster."""
     arguments = [f"--seed={seed}", "--methods", *names]
-    with network.cluster(workers, bandwidth(link, workers)) as machines:
-        return network.measure_in(machines, "benchmarks.race", arguments, timeout=900)
+    runs = network.among(workers, bandwidth(link, workers), "benchmarks.race", arguments)
+    return [{"network": link, **run} for run in runs]
 
 
 def bandwidth(link: str, workers: int) -> float:
@@ -80,13 +71,8 @@ def bandwidth(link: str, workers: int) -> float:
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the options; a wrong one ends the program with what is allowed."""
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.race",
-        description="Seconds to the same accuracy, by method and network.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
-    )
+    parser = store.command_line("race", __doc__, jobs=False)
     add = parser.add_argument
-    add("--json", type=Path, default=Path("runs/race.json"), help="file of the results")
     add("--seeds", type=positive_int, default=3, help="runs of each, four minutes a seed")
     add("--methods", nargs="+", choices=HERE, default=HERE, metavar="METHOD", help="who races")
     add("--networks", nargs="+", choices=NETWORKS, default=list(NETWORKS), help="behind what")

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from math import inf, isinf
-from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
 from rich.table import Table
 
-from benchmarks.common.report import COLOURS
+from benchmarks.common import report
+from benchmarks.common.report import COLOURS, Run, by_name
 from benchmarks.race.runs import ALONE, CONTENDERS, LOOK_EVERY, STEP_SECONDS
 
-Run = Mapping[str, Any]
 ACCURACY = 0.95
 SHOWN = {
     "DDP": ("DDP", COLOURS[0]),
@@ -42,17 +41,13 @@ def tables(runs: Sequence[Run]) -> list[Table]:
 def table(runs: Sequence[Run], title: str, cell: Callable[[Sequence[Run], str, str], str]) -> Table:
     """One row for each method, with a cell for each network: medians over the seeds."""
     networks = list(dict.fromkeys(run["network"] for run in runs))
-    view = Table(title=title, caption=CAPTION)
-    for heading in ("method", *networks, "at the end", "seeds"):
-        view.add_column(heading, justify="left" if heading == "method" else "right", no_wrap=True)
-    for name in CONTENDERS:
-        own = [run for run in runs if run["name"] == name]
-        if not own:
-            continue
+    found, rows = by_name(runs), []
+    for name in filter(found.get, CONTENDERS):
+        own = found[name]
         cells = [cell(runs, name, network) for network in networks]
         last = fmean(run["curve"][-1][1] for run in own)
-        view.add_row(name, *cells, f"{last:.1%}", str(len({run["seed"] for run in own})))
-    return view
+        rows.append([name, *cells, f"{last:.1%}", str(len({run["seed"] for run in own}))])
+    return report.table(title, ["method", *networks, "at the end", "seeds"], rows, CAPTION)
 
 
 def to_accuracy(runs: Sequence[Run], name: str, network: str) -> str:
@@ -76,24 +71,11 @@ def typical(runs: Sequence[Run], name: str, network: str) -> float:
     return median(map(seconds_to, own)) if own else inf
 
 
-def draw(runs: Sequence[Run], path: Path) -> Path | None:
-    """Draw the figure; returns None where matplotlib is missing."""
-    try:
-        from matplotlib.figure import Figure
-    except ModuleNotFoundError:
-        print("no figure: `pip install consensus-opt[report]` brings matplotlib")
-        return None
-    figure = Figure(figsize=(5, 3.8), layout="constrained")
-    panel(figure.subplots(), runs)
-    figure.savefig(path, dpi=130)
-    return path
-
-
 def panel(axes: Any, runs: Sequence[Run]) -> None:
     """Draw a group of bars for each network: the seconds that each method takes."""
     networks = list(dict.fromkeys(run["network"] for run in runs))
     names = [name for name in SHOWN if any(run["name"] == name for run in runs)]
-    width = 0.8 / len(names)
+    width = 0.8 / max(1, len(names))
     for place, name in enumerate(names):
         label, colour = SHOWN[name]
         shift = width * (place - (len(names) - 1) / 2)
@@ -108,6 +90,5 @@ def panel(axes: Any, runs: Sequence[Run]) -> None:
     axes.axhline(median(looks) * LOOK_EVERY * STEP_SECONDS, color="k", linestyle=":", linewidth=1)
     axes.set_xticks(range(len(networks)), networks)
     axes.set(xlabel="network between 4 machines", ylabel=f"seconds to {ACCURACY:.0%} accuracy")
-    axes.set_title("Time to the same accuracy (dotted: computing alone)", fontsize=11, loc="left")
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, fontsize=9)
+    report.style(axes, "Time to the same accuracy (dotted: computing alone)")
+    axes.grid(False)

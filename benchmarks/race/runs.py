@@ -8,14 +8,13 @@ the first ones are computed.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count, islice
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
-import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -27,7 +26,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.common import data, models
 from benchmarks.common.evaluate import score
-from benchmarks.train.__main__ import lr_factor
+from benchmarks.train.trainer import fit, lr_factor
 from consensus_opt import ConsensusOptimizer, Method, dppf, gossip_sgd, local_sgd
 
 STEPS, BATCH, PERIOD = 120, 16, 4
@@ -137,27 +136,16 @@ def train(contender: Contender, split: data.Split, seed: int) -> tuple[Tensor, T
     model = build(split)
     pace(model)
     network, optimizer = contender(model)
-    todo = list(islice(batches(len(split.train_x), seed), STEPS))
+    batches = data.stream(split, BATCH, dist.get_rank(), dist.get_world_size(), seed, count())
+    todo = list(islice(batches, STEPS))
     seconds, parameters = [], []
     dist.barrier()
     start = time.perf_counter()
-    for number, index in enumerate(todo, start=1):
-        loss = F.cross_entropy(network(split.train_x[index]), split.train_y[index])
-        network.zero_grad()
-        loss.backward()
-        if optimizer:
-            optimizer.step()
+    for number, _ in enumerate(fit(network, optimizer, todo), start=1):
         if number % LOOK_EVERY == 0:
             seconds.append(time.perf_counter() - start)
             parameters.append(parameters_to_vector(model.parameters()).detach())
     return torch.tensor(seconds), torch.stack(parameters)
-
-
-def batches(samples: int, seed: int) -> Iterator[Tensor]:
-    """Yield this worker's batches, epoch after epoch."""
-    place = {"rank": dist.get_rank(), "size": dist.get_world_size()}
-    for epoch in count():
-        yield from data.batches(samples, BATCH, **place, seed=seed, epoch=epoch)
 
 
 def pace(model: nn.Module) -> None:

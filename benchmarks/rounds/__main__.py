@@ -12,54 +12,70 @@ of them share this one's loopback.
 
 from __future__ import annotations
 
-import argparse
+import tempfile
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
 from benchmarks import network
-from benchmarks.common.measuring import be_a_rank, write_json
-from benchmarks.rounds.runs import measure
+from benchmarks.common import report
+from benchmarks.common.measuring import among_ranks, be_a_rank, command_line, write_json
+from benchmarks.rounds import against, runs
+from benchmarks.train.options import positive_int
+from consensus_opt.cli import units
 
 
-def show(results: dict[str, dict[str, Any]], bandwidth: float | None) -> None:
-    """Print one table for each number of ranks."""
-    for ranks, rows in results.items():
-        over = network.links(bandwidth)
-        title = f"A round of ResNet-50's 25.6 M parameters, {ranks} ranks, gloo, {over}"
-        table = Table(title=title)
-        table.add_column("round")
-        for column in ("ms", "ratio", "MB sent", "MB by formula", "extra memory, models"):
-            table.add_column(column, justify="right")
-        for name, row in rows.items():
-            sent = ["-" if row[k] is None else f"{row[k] / 1e6:.1f}" for k in ("bytes", "formula")]
-            numbers = [f"{1000 * row['seconds']:.0f}", f"{row['ratio']:.2f}", *sent]
-            table.add_row(name, *numbers, f"{row['memory']:.2f}")
-        Console().print(table)
+def cells(name: str, row: dict[str, Any]) -> dict[str, str]:
+    """Return a row of the table, by heading."""
+    found = {"round": name, "ms": f"{1000 * row['seconds']:.1f}", "ratio": f"{row['ratio']:.3f}"}
+    if "against" in row:
+        interval = "{:.3f} to {:.3f}".format(*row["interval"])
+        return found | {
+            "95 % interval": interval,
+            "ms of the commit": f"{1000 * row['against']:.1f}",
+        }
+    for heading, key in (("MB sent", "bytes"), ("MB by formula", "formula")):
+        found[heading] = "-" if row[key] is None else f"{row[key] / 1e6:.1f}"
+    return found | {"extra memory, models": f"{row['memory']:.2f}"}
 
 
-def main() -> None:
-    """Start the ranks and show what they measured; or be one of them."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4], help="numbers of ranks")
-    parser.add_argument("--repetitions", type=int, default=9, help="timings of each (at least 7)")
-    network.add_bandwidth(parser)
-    parser.add_argument("--json", type=Path, help="where to write the results")
-    parser.add_argument("--rank-of", type=Path, help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.rank_of:
-        be_a_rank(options.rank_of, partial(measure, options.repetitions))
+def measure(ranks: int, line: Sequence[str], bandwidth: float | None) -> dict[str, Any]:
+    """Start the ranks, and print and return what they measured."""
+    if bandwidth is None:
+        found = among_ranks("torchrun", ranks, "benchmarks.rounds", line)
+    else:
+        found = network.among(ranks, bandwidth, "benchmarks.rounds", line)
+    over = f"links of {units.scaled(8 * bandwidth, 'bit/s')}" if bandwidth else "loopback"
+    title = f"A round of ResNet-50's 25.6 M parameters, {ranks} ranks, gloo, {over}"
+    rows = [cells(name, row) for name, row in found.items()]
+    report.show(report.table(title, list(rows[0]), [row.values() for row in rows]))
+    return found
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Measure for each number of ranks; or be one of them."""
+    parser = command_line("rounds", __doc__)
+    add = parser.add_argument
+    add("--against", metavar="COMMIT", help="give ratios to the rounds of this commit's package")
+    add("--ranks", type=positive_int, nargs="+", help="default: 2 4, or 2 with --against")
+    add("--repetitions", type=positive_int, help="default: 9, or 80 with --against")
+    add("--bandwidth", type=units.bandwidth, help="of links between namespaces, as 1Gbit")
+    options = parser.parse_args(arguments)
+    if options.rank_of:  # its --against is the exported folder
+        job = partial(against.measure, Path(options.against)) if options.against else runs.measure
+        be_a_rank(options.rank_of, partial(job, options.repetitions))
         return
-    arguments = [f"--repetitions={options.repetitions}"]
-    everything = {
-        str(ranks): network.among(ranks, "benchmarks.rounds", arguments, options.bandwidth)
-        for ranks in options.ranks
-    }
-    show(everything, options.bandwidth)
-    write_json(options.json, everything)
+    if options.bandwidth and (reason := network.obstacle()):
+        parser.error(reason)
+    ranks, repetitions = ([2], 80) if options.against else ([2, 4], 9)
+    line = [f"--repetitions={options.repetitions or repetitions}"]
+    with tempfile.TemporaryDirectory() as folder:
+        if options.against:
+            against.export(options.against, folder)
+            line.append(f"--against={folder}")
+        found = {n: measure(n, line, options.bandwidth) for n in options.ranks or ranks}
+    write_json(options.json, found)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -12,25 +11,19 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
+import consensus_opt
 from benchmarks.common.measuring import medians
-from consensus_opt import ConsensusOptimizer, Method, dppf, gossip_sgd, local_sgd
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
-METHODS: dict[str, Method] = {
-    "hard averaging": local_sgd(1),
-    "one-peer gossip": gossip_sgd("one_peer_exponential"),
-    "ring gossip": gossip_sgd("ring"),
-    "DPPF": dppf(alpha=0.1, lam=0.5, period=1),
-}
 
-
-@dataclass
-class Contender:
-    """Something to time, and the bytes of one round by formula; None where it is not ours."""
-
-    run: Callable[[], Any]
-    optimizer: ConsensusOptimizer | None = None
-    formula: int | None = None
+def methods(package: Any = consensus_opt) -> dict[str, Any]:
+    """Return the methods that are timed, each with a round in every step."""
+    return {
+        "hard averaging": package.local_sgd(1),
+        "one-peer gossip": package.gossip_sgd("one_peer_exponential"),
+        "ring gossip": package.gossip_sgd("ring"),
+        "DPPF": package.dppf(alpha=0.1, lam=0.5, period=1),
+    }
 
 
 def resnet50_shapes() -> list[tuple[int, ...]]:
@@ -59,26 +52,24 @@ def formula(name: str, size: int, values: int) -> int:
     return neighbours[name] * model if name in neighbours else 2 * (size - 1) * model // size
 
 
-def contenders(values: int) -> dict[str, Contender]:
-    """Return everything that is compared, by name, the bare all-reduce first."""
-    size = dist.get_world_size()
-    flat = torch.randn(values)
+def wrap(parameters: list[nn.Parameter], method: Any, package: Any = consensus_opt) -> Any:
+    """Return an optimizer whose step is only a round: without gradients, SGD does nothing."""
+    optimizer = package.ConsensusOptimizer(torch.optim.SGD(parameters, lr=0.1), method)
+    with torch.no_grad():  # replicas that never differ are compared in each round
+        parameters[0].add_(dist.get_rank())
+    return optimizer
+
+
+def baselines(values: int) -> dict[str, Callable[[], Any]]:
+    """Return what torch has for a round."""
+    flat, theirs = torch.randn(values), make_parameters()
     averager = PeriodicModelAverager(period=1)
-    theirs = make_parameters()
     for parameter in theirs:  # it averages parameters that have a gradient
         parameter.grad = torch.zeros(1).expand_as(parameter)
-    found = {
-        "bare all-reduce": Contender(lambda: dist.all_reduce(flat)),
-        "torch PeriodicModelAverager": Contender(lambda: averager.average_parameters(theirs)),
+    return {
+        "bare all-reduce": lambda: dist.all_reduce(flat),
+        "torch PeriodicModelAverager": lambda: averager.average_parameters(theirs),
     }
-    for name, method in METHODS.items():
-        # Without gradients the inner step does nothing, so that the round is all there is.
-        parameters = make_parameters()
-        optimizer = ConsensusOptimizer(torch.optim.SGD(parameters, lr=0.1), method)
-        with torch.no_grad():  # as replicas do: those that never part are looked at in each round
-            parameters[0].add_(dist.get_rank())
-        found[name] = Contender(optimizer.step, optimizer, formula(name, size, values))
-    return found
 
 
 def peak_growth(run: Callable[[], Any]) -> int:
@@ -106,28 +97,20 @@ def measure(repetitions: int, device: torch.device | str = "cpu") -> dict[str, A
     """Time all contenders, interleaved; a collective call."""
     values = sum(torch.Size(shape).numel() for shape in resnet50_shapes())
     with torch.device(device):
-        everyone = contenders(values)
-    memory: dict[str, int] = {}
-    for name, contender in everyone.items():
-        optimizer = contender.optimizer
-        if optimizer is None:  # what it takes the first time
-            contender.run()
-        dist.barrier()
-        memory[name] = peak_growth(contender.run)
-    actions = {name: contender.run for name, contender in everyone.items()}
+        actions = baselines(values)
+        ours = {name: wrap(make_parameters(), method) for name, method in methods().items()}
+    for action in actions.values():  # what torch allocates once is not counted
+        action()
+    actions |= {name: optimizer.step for name, optimizer in ours.items()}
+    memory = {name: peak_growth(action) for name, action in actions.items()}
     seconds = medians(TorchTransport(), actions, repetitions)
     return {
         name: {
             "seconds": seconds[name],
             "ratio": seconds[name] / seconds["bare all-reduce"],
-            "bytes": _bytes_of_round(contender),
-            "formula": contender.formula,
+            "bytes": ours[name].bytes_sent // ours[name].rounds if name in ours else None,
+            "formula": formula(name, dist.get_world_size(), values) if name in ours else None,
             "memory": memory[name] / (4 * values),
         }
-        for name, contender in everyone.items()
+        for name in actions
     }
-
-
-def _bytes_of_round(contender: Contender) -> int | None:
-    optimizer = contender.optimizer
-    return None if optimizer is None else optimizer.bytes_sent // optimizer.rounds

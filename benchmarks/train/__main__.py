@@ -4,10 +4,8 @@
     torchrun --nproc-per-node 4 -m benchmarks.train --method dppf     # four of them
     mpirun -n 4 python -m benchmarks.train --method dppf              # by MPI
 
-`one_epoch` is the loop of any PyTorch program and is the same for every method and engine. These
-part in `launch.distribute`: for `sync` gradients are averaged in every step, for all others the
-optimizer is wrapped. The model to judge in the end is the mean of the workers, which
-`optimizer.averaged()` puts in place (see evaluate.py).
+The loop is `trainer.fit`. The model that is judged is the mean of the workers, which
+`optimizer.averaged()` puts in place (see common/evaluate.py).
 """
 
 from __future__ import annotations
@@ -15,25 +13,26 @@ from __future__ import annotations
 import math
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
-import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from tqdm import tqdm
 
 from benchmarks.common import data, report
-from benchmarks.common.data import Split, load, steps_per_epoch
+from benchmarks.common.data import load, steps_per_epoch
 from benchmarks.common.evaluate import quality, traffic
 from benchmarks.common.models import build
 from benchmarks.train import record
-from benchmarks.train.launch import Worker, distribute, launch
+from benchmarks.train.launch import Worker, launch
 from benchmarks.train.options import parse
-from consensus_opt import checkpoint
+from benchmarks.train.recipes import recipe
+from benchmarks.train.trainer import distribute, fit, lr_factor
+from consensus_opt import JsonLines, checkpoint
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -58,7 +57,11 @@ def train(options: Namespace, worker: Worker) -> None:
     else:
         nesterov = options.nesterov and options.momentum > 0
         inner = SGD(model.parameters(), momentum=options.momentum, nesterov=nesterov, **kind)
-    network, optimizer = distribute(model, inner, options, worker, steps)
+    telemetry = JsonLines(Path(options.out, record.ROUNDS)) if worker.first else None
+    layout = (worker, options.sharding, options.replica_size)
+    network, optimizer = distribute(
+        model, inner, recipe(options, steps), *layout, total_steps=steps, telemetry=telemetry
+    )
     before = resume(options.checkpoint, model, optimizer)
     out = record.prepare(Path(options.out), worker.first, before)
     first_step = before * steps // options.epochs
@@ -68,9 +71,15 @@ def train(options: Namespace, worker: Worker) -> None:
     quiet = None if worker.first else True
     with tqdm(total=steps, initial=first_step, desc=options.method, disable=quiet) as bar:
         for epoch in range(before + 1, options.epochs + 1):
-            mine = shard(split, options, worker, epoch)
-            started = time.perf_counter()
-            loss = one_epoch(network, optimizer, scheduler, mine, bar)
+            mine = data.stream(
+                split, options.batch_size, worker.rank, worker.size, options.seed, [epoch]
+            )
+            started, losses = time.perf_counter(), []
+            for loss in fit(network, optimizer, mine):
+                losses.append(loss)
+                scheduler.step()
+                bar.update()
+            loss = torch.stack(losses).mean().item()
             seconds += time.perf_counter() - started
             done = record.Epoch(
                 epoch=epoch,
@@ -126,62 +135,10 @@ def go_on(optimizer: Any, factor: Callable[[int], float], step: int) -> LRSchedu
     return scheduler
 
 
-def one_epoch(
-    network: Any,
-    optimizer: Any,
-    scheduler: LRScheduler,
-    batches: Iterable[tuple[Tensor, Tensor]],
-    bar: tqdm[NoReturn],
-) -> float:
-    """Train on this worker's batches of one epoch; returns the mean of their losses."""
-    network.train()
-    losses = []
-    for images, labels in batches:
-        loss = F.cross_entropy(network(images), labels)
-        optimizer.zero_grad()
-        # A DeepSpeed engine has a backward of its own.
-        network.backward(loss) if hasattr(network, "backward") else loss.backward()
-        optimizer.step()
-        scheduler.step()
-        bar.update()
-        losses.append(loss.detach())
-    return torch.stack(losses).mean().item()
-
-
-def shard(
-    split: Split, options: Namespace, worker: Worker, epoch: int
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """This worker's batches of an epoch: the same number on every worker, no image twice."""
-    for part in data.batches(
-        len(split.train_x),
-        options.batch_size,
-        rank=worker.rank,
-        size=worker.size,
-        seed=options.seed,
-        epoch=epoch,
-    ):
-        yield split.train_x[part], split.train_y[part]
-
-
-def lr_factor(schedule: str, warmup: float, steps: int) -> Callable[[int], float]:
-    """Learning rate as a multiple of the highest: a linear warm-up, then `schedule`."""
-    ramp = max(1, round(warmup * steps))
-
-    def factor(step: int) -> float:
-        start = min(1.0, (step + 1) / ramp)
-        if schedule == "step":
-            return start * 0.1 ** ((2 * step >= steps) + (4 * step >= 3 * steps))
-        if schedule == "cosine":
-            return start * (1 + math.cos(math.pi * step / steps)) / 2
-        return start
-
-    return factor
-
-
 def finish(out: Path, result: dict[str, Any]) -> None:
     """Write the result and the figure, and print what a reader wants to know first."""
     record.write(out, result)
-    report.draw({result["method"]: record.read_metrics(out)}, out / record.REPORT)
+    report.draw(record.read_metrics(out), out / record.REPORT)
     print(report.summary(result))
     print(f"files           {out}: {', '.join(sorted(path.name for path in out.iterdir()))}")
 

@@ -12,7 +12,7 @@ from benchmarks.common.data import DATA_SETS
 from benchmarks.common.models import MODELS, NORMS
 from benchmarks.train.launch import ENGINES
 from benchmarks.train.recipes import recipe
-from benchmarks.train.sharding import SHARDINGS
+from benchmarks.train.trainer import SHARDINGS
 from consensus_opt.methods.method import POLICIES
 
 Number = TypeVar("Number", int, float)

@@ -1,35 +1,31 @@
-"""From the options of the command line to a `Method` of the package."""
+"""From the options of the command line to a `Method`, or to a DeepSpeed configuration."""
 
 from __future__ import annotations
 
+import json
 from argparse import Namespace
+from pathlib import Path
+from typing import Any
 
-from consensus_opt import (
-    GradientNorm,
-    Method,
-    consensus_control,
-    dppf,
-    dsgd_ac,
-    gossip_sgd,
-    local_sgd,
-    post_local,
-    quadratic_sync,
-)
+import consensus_opt as co
 
 
-def recipe(options: Namespace, steps: int) -> Method | None:
+def recipe(options: Namespace, steps: int) -> co.Method | dict[str, Any] | None:
     """The method that `--method` names, in a training of `steps` steps; none for sync.
 
     Raises:
         ValueError: a number or a topology that the recipe does not allow.
     """
+    if options.deepspeed_config:
+        config = json.loads(Path(options.deepspeed_config).read_text())
+        return config | {"train_micro_batch_size_per_gpu": options.batch_size}
     if options.method == "sync":
         return None
     if options.method == "local_sgd":
-        return local_sgd(options.period)
+        return co.local_sgd(options.period)
     if options.method == "gossip":
         topology = options.topology or "ring"
-        return gossip_sgd(
+        return co.gossip_sgd(
             topology,
             period=options.period,
             exchanges=options.exchanges,
@@ -37,18 +33,18 @@ def recipe(options: Namespace, steps: int) -> Method | None:
             state=options.state,
         )
     if options.method == "consensus_control":
-        return consensus_control(
+        return co.consensus_control(
             options.topology or "ring",
-            GradientNorm(options.rho) if options.target is None else options.target,
+            co.GradientNorm(options.rho) if options.target is None else options.target,
             during=(0.0, options.until_controlled),
             max_exchanges=options.max_exchanges,
             period=options.period,
             state=options.state,
         )
     if options.method == "dsgd_ac":
-        return dsgd_ac(options.topology or "ring", lr_reference=options.lr)
+        return co.dsgd_ac(options.topology or "ring", lr_reference=options.lr)
     if options.method == "dppf":
-        return dppf(
+        return co.dppf(
             options.period,
             pull=options.pull,
             lam=options.lam,
@@ -56,5 +52,5 @@ def recipe(options: Namespace, steps: int) -> Method | None:
             exchanges=options.exchanges,
         )
     if options.method == "post_local":
-        return post_local(until=max(1, round(options.until * steps)), period=options.period)
-    return quadratic_sync(coefficient=options.coefficient, min_period=options.period)
+        return co.post_local(until=max(1, round(options.until * steps)), period=options.period)
+    return co.quadratic_sync(coefficient=options.coefficient, min_period=options.period)

@@ -14,14 +14,10 @@ import argparse
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
-from benchmarks.common import store
+from benchmarks.common import launchers, report, store
 from benchmarks.train.options import positive_int
-from benchmarks.train.processes import torchrun
 from benchmarks.valley.report import draw, overview, table
 from benchmarks.valley.runs import OTHER_WIDTHS, RULES, TRAVEL, Key, Task, train
 
@@ -68,37 +64,30 @@ FIRST_LOOK: list[Key] = [
     for seed in range(seeds)
     for name in THREE
 ]
+LINE = (
+    "{data} {model}, {redrawn:.0%} of the labels redrawn, {name}, lr {lr:g}, seed {seed}: "
+    "{accuracy:.1%}, {seconds:.0f} s"
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make the runs that are missing, then show all that was asked for."""
     options = parse(arguments)
-    console = Console(width=None if sys.stdout.isatty() else 120)
-    done = {key_of(run): run for run in store.read(options.json)}
-    if not options.kept:
-        missing = [key for key in wanted(options) if key not in done]
-        calls = [[key] for key in missing]
-        if options.first_look:
-            console.print(f"{len(missing)} trainings, in about 4 minutes", style="dim")
-            calls, most = [], max(1, len(missing) // options.jobs)
-            for name in reversed(THREE):  # those with the most work first
-                found = [key for key in missing if key[1] == name]
-                calls += [found[i : i + most] for i in range(0, len(found), most)]
-        for runs in store.make(train, calls, options.jobs):
-            done |= {key_of(run): run for run in runs}
-            store.write(options.json, done.values())
-            for run in runs:
-                console.print(line(run), highlight=False)
-    shown = list(done.values())
+    done = {key_of(run) for run in store.read(options.json)}
+    missing = [key for key in wanted(options) if key not in done]
+    calls = [[key] for key in missing]
+    if options.first_look and not options.kept:
+        print(f"{len(missing)} trainings, in about 4 minutes", flush=True)
+        calls, most = [], max(1, len(missing) // options.jobs)
+        for name in reversed(THREE):  # those with the most work first
+            found = [key for key in missing if key[1] == name]
+            calls += [found[i : i + most] for i in range(0, len(found), most)]
+    runs = store.extend(options, train, calls, LINE)
+    tasks = report.grouped(runs, lambda run: key_of(run)[0]).values()
+    report.show(*([overview(runs)] if options.first_look else map(table, tasks)))
+    draw(runs, options.json.with_suffix(".png"))
     if options.first_look:
-        console.print(overview(shown))
-    else:
-        for task in dict.fromkeys(key_of(run)[0] for run in shown):
-            console.print(table([run for run in shown if key_of(run)[0] == task]))
-    if figure := draw(shown, options.json.with_suffix(".png")):
-        console.print(f"figure: {figure}")
-    if options.first_look:
-        real_processes(console)
+        real_processes()
     return 0
 
 
@@ -116,12 +105,13 @@ def wanted(options: argparse.Namespace) -> list[Key]:
     return list(dict.fromkeys(runs))
 
 
-def real_processes(console: Console) -> None:
+def real_processes() -> None:
     """Train the same task by DPPF once more, in four processes that talk over the network."""
-    console.rule("the same by 4 processes", align="left", style="dim")
+    print("\nThe same by 4 processes, in a minute or two:", flush=True)
     like = {"model": "vit", "redrawn": 0.2, "epochs": 30, "batch-size": 8, "lr": 0.01}
     like |= {"method": "dppf", "warmup": 0.05, "weight-decay": 0.05, "out": "runs/processes"}
-    torchrun([f"--{name}={value}" for name, value in like.items()], 4, 600)
+    line = [f"--{name}={value}" for name, value in like.items()]
+    print(launchers.run("torchrun", 4, "benchmarks.train", line, 600).checked().output, end="")
 
 
 def key_of(run: dict[str, Any]) -> Key:
@@ -130,26 +120,12 @@ def key_of(run: dict[str, Any]) -> Key:
     return task, run["name"], run["lr"], run["seed"]
 
 
-def line(run: dict[str, Any]) -> str:
-    """Return one run in a line."""
-    return (
-        f"{run['data']} {run['model']}, {run['redrawn']:.0%} of the labels redrawn, {run['name']}, "
-        f"lr {run['lr']:g}, seed {run['seed']}: {run['accuracy']:.1%}, {run['seconds']:.0f} s"
-    )
-
-
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the options; a wrong one ends the program with what is allowed."""
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.valley",
-        description="Accuracy of DPPF and others on clean and on wrong labels.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
-    )
+    parser = store.command_line("valley", __doc__)
     add = parser.add_argument
-    add("--json", type=Path, default=Path("runs/valley.json"), help="file of the results")
     add("--seeds", type=positive_int, default=5, help="runs of each")
     add("--first-look", action="store_true", help="three methods on digits, in a few minutes")
-    add("--jobs", type=positive_int, default=1, help="runs at a time, each on one core")
     return store.parse(parser, arguments)
 
 

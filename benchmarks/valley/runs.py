@@ -8,26 +8,23 @@ choice may look at.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from functools import lru_cache, partial
+from functools import partial
 from statistics import fmean
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW
-from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.common import models
-from benchmarks.common.data import Split, load, redraw
-from benchmarks.common.evaluate import score
-from benchmarks.train.__main__ import lr_factor
+from benchmarks.common.data import Split, redraw
+from benchmarks.common.evaluate import accuracy
+from benchmarks.common.simulated import Trainer, batches, images, step_together
 from benchmarks.train.record import sync_bytes
 from benchmarks.valley.widths import Width
 from consensus_opt import Method, QuadraticSync, dppf, local_sgd
-from consensus_opt.simulation import Simulation
 
 HELD_OUT = 0.1
 
@@ -105,37 +102,6 @@ RULES = {
 }
 
 
-class SharpnessAware(Simulation):
-    """Workers that take their gradients at ``x + rho g / ||g||``: SAM.
-
-    Source: Foret et al., "Sharpness-Aware Minimization for Efficiently Improving Generalization",
-    ICLR 2021.
-    """
-
-    rho = 0.0
-    width: Width | None = None
-    known: tuple[Tensor, Tensor] | None = None
-    """Gradients and losses of the next step, where they came from a pass with others."""
-
-    def step(self, x: Tensor, y: Tensor) -> Tensor:
-        if self.width is None:
-            return super().step(x, y)
-        before = self.flat.detach().clone()
-        losses = super().step(x, y)
-        self.width.after_step(before, losses)
-        return losses
-
-    def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        known, self.known = self.known, None
-        if known is not None:
-            return known
-        first, losses = super().gradients(rows, x, y)
-        if not self.rho:
-            return first, losses
-        above = rows + self.rho * first / first.norm(dim=1, keepdim=True).clamp(min=1e-12)
-        return super().gradients(above, x, y)[0], losses
-
-
 def train(*keys: Key) -> list[dict[str, Any]]:
     """Train by a method at a rate, and return the tasks, the method and what came out.
 
@@ -152,14 +118,14 @@ def train(*keys: Key) -> list[dict[str, Any]]:
     curves: list[list[list[float]]] = [[] for _ in keys]
     for epoch in range(keys[0][0].epochs):
         every = [
-            batches(split, simulation.n, task, seed, epoch)
-            for (simulation, split, _), (task, _, _, seed) in zip(made, keys, strict=True)
+            batches(split, task.workers * task.batch, seed, [epoch])
+            for (_, split, _), (task, _, _, seed) in zip(made, keys, strict=True)
         ]
         for found in zip(*every, strict=True):
             step_together(simulations, found)
         for (simulation, split, held_out), curve in zip(made, curves, strict=True):
             mean = simulation.mean()
-            right = [score(mean, *each)[1] / len(each[0]) for each in (held_out, test_of(split))]
+            right = accuracy(mean, *held_out), accuracy(mean, split.test_x, split.test_y)
             curve.append([round(value, 4) for value in right])
     seconds = round((time.perf_counter() - begun) / len(keys), 1)
     parts = zip(keys, simulations, (split for _, split, _ in made), curves, strict=True)
@@ -168,7 +134,7 @@ def train(*keys: Key) -> list[dict[str, Any]]:
 
 def outcome(
     key: Key,
-    simulation: SharpnessAware,
+    simulation: Trainer,
     split: Split,
     curve: list[list[float]],
 ) -> dict[str, Any]:
@@ -205,17 +171,15 @@ def gap_of(model: nn.Module, split: Split, redrawn: float) -> float:
     With q of them wrong, and evenly so, a model that is right for a part a of the images agrees
     with ``a (1 - q) + (1 - a) q / 9`` of ten kinds of labels.
     """
-    trained, tested = (
-        score(model, x, y)[1] / len(x)
-        for x, y in ((split.train_x, split.train_y), (split.test_x, split.test_y))
-    )
+    trained = accuracy(model, split.train_x, split.train_y)
+    tested = accuracy(model, split.test_x, split.test_y)
     wrong = redrawn * (1 - 1 / split.classes)
     return trained - tested * (1 - wrong) - (1 - tested) * wrong / (split.classes - 1)
 
 
 def build(
     task: Task, name: str, lr: float, seed: int, **optimizer: Any
-) -> tuple[SharpnessAware, Split, tuple[Tensor, Tensor]]:
+) -> tuple[Trainer, Split, tuple[Tensor, Tensor]]:
     """Return the workers at their start, their data, and the images and labels held out."""
     torch.set_num_threads(1)
     split = redraw(images(task.data), task.redrawn, seed)
@@ -229,7 +193,7 @@ def build(
         if task.model == "vit"
         else partial(SGD, momentum=0.9, nesterov=True, weight_decay=5e-4)
     )
-    simulation = SharpnessAware(
+    simulation = Trainer(
         models.build(task.model, split, "group", task.width),
         1 if rule.together else task.workers,
         rule.method(task, lr),
@@ -238,54 +202,10 @@ def build(
     )
     simulation.rho = rule.sam
     if rule.width is not None:
-        simulation.width = Width(simulation, task.period, *rule.width)
-    simulation.schedule = LambdaLR(simulation.optimizer, lr_factor("cosine", 0.05, total))
+        simulation.after_step = Width(simulation, task.period, *rule.width).after_step
     return simulation, split, held_out
-
-
-def one_epoch(simulation: Any, split: Split, task: Task, seed: int, epoch: int) -> None:
-    """Let each worker take its batches of an epoch."""
-    for batch in batches(split, simulation.n, task, seed, epoch):
-        step_together([simulation], [batch])
-
-
-def batches(
-    split: Split, n: int, task: Task, seed: int, epoch: int
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the batches of n workers in each step of an epoch."""
-    steps = steps_of(task, split)
-    order = np.random.default_rng([seed, epoch]).permutation(len(split.train_x))
-    rows = torch.from_numpy(order[: steps * task.workers * task.batch])
-    for index in rows.view(steps, n, -1):
-        yield split.train_x[index], split.train_y[index]
-
-
-def step_together(
-    simulations: Sequence[SharpnessAware], found: Sequence[tuple[Tensor, Tensor]]
-) -> None:
-    """Let simulations of one model take a step; the gradients of all come from one pass."""
-    if len(simulations) > 1:
-        rows = torch.cat([simulation.flat.detach() for simulation in simulations])
-        x, y = (torch.cat(parts) for parts in zip(*found, strict=True))
-        made = [part.split(simulations[0].n) for part in simulations[0].gradients(rows, x, y)]
-        for simulation, *known in zip(simulations, *made, strict=True):
-            simulation.known = known
-    for simulation, batch in zip(simulations, found, strict=True):
-        simulation.step(*batch)
-        simulation.schedule.step()
 
 
 def steps_of(task: Task, split: Split) -> int:
     """Steps of an epoch."""
     return len(split.train_x) // (task.workers * task.batch)
-
-
-def test_of(split: Split) -> tuple[Tensor, Tensor]:
-    """Return the test images and their labels."""
-    return split.test_x, split.test_y
-
-
-@lru_cache(maxsize=2)
-def images(name: str) -> Split:
-    """Load digits, or the first 10,000 images of Fashion-MNIST at 14x14."""
-    return load(name) if name == "digits" else load(name, limit=10_000, downsample=2)

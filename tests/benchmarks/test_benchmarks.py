@@ -7,17 +7,15 @@ import dataclasses
 import gzip
 import json
 import math
-import subprocess
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 
-from benchmarks.common import data, evaluate, models, report
+from benchmarks.common import data, evaluate, launchers, models, report
 from benchmarks.train import options, record
-from benchmarks.train.__main__ import lr_factor
-from benchmarks.train.processes import torchrun
+from benchmarks.train.trainer import lr_factor
 
 
 @pytest.fixture(scope="module")
@@ -224,15 +222,19 @@ def test_a_run_that_diverged_still_leaves_valid_json(tmp_path: Path) -> None:
     assert record.read_metrics(tmp_path)[0]["consensus_distance"] is None
     assert record.read_result(tmp_path)["diverged"] is True
     assert "DIVERGED" in report.summary(record.read_result(tmp_path))
-    assert report.draw({"dppf": record.read_metrics(tmp_path)}, tmp_path / record.REPORT)
+    report.draw(record.read_metrics(tmp_path), tmp_path / record.REPORT)
     assert (tmp_path / record.REPORT).read_bytes().startswith(b"\x89PNG")
+
+
+def torchrun(arguments: list[str], timeout: float) -> launchers.Run:
+    return launchers.run("torchrun", 2, "benchmarks.train", arguments, timeout).checked()
 
 
 @pytest.mark.timeout(150)
 @pytest.mark.parametrize("method", ["sync", "dppf"])
 def test_two_processes_train_measure_and_report(method: str, tmp_path: Path) -> None:
     arguments = ["--epochs=2", "--batch-size=16", "--model=mlp", f"--method={method}"]
-    done = torchrun([*arguments, f"--out={tmp_path}"], workers=2, timeout=90, quiet=True)
+    done = torchrun([*arguments, f"--out={tmp_path}"], timeout=90)
     result = json.loads((tmp_path / "result.json").read_text())
     epochs = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
 
@@ -249,15 +251,14 @@ def test_two_processes_train_measure_and_report(method: str, tmp_path: Path) -> 
     assert epochs[1]["train_loss"] < epochs[0]["train_loss"]
     assert (epochs[1]["consensus_distance"] > 0) == (method == "dppf")
     assert (tmp_path / "report.png").stat().st_size > 0
-    assert "of the 3.2 MB of sync" in done.stdout
+    assert "of the 3.2 MB of sync" in done.output
 
 
 @pytest.mark.timeout(150)
 def test_a_worker_that_fails_ends_the_run_with_its_message(tmp_path: Path) -> None:
     arguments = ["--data=fashion_mnist", f"--data-dir={tmp_path}", f"--out={tmp_path}"]
-    with pytest.raises(subprocess.CalledProcessError) as failure:
-        torchrun(arguments, workers=2, timeout=90, quiet=True)
-    assert "apt install dataset-fashion-mnist" in failure.value.stderr
+    with pytest.raises(launchers.LaunchError, match="apt install dataset-fashion-mnist"):
+        torchrun(arguments, timeout=90)
 
 
 def _running(argument: str) -> list[str]:
@@ -273,6 +274,6 @@ def _running(argument: str) -> list[str]:
 @pytest.mark.timeout(150)
 def test_a_run_out_of_time_leaves_no_process_behind(tmp_path: Path) -> None:
     arguments = ["--method=sync", "--epochs=100000", f"--out={tmp_path}"]
-    with pytest.raises(subprocess.TimeoutExpired):
-        torchrun(arguments, workers=2, timeout=8, quiet=True)
+    with pytest.raises(launchers.LaunchError, match="not done within"):
+        torchrun(arguments, timeout=4)
     assert not _running(str(tmp_path))

@@ -140,10 +140,10 @@ def test_the_table_compares_seeds_in_common() -> None:
         }
 
     runs = [run("sync", 0, 0.9), run("ring", 0, 0.8), run("ring", 1, 0.1), run("x", 0, 0.88)]
-    found = control_report.by_name(runs, ("digits", 32))
+    found = control_report.by_name(runs)
     assert control_report.gap_closed("x", found) == pytest.approx(0.8)
     console = Console(width=160, record=True)
-    console.print(control_report.table(runs, ("digits", 32)))
+    console.print(control_report.table(runs))
     text = console.export_text()
     assert "80%" in text
     assert "45.00 ± 49.50" in text

@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import json
+import os
+import warnings
 from pathlib import Path
 
 import pytest
 import torch
 
 from benchmarks.gpu import __main__ as gpu
+from benchmarks.train.launch import choose_gpu
 
 
 @pytest.mark.timeout(500)
 def test_checks_run_without_a_gpu_through_the_same_code(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(gpu, "RANKS", 2)
     monkeypatch.setattr(gpu, "LIMIT", 200.0)
     file = tmp_path / "gpu.json"
     line = ["--device=cpu", f"--json={file}", "--checks", "methods", "dead_rank", "waits"]
-    assert gpu.main(line) == 0
+    assert gpu.main([*line, "--ranks=2"]) == 0
     found = json.loads(file.read_text())
     assert found["methods"]["largest difference, relative"]["ring gossip"] == 0
     assert "rank 1 does not answer" in found["dead_rank"]["message"]
@@ -44,3 +46,29 @@ def test_without_a_gpu_nothing_is_written(
     assert gpu.main([f"--json={tmp_path / 'gpu.json'}"]) == 0
     assert "no GPU" in capsys.readouterr().out
     assert not list(tmp_path.iterdir())
+
+
+def test_replicas_with_a_round_in_flight_train_as_stacked_workers() -> None:
+    found = gpu.check("replicas", "cpu", 4, timeout=200)
+    expected = pytest.approx({"overlap": 0, "delay": 0}, abs=1e-5)
+    assert found.get("largest difference, relative") == expected, found
+
+
+def test_the_notice_of_the_debug_mode_is_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    def step() -> None:
+        warnings.warn("does not yet detect all synchronizing operations", stacklevel=1)
+        warnings.warn("called a synchronizing CUDA operation", stacklevel=1)
+
+    monkeypatch.setattr(torch.cuda, "set_sync_debug_mode", lambda _: None)
+    assert gpu.synchronizations(step) == 1
+
+
+@pytest.mark.parametrize(
+    "name", ["LOCAL_RANK", "HOROVOD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID"]
+)
+def test_each_launcher_gives_a_rank_its_gpu(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", {"SLURM_LOCALID": "0", name: "3"})
+        patch.setattr(torch.cuda, "device_count", lambda: 4)
+        patch.setattr(torch.cuda, "set_device", lambda _: None)
+        assert choose_gpu() == 3

@@ -12,7 +12,6 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,15 +19,20 @@ from pathlib import Path
 import pytest
 
 from benchmarks import network
+from benchmarks.network import __main__ as study
 from consensus_opt.topology import OnePeerExponential, Ring, Star
 
 ROOT = Path(__file__).resolve().parents[2]
 BANDWIDTH = 100e6 / 8
-LINE = [sys.executable, "-m", "benchmarks.network"]
+ENDLESS = """
+from benchmarks import network
+network.among(2, 125e3, "benchmarks.network", ["--repetitions=1000"])
+"""
+LINE = [sys.executable, "-c", ENDLESS]
 
 
 @pytest.fixture(scope="module")
-def namespaces() -> None:
+def as_root() -> None:
     """Leave the tests out where namespaces cannot be made, but never silently in CI."""
     if reason := network.obstacle():
         if os.geteuid() == 0 and os.environ.get("CI"):
@@ -62,17 +66,14 @@ def wait_for(condition: Callable[[], bool], seconds: float = 60.0) -> None:
         time.sleep(0.05)
 
 
-@pytest.mark.usefixtures("namespaces")
+@pytest.mark.usefixtures("as_root")
 @pytest.mark.timeout(300)
 def test_no_exchange_is_faster_than_the_links_let_it(tmp_path: Path) -> None:
     # 100 Mbit/s, so that the links and not the processors are what takes time.
     file = tmp_path / "network.json"
     arguments = ["--workers", "4", "--bandwidths", "100Mbit", "--params", "1M"]
     arguments += ["--repetitions", "4", "--json", str(file)]
-    done = subprocess.run(
-        [*LINE, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=280
-    )
-    assert done.returncode in (0, 1), done.stdout + done.stderr  # 1: the machine was busy
+    assert study.main(arguments) in (0, 1)  # 1: the machine was busy
     rows = {row["what"]: row for row in json.loads(file.read_text())["rows"]}
     assert set(rows) == {"ring", "one peer", "all-reduce"}
     for what, model_times in (("ring", 2), ("one peer", 1), ("all-reduce", 1.5)):
@@ -81,16 +82,13 @@ def test_no_exchange_is_faster_than_the_links_let_it(tmp_path: Path) -> None:
         assert rows[what]["error"] > -0.1, rows[what]
 
 
-@pytest.mark.usefixtures("namespaces")
+@pytest.mark.usefixtures("as_root")
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_measurement_leaves_nothing_behind(how: signal.Signals) -> None:
-    arguments = ["--workers", "2", "--bandwidths", "1Mbit", "--repetitions", "1000"]
     # A shell that runs the tests in the background lets them, and their children, ignore Ctrl-C.
     heard = functools.partial(signal.signal, how, signal.SIG_DFL)
-    process = subprocess.Popen(
-        [*LINE, *arguments], cwd=ROOT, stderr=subprocess.DEVNULL, preexec_fn=heard
-    )
+    process = subprocess.Popen(LINE, cwd=ROOT, stderr=subprocess.DEVNULL, preexec_fn=heard)
     try:
         wait_for(lambda: len(inside(process.pid)) == 2)
         ranks = inside(process.pid)
@@ -105,11 +103,10 @@ def test_an_interrupted_measurement_leaves_nothing_behind(how: signal.Signals) -
     assert not any(Path("/proc", str(rank)).exists() for rank in ranks)
 
 
-@pytest.mark.usefixtures("namespaces")
+@pytest.mark.usefixtures("as_root")
 @pytest.mark.timeout(180)
 def test_the_next_measurement_removes_what_a_killed_one_left() -> None:
-    arguments = ["--workers", "2", "--bandwidths", "1Mbit", "--repetitions", "1000"]
-    process = subprocess.Popen([*LINE, *arguments], cwd=ROOT)
+    process = subprocess.Popen(LINE, cwd=ROOT)
     try:
         wait_for(lambda: len(inside(process.pid)) == 2)
         ranks = inside(process.pid)
@@ -123,7 +120,7 @@ def test_the_next_measurement_removes_what_a_killed_one_left() -> None:
     assert ours(os.getpid()) == []
 
 
-@pytest.mark.usefixtures("namespaces")
+@pytest.mark.usefixtures("as_root")
 def test_the_machines_own_network_is_not_touched() -> None:
     def links() -> str:
         line = ["ip", "-brief", "link"]
@@ -135,34 +132,24 @@ def test_the_machines_own_network_is_not_touched() -> None:
     assert links() == before
 
 
-@pytest.mark.usefixtures("namespaces")
+@pytest.mark.usefixtures("as_root")
 def test_a_rank_that_fails_is_reported_with_what_it_printed() -> None:
-    with (
-        network.cluster(2, BANDWIDTH) as workers,
-        pytest.raises(RuntimeError, match=r"(?s)rank \d did not finish.*argument --params"),
-    ):
-        network.measure_in(workers, "benchmarks.network", ["--params=-1"])
+    with pytest.raises(RuntimeError, match=r"(?s)rank \d did not finish.*No module named absent"):
+        network.among(2, BANDWIDTH, "absent", [])
     assert ours(os.getpid()) == []
 
 
-def test_other_users_are_told_that_nothing_was_measured() -> None:
-    code = (
-        "import os, sys; from benchmarks import network\n"
-        "if os.geteuid() == 0: os.seteuid(65534)\n"
-        "sys.exit(network.main())"
-    )
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder).chmod(0o777)
-        file = Path(folder, "network.json")
-        line = [sys.executable, "-c", code, "--json", str(file)]
-        done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=120)
-        assert (done.returncode, done.stderr) == (0, "")
-        reason = json.loads(file.read_text())["skipped"]
+def test_other_users_are_told_that_nothing_was_measured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 65534)
+    assert study.main([f"--json={tmp_path / 'network.json'}"]) == 0
+    reason = json.loads((tmp_path / "network.json").read_text())["skipped"]
     assert "can only be made by root; run it with sudo" in reason
-    assert done.stdout == f"SKIPPED, nothing was measured: {reason}\n"
+    assert capsys.readouterr().out == f"SKIPPED, nothing was measured: {reason}\n"
 
 
 def test_an_exchange_is_predicted_from_the_messages_of_the_busiest_worker() -> None:
     for graph, messages in ((Ring(), 2), (OnePeerExponential(), 1), (Star(), 63)):
-        seconds = network.exchange_seconds(graph.mixing(64), 102_400_000, 1.25e9, 50e-6)
+        seconds = study.exchange_seconds(graph.mixing(64), 102_400_000, 1.25e9, 50e-6)
         assert seconds == pytest.approx(50e-6 + messages * 0.08192)

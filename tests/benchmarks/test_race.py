@@ -9,6 +9,7 @@ import pytest
 from matplotlib.image import imread
 from rich.console import Console
 
+from benchmarks.common import store
 from benchmarks.common.measuring import among_ranks
 from benchmarks.race import __main__ as race
 from benchmarks.race import report as race_report
@@ -68,6 +69,6 @@ def test_the_time_of_a_step_is_compared_to_workers_that_never_communicate() -> N
 
 
 def test_the_figure_has_bars(tmp_path: Path) -> None:
-    file = race_report.draw(RUNS, tmp_path / "race.png")
-    assert file is not None
-    assert imread(file)[..., :3].std() > 0.1
+    store.write(tmp_path / "race.json", RUNS)
+    assert race.main([f"--json={tmp_path / 'race.json'}", "--kept"]) == 0
+    assert imread(tmp_path / "race.png")[..., :3].std() > 0.1

@@ -2,36 +2,31 @@
 
 from __future__ import annotations
 
-import pytest
-import torch
+import json
+from pathlib import Path
 
-from benchmarks.sharded.__main__ import Found, compare, train
+import pytest
+
+from benchmarks.sharded.__main__ import good, main
 from benchmarks.train.options import DEEPSPEED_CONFIG, parse
 
 
-@pytest.fixture(scope="module")
-def whole() -> Found:
-    return train("unsharded", "mlp", "fp32", timeout=120)
-
-
 @pytest.mark.parametrize(
-    "setup", ["fsdp2", "node", pytest.param("zero3", marks=pytest.mark.deepspeed)]
+    "setups", ["fsdp2 node", pytest.param("zero3", marks=pytest.mark.deepspeed)]
 )
 def test_pieces_follow_whole_replicas_with_half_of_the_bytes_a_rank(
-    whole: Found, setup: str
+    setups: str, tmp_path: Path
 ) -> None:
-    row = compare(train(setup, "mlp", "fp32", timeout=120), whole, "mlp", "fp32")
-    assert row["good"], row
-    assert row["difference"] <= 1e-5
-    assert row["share_of_bytes"] == pytest.approx(0.5, abs=0.01)
+    file = tmp_path / "sharded.json"
+    assert main([f"--json={file}", "--setups", *setups.split()]) == 0
+    found = json.loads(file.read_text())
+    for setup in setups.split():
+        assert found[setup]["difference"] <= 1e-5
+        assert found[setup]["share_of_bytes"] == pytest.approx(0.5, abs=0.01)
 
 
-def test_a_setup_that_strays_or_sends_all_is_bad(whole: Found) -> None:
-    half = {**whole, "bytes_a_rank": whole["bytes_a_rank"] / 2}
-    assert compare(half, whole, "mlp", "fp32")["good"]
-    assert not compare(whole, whole, "mlp", "fp32")["good"]
-    strayed = {**half, "weights": whole["weights"] + torch.tensor(1e-3)}
-    assert not compare(strayed, whole, "mlp", "fp32")["good"]
+def test_a_setup_that_strays_or_sends_all_is_bad() -> None:
+    assert [good(0.0, 0.5), good(0.0, 1.0), good(1e-3, 0.5)] == [True, False, False]
 
 
 def test_sharding_on_the_command_line_brings_its_engine() -> None:

@@ -10,15 +10,23 @@ import pytest
 import torch
 
 from benchmarks.common import store
+from benchmarks.common.data import load
+from benchmarks.common.simulated import Trainer, images
 from benchmarks.flatness import __main__ as flatness
-from benchmarks.methods import __main__ as methods
+from benchmarks.methods import runs as methods
 from benchmarks.valley import __main__ as valley
 from benchmarks.valley import runs as valley_runs
 from benchmarks.valley.report import best_rate
-from benchmarks.valley.runs import RULES, SharpnessAware, Task, images
+from benchmarks.valley.runs import RULES, Task
 from consensus_opt import local_sgd
 
 SHORT = Task(epochs=1)
+
+
+@pytest.fixture
+def few_images(monkeypatch: pytest.MonkeyPatch) -> None:
+    split = load("digits", limit=360)
+    monkeypatch.setattr(valley_runs, "images", lambda _: split)
 
 
 def test_wrong_labels_are_in_training_and_not_in_the_test() -> None:
@@ -32,7 +40,9 @@ def test_sam_takes_gradients_above_where_the_workers_are() -> None:
     """For x^2 / 2 the gradient at x + rho g / |g| is x + rho x / |x|."""
     model = torch.nn.Linear(3, 1, bias=False)
     rows = torch.randn(2, 3)
-    simulation = SharpnessAware(model, 2, local_sgd(1), loss=lambda out, _: (out**2).sum() / 2)
+    simulation = Trainer(
+        model, 2, local_sgd(1), total_steps=1, loss=lambda out, _: (out**2).sum() / 2
+    )
     simulation.rho = 0.3
     x = torch.eye(3).expand(2, 3, 3)
     gradient, _ = simulation.gradients(rows, x, x[..., :1])
@@ -44,11 +54,11 @@ def test_each_method_makes_rounds(name: str) -> None:
     task = replace(SHORT, workers=2, batch=16, period=2)
     simulation, split, _ = valley_runs.build(task, name, 0.03, 0)
     assert simulation.n == (1 if RULES[name].together else 2)
-    rows = torch.arange(32).view(simulation.n, -1)
-    for _ in range(2 * task.period):
-        assert simulation.step(split.train_x[rows], split.train_y[rows]).isfinite().all()
+    simulation.fit([(split.train_x[:32], split.train_y[:32])] * 2 * task.period)
+    assert simulation.flat.isfinite().all()
 
 
+@pytest.mark.usefixtures("few_images")
 def test_trainings_side_by_side_are_those_alone() -> None:
     short = replace(SHORT, model="vit")
     keys = [(short, "DPPF", 0.01, 0), (replace(short, redrawn=0.0), "DPPF", 0.01, 1)]
@@ -81,9 +91,12 @@ def test_a_measurement_goes_on_where_it_was(
     assert "holds none" in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("few_images")
 def test_a_model_is_measured_and_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    tasks = [(name, 0.03, 5e-4, SHORT) for name in ("sync", "local SGD", "DPPF")]
+    tasks = [(name, 0.03, 5e-4, replace(SHORT, width=8)) for name in ("sync", "local SGD", "DPPF")]
     monkeypatch.setattr(flatness, "MODELS", tasks)
+    monkeypatch.setattr("benchmarks.flatness.runs.MODELS", tasks)
+    monkeypatch.setattr(flatness, "DRAWS", 20)
     assert flatness.main([f"--json={tmp_path / 'flat.json'}"]) == 0
     runs = store.read(tmp_path / "flat.json")
     assert [run["method"] for run in runs] == ["sync", "local SGD", "DPPF"]

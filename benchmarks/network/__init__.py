@@ -1,0 +1,181 @@
+"""Ranks behind links of a known speed, on one machine; needs root and iproute2.
+
+Each worker gets a network namespace, as if it were a machine, with one link to a bridge in another
+namespace. Both ends of a link are limited by ``tc``'s token bucket, so that neither what a worker
+sends nor what it receives is faster. The ranks are ordinary torch.distributed processes (gloo).
+
+The machine's own network is not touched: all links live inside the namespaces and go with them, at
+the end, after an error, and on Ctrl-C. Namespaces of a run that was killed outright are removed by
+the next one.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common.launchers import ROOT
+
+_PREFIX = "consensus-opt"
+_LINK = "eth0"
+_PORT = 29500
+
+
+def obstacle() -> str | None:
+    """What keeps this process from making namespaces, and what to do; None if nothing does."""
+    if os.geteuid() != 0:
+        return "network namespaces can only be made by root; run it with sudo"
+    missing = [tool for tool in ("ip", "tc") if shutil.which(tool) is None]
+    if missing:
+        return f"{' and '.join(missing)} not found; apt-get install iproute2"
+    try:
+        with cluster(1, 1e6):
+            return None
+    except subprocess.CalledProcessError as error:
+        return (
+            f"the system refuses {' '.join(error.cmd)} ({str(error.stderr).strip()}); start a "
+            "container with --cap-add NET_ADMIN --cap-add SYS_ADMIN, on a kernel with sch_tbf"
+        )
+
+
+@contextmanager
+def cluster(n: int, bandwidth: float) -> Iterator[list[str]]:
+    """Make n namespaces whose links carry ``bandwidth`` bytes a second each way; yield their names.
+
+    Worker m has the address 10.0.0.(m + 1) on the link ``eth0``. All is removed at the end, with
+    every process that still runs inside.
+    """
+    remove_stale()
+    switch, *workers = names = [f"{_PREFIX}-{os.getpid()}-{each}" for each in ("switch", *range(n))]
+    with ExitStack() as stack:
+        before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+        stack.callback(signal.signal, signal.SIGTERM, before)
+        stack.callback(_undisturbed, lambda: _remove(*names))
+        for name in names:
+            _run("ip", "netns", "add", name)
+        _ip(switch, "link", "add", "bridge", "type", "bridge")
+        _ip(switch, "link", "set", "bridge", "up")
+        for m, worker in enumerate(workers):
+            _ip(switch, "link", "add", f"w{m}", "type", "veth", "peer", _LINK, "netns", worker)
+            _ip(switch, "link", "set", f"w{m}", "master", "bridge", "up")
+            _ip(worker, "address", "add", f"10.0.0.{m + 1}/24", "dev", _LINK)
+            _ip(worker, "link", "set", "lo", "up")
+            _ip(worker, "link", "set", _LINK, "up")
+            _limit(switch, f"w{m}", bandwidth)
+            _limit(worker, _LINK, bandwidth)
+        yield workers
+
+
+def remove_stale() -> None:
+    """Remove the namespaces of runs whose process is gone."""
+    listed = _run("ip", "netns", "list").split()
+    for name in listed:
+        match = re.fullmatch(rf"{_PREFIX}-(\d+)-\w+", name)
+        if match and not Path("/proc", match[1]).exists():
+            _remove(name)
+
+
+def _limit(namespace: str, device: str, bandwidth: float) -> None:
+    """Limit a link; after a pause, what it carries in 2 ms may pass at once, and no more."""
+    rate, burst = f"{round(8 * bandwidth)}bit", f"{round(min(max(5e3, bandwidth / 500), 131e3))}b"
+    token_bucket = ["tbf", "rate", rate, "burst", burst, "latency", "50ms"]
+    _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", *token_bucket)
+
+
+def _remove(*names: str) -> None:
+    """Remove namespaces with their processes and links; nothing to do where there is none."""
+    for name in names:
+        with suppress(subprocess.CalledProcessError):
+            for pid in _run("ip", "netns", "pids", name).split():
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
+            _run("ip", "netns", "delete", name)
+
+
+def _undisturbed(function: Callable[[], Any]) -> None:
+    """Call a function that a further Ctrl-C must not interrupt."""
+    known = (signal.SIGINT, signal.SIGTERM)
+    before = [signal.signal(each, signal.SIG_IGN) for each in known]
+    try:
+        function()
+    finally:
+        for each, handler in zip(known, before, strict=True):
+            signal.signal(each, handler)
+
+
+def _ip(namespace: str, *words: str) -> None:
+    _run("ip", "-n", namespace, *words)
+
+
+def _run(*words: str) -> str:
+    done = subprocess.run(words, check=True, capture_output=True, text=True, timeout=30)
+    return done.stdout
+
+
+def among(
+    n: int, bandwidth: float, module: str, arguments: Sequence[str], timeout: float = 900
+) -> Any:
+    """Run a module in n namespaces and return what its rank 0 wrote to the file `--rank-of`.
+
+    Raises:
+        RuntimeError: A rank failed, or they were not done in time; with what it printed.
+    """
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        file = Path(folder, "measured.json")
+        program, processes = [sys.executable, "-m", module, *arguments, f"--rank-of={file}"], []
+        logs = [stack.enter_context(Path(folder, f"{m}").open("w+")) for m in range(n)]
+        for m, worker in enumerate(stack.enter_context(cluster(n, bandwidth))):
+            process = subprocess.Popen(
+                ["ip", "netns", "exec", worker, *program],
+                cwd=ROOT,
+                env=_environment(m, n),
+                stdin=subprocess.DEVNULL,
+                stdout=logs[m],
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+            processes.append(process)
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+        failed = _first_failure(processes, timeout)
+        if failed is not None:
+            logs[failed].seek(0)
+            raise RuntimeError(f"rank {failed} did not finish:\n{logs[failed].read()[-4000:]}")
+        return json.loads(file.read_text())
+
+
+def _environment(rank: int, size: int) -> dict[str, str]:
+    return {
+        **os.environ,
+        "RANK": str(rank),
+        "WORLD_SIZE": str(size),
+        "MASTER_ADDR": "10.0.0.1",
+        "MASTER_PORT": str(_PORT),
+        "GLOO_SOCKET_IFNAME": _LINK,
+        "TP_SOCKET_IFNAME": _LINK,
+        "OMP_NUM_THREADS": "1",
+    }
+
+
+def _first_failure(processes: Sequence[subprocess.Popen[bytes]], timeout: float) -> int | None:
+    """Wait for all; return the rank that failed first, or that is not done at the end."""
+    deadline = time.monotonic() + timeout
+    while True:
+        states = [process.poll() for process in processes]
+        for rank, state in enumerate(states):
+            if state or (state is None and time.monotonic() > deadline):
+                return rank
+        if None not in states:
+            return None
+        time.sleep(0.05)

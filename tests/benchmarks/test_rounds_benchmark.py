@@ -1,0 +1,42 @@
+"""benchmarks.rounds against the package of a commit."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from benchmarks.rounds import against
+from benchmarks.rounds.__main__ import main
+
+COUNTING = """
+class ConsensusOptimizer(ConsensusOptimizer):
+    def step(self):
+        with open({file!r}, "a") as file:
+            file.write(".")
+        super().step()
+"""
+
+
+def test_half_of_the_rounds_are_those_of_the_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps, file, package = tmp_path / "steps", tmp_path / "rounds.json", tmp_path / "consensus_opt"
+    shutil.copytree(against.ROOT / "consensus_opt", package)
+    with (package / "__init__.py").open("a") as source:
+        source.write(COUNTING.format(file=str(steps)))
+    line = "git init -q && git add . && git write-tree"
+    tree = subprocess.check_output(line, shell=True, cwd=tmp_path, text=True).strip()
+    monkeypatch.setattr(against, "ROOT", tmp_path)
+    main([f"--against={tree}", "--repetitions=1", f"--json={file}"])
+    rows = json.loads(file.read_text())["2"].values()
+    assert len(steps.read_text()) == 2 * 3 * 2  # ranks, methods, a first round and a timed one
+    assert [r["ratio"] for r in rows] == pytest.approx([r["seconds"] / r["against"] for r in rows])
+
+
+def test_an_unknown_commit_is_refused() -> None:
+    with pytest.raises(SystemExit, match=r"'no-such-commit'.*HEAD~1"):
+        main(["--against=no-such-commit"])
