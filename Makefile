@@ -7,9 +7,9 @@ IN_ENV := source tools/env.sh &&
 INSTALLER := pyproject.toml constraints.txt tools/install.sh tools/lib.sh
 ARGS ?=
 
-# Half of the tests wait or compute in one process: two files at a time keep two cores busy. In the
-# order of the folders, long jobs come first and short files fill up the end.
-PYTEST := pytest -n 2 --dist loadfile --no-loadscope-reorder
+# Many tests wait for a peer or a timeout: three files at a time keep two cores busy. In the order
+# of the folders, long jobs come first and short files fill up the end.
+PYTEST := pytest -n 3 --dist loadfile --no-loadscope-reorder
 
 # Otherwise each of some hundred processes compiles the package anew.
 unexport PYTHONDONTWRITEBYTECODE

@@ -10,6 +10,7 @@ import gc
 import os
 import shutil
 import sys
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -46,6 +47,9 @@ def pytest_configure(config: pytest.Config) -> None:
             f"in CI every engine has to be installed, and {', '.join(missing)} is not; "
             "write `make engines`"
         )
+    if sys.platform == "linux":  # ranks inherit it, and their threads interrupt each other less
+        with suppress(OSError):
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     in_worker = hasattr(config, "workerinput")  # of xdist, which inherits the servers
     if sys.platform == "linux" and not in_worker and not config.getoption("--no-preload"):
         config.add_cleanup(preload.start().close)

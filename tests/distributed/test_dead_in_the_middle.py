@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,11 @@ from torch.optim import SGD
 
 from consensus_opt import ConsensusOptimizer, PeerError, checkpoint, gossip_sgd
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from tests.support.harness import RankFailed, run_ranks, run_ranks_loosely
+from tests.support.harness import RankFailed, run_ranks, run_ranks_loosely, side_by_side
 from tests.support.problems import flat, same, train
 
 TIMEOUT = 4.0
+SIGNALS = (signal.SIGKILL, signal.SIGSTOP)
 CALLS = ("step", "averaged", "synchronize", "save")
 
 
@@ -80,19 +82,29 @@ def fail_inside(rank: int, call: str, number: int, folder: str) -> tuple[tuple[i
     return (), "nothing happened"
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["kill", "stop"])
+@pytest.fixture(scope="module")
+def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Any]:
+    folders = {case: tmp_path_factory.mktemp("states") for case in product(CALLS, SIGNALS)}
+
+    def run(case: tuple[str, int]) -> tuple[list[Any], Path]:
+        arguments = (*case, str(folders[case]))
+        return run_ranks_loosely(3, fail_inside, *arguments, timeout=60, lost=[1]), folders[case]
+
+    return side_by_side(run, folders)
+
+
+@pytest.mark.parametrize("number", SIGNALS, ids=["kill", "stop"])
 @pytest.mark.parametrize("call", CALLS)
 def test_a_rank_that_fails_inside_a_call_is_named_and_the_last_state_loads(
-    call: str, number: int, tmp_path: Path
+    call: str, number: int, failed: dict[Any, Any]
 ) -> None:
-    arguments = (call, int(number), str(tmp_path))
-    outcomes = run_ranks_loosely(3, fail_inside, *arguments, timeout=40, lost=[1])
+    outcomes, folder = failed[call, number].result()
     for rank in (0, 2):
         assert not isinstance(outcomes[rank], RankFailed), outcomes[rank]
         ranks, text = outcomes[rank]
         assert ranks == (1,), text
-    assert checkpoint.latest(tmp_path) == 2
-    for rank, stop in enumerate(run_ranks(3, load, str(tmp_path))):
+    assert checkpoint.latest(folder) == 2
+    for rank, stop in enumerate(run_ranks(3, load, str(folder))):
         assert stop == 2, rank
 
 

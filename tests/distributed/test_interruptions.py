@@ -29,7 +29,7 @@ from consensus_opt import (
     local_sgd,
 )
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from tests.support.harness import run_ranks
+from tests.support.harness import run_ranks, side_by_side
 from tests.support.problems import flat, mlp, random_rows, same, stacked, train
 
 TIMEOUT = 3.0
@@ -82,17 +82,22 @@ def what_it_says(optimizer: ConsensusOptimizer, call: str) -> str:
     return "nothing happened"
 
 
-@pytest.mark.parametrize(
-    ("name", "call"),
-    [
-        *(("local_sgd", "step"), ("ring", "step"), ("dppf", "step")),
-        *(("ring", "averaged"), ("ring", "synchronize"), ("ring", "consensus_distance")),
-    ],
-)
+CTRL_C = [
+    *(("local_sgd", "step"), ("ring", "step"), ("dppf", "step")),
+    *(("ring", "averaged"), ("ring", "synchronize"), ("ring", "consensus_distance")),
+]
+
+
+@pytest.fixture(scope="module")
+def after_ctrl_c() -> dict[Any, Any]:
+    return side_by_side(lambda case: run_ranks(3, texts_after_ctrl_c, *case), CTRL_C)
+
+
+@pytest.mark.parametrize(("name", "call"), CTRL_C)
 def test_after_ctrl_c_in_the_middle_of_a_call_no_rank_hangs_and_the_next_call_is_refused(
-    name: str, call: str
+    after_ctrl_c: dict[Any, Any], name: str, call: str
 ) -> None:
-    outcomes = run_ranks(3, texts_after_ctrl_c, name, call)
+    outcomes = after_ctrl_c[name, call].result()
     for rank, (unchanged, first, second) in enumerate(outcomes):
         if rank == 1:
             assert first == "KeyboardInterrupt "
@@ -255,7 +260,7 @@ print("rank has come to its end")
 """
 
 THREADS = """
-import atexit, os, sys, time
+import atexit, os, pathlib, sys, time
 import torch, torch.distributed as dist
 
 def threads():
@@ -264,9 +269,11 @@ def threads():
 def report():
     more = threads() > before
     print(f"ends with {more} after {time.monotonic() - start < 10}", flush=True)
+    ended.touch()
     if more:
         os._exit(0)  # what a thread that is left does now is the engine's affair
 
+ended = pathlib.Path(__file__ + ".ended")
 atexit.register(report)  # before the import: the last to run
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
@@ -277,7 +284,8 @@ values, start = torch.ones(3), time.monotonic()
 transport.gather(values)
 if "pending" in sys.argv:
     if dist.get_rank() == 1:
-        time.sleep(12)
+        while not ended.exists():
+            time.sleep(0.1)
         os._exit(0)
     pending = transport.start_mean(values, values)
 """

@@ -25,6 +25,8 @@ from sitecustomize import conditions
 # Neither the package nor an engine: what their imports do, and in which order, is under test.
 MODULES = (
     "torch._dynamo",
+    "torch._inductor.lowering",
+    "torch._inductor.scheduler",
     "torch.distributed.checkpoint",
     "torch.distributed.launcher",
     "networkx",
@@ -32,6 +34,7 @@ MODULES = (
     "sklearn.datasets",
     "sklearn.metrics",
     "sklearn.model_selection",
+    "transformers",  # its index of names alone: Trainer and models load on demand
 )
 
 
