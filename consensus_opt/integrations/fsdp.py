@@ -15,6 +15,8 @@ parameters that were gathered before it are dropped.
 from __future__ import annotations
 
 import io
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +34,7 @@ from torch.distributed.checkpoint.state_dict import (
 )
 from torch.distributed.checkpoint.state_dict_loader import load as load_state
 from torch.distributed.checkpoint.state_dict_saver import save as save_state
+from torch.distributed.checkpoint.utils import _DistWrapper
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Shard
@@ -117,6 +120,24 @@ def consensus(
     )
 
 
+@contextmanager
+def _in_subgroups() -> Iterator[None]:
+    """Mend checkpoints of torch 2.6, which send to global rank 0 in place of the group's first."""
+    wrapper: Any = _DistWrapper
+    usual = wrapper.__init__
+
+    def mended(self: Any, group: Any, *arguments: Any) -> None:
+        usual(self, group, *arguments)
+        self.coordinator_rank = dist.get_global_rank(group, 0)
+
+    wrapper.__init__ = mended if torch.__version__.startswith("2.6.") else usual
+    try:
+        yield
+    finally:
+        wrapper.__init__ = usual
+
+
+@_in_subgroups()
 def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> Path:
     """Save model, optimizer and consensus with ``torch.distributed.checkpoint``; collective.
 
@@ -150,6 +171,7 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     return place
 
 
+@_in_subgroups()
 def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
     """Load what :func:`save` saved; collective.
 

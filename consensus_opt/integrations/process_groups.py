@@ -10,16 +10,19 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from consensus_opt.errors import PeerError
 
 _TORCH: Any = distributed_c10d
+_ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
+"""False in torch 2.6, where freeing a gloo group may deadlock: unused ones stay until the end."""
 
 
 def make(ranks: Sequence[int], timeout: float, backend: str | None = None) -> tuple[Any, Any]:
@@ -60,16 +63,18 @@ def of_replica(size: int, timeout: float) -> tuple[Any, Any]:
 
 def release(group: Any, pid: int) -> None:
     """Close a group that this process made and nobody uses any more, unless torch has done so."""
-    if os.getpid() == pid and group in _TORCH._world.pg_map:
+    if _ABORTS_GLOO and os.getpid() == pid and group in _TORCH._world.pg_map:
         abort(group)
 
 
 def abort(group: Any) -> None:
     """Close a group without waiting for its other ranks."""
-    if hasattr(group, "abort") or "nccl" in dist.get_backend_config(group):
+    if not _ABORTS_GLOO:  # gloo closes all connections when a receive times out
+        for peer in set(range(group.size())) - {group.rank()}:
+            with suppress(RuntimeError):
+                group.recv([torch.empty(1, device="cpu")], peer, 1).wait(timedelta(milliseconds=1))
+    if _ABORTS_GLOO or "nccl" in dist.get_backend_config(group):
         _TORCH._abort_process_group(group)  # destroy_process_group() warns, of hooks
-    else:  # torch 2.6 aborts only NCCL; gloo closes with the last reference
-        dist.destroy_process_group(group)
 
 
 def _assemble(store: Any, ranks: Sequence[int], timeout: float) -> None:
