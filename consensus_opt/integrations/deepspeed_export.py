@@ -11,6 +11,7 @@ from torch import Tensor
 from consensus_opt.integrations import deepspeed_layout as layout
 
 
+@torch.no_grad()
 def mean_weights(root: Path, tag: str | None) -> dict[str, Tensor]:
     """Return the mean of the workers' state dicts, reading one worker at a time."""
     tag = layout.latest(root) if tag is None else str(tag)

@@ -73,6 +73,7 @@ def test_exports_give_worker_0_any_worker_or_the_mean(four: Reports, stage: int)
         for kind, expected in {"own": own[rank], "first": own[0], "mean": own.mean(0)}.items():
             for exported in report["exports"][stage][kind]:
                 assert_close(exported, expected)
+        assert not report["exports"][stage]["mean"][0].requires_grad
 
 
 def test_the_folder_of_a_tag_holds_all_of_its_step(four: Reports) -> None:
