@@ -47,6 +47,8 @@ def make(ranks: Sequence[int], timeout: float, backend: str | None = None) -> tu
                 backend=backend,
                 use_local_synchronization=True,
             )
+        # A rank that drops the group at once would break the connections that others still make.
+        _assemble(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
     return group, own
 
 
