@@ -170,7 +170,8 @@ def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]
 
 def _refuse(config: Mapping[str, Any]) -> None:
     for path, reason in _REFUSED.items():
-        if _is_on(at(config, path)):
+        splits_nothing = path.endswith("_size") and str(at(config, path)) == "1"
+        if _is_on(at(config, path)) and not splits_nothing:
             raise ValueError(f"{path!r} cannot be combined with {BLOCK!r}: {reason}")
     kind = str(at(config, "optimizer.type"))
     if _COMPRESSED.search(kind):
@@ -184,7 +185,7 @@ def _is_on(value: Any) -> bool:
     if isinstance(value, Mapping):
         value = value.get("enabled", value.get("device", bool(value)))
     text = str(value).lower()
-    return text not in ("none", "1") and SWITCHES.get(text, True)  # a size of 1 splits nothing
+    return text != "none" and SWITCHES.get(text, True)
 
 
 __getattr__ = moved(

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 import sys
 import warnings
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 from consensus_opt.integrations import deepspeed_block
 from consensus_opt.integrations.import_hooks import after_import
+from consensus_opt.rounds.callers import find_caller
 
 
 def _wrap(deepspeed: Any) -> None:
@@ -26,7 +28,7 @@ def _wrap(deepspeed: Any) -> None:
     @functools.wraps(original)
     def initialize(*args: Any, **kwargs: Any) -> Any:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
-        if not deepspeed_block.is_given(given):
+        if not deepspeed_block.is_given(given) or find_caller(_is_lightning):
             return original(*args, **kwargs)
         from consensus_opt.integrations.deepspeed import start
 
@@ -36,6 +38,11 @@ def _wrap(deepspeed: Any) -> None:
         if type(module) is ModuleType and vars(module).get("initialize") is original:
             vars(module)["initialize"] = initialize
     _warn_of_unread_blocks(deepspeed.DeepSpeedEngine)
+
+
+def _is_lightning(frame: FrameType) -> bool:
+    """Lightning's DeepSpeedStrategy would validate single workers: its block stays unread."""
+    return bool(re.fullmatch(r".*lightning.*\.deepspeed", frame.f_globals.get("__name__", "")))
 
 
 def _warn_of_unread_blocks(engine_class: Any) -> None:
@@ -49,7 +56,8 @@ def _warn_of_unread_blocks(engine_class: Any) -> None:
             warnings.warn(
                 f"the block {key!r} of the DeepSpeed configuration was not read, so gradients are "
                 'averaged in every step; name it "consensus", and make the engine with '
-                "deepspeed.initialize(...) after 'import consensus_opt'",
+                "deepspeed.initialize(...) after 'import consensus_opt'; under Lightning use "
+                "ConsensusStrategy",
                 stacklevel=2,
             )
 

@@ -21,7 +21,9 @@ from contextlib import suppress
 from pathlib import Path
 
 COUNT = "replicas"
-_SAVED = re.compile(r".*_(model|optim)_states\.pt|consensus_rank_\d+\.pt|replica(s|_\d+)|workers")
+_SAVED = re.compile(
+    r".*mp_rank_\d+_(model|optim)_states\.pt|consensus_rank_\d+\.pt|replica(s|_\d+)|workers"
+)
 
 
 def worker_folder(folder: Path, worker: int) -> Path:
@@ -106,10 +108,13 @@ def recover(folder: Path) -> None:
 def clean(folder: Path) -> None:
     """Remove the hidden folders of a save, also of one that was interrupted."""
     recover(folder)
-    for each in list(draft(folder, "old").glob("*")):
-        if not _SAVED.fullmatch(each.name) and not (folder / each.name).exists():
+    old = draft(folder, "old")
+    for each in [*old.glob("*"), *old.glob("replica_*/*")]:
+        kept = folder / each.relative_to(old)
+        if not _SAVED.fullmatch(each.name) and not kept.exists():
             with suppress(FileNotFoundError):
-                each.rename(folder / each.name)
+                kept.parent.mkdir(exist_ok=True)
+                each.rename(kept)
     for kind in ("draft", "ready", "old"):
         shutil.rmtree(draft(folder, kind), ignore_errors=True)
 

@@ -7,12 +7,14 @@ again, which must change nothing.
 
 from __future__ import annotations
 
+import warnings
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports.tensors import checksum
@@ -27,18 +29,14 @@ class LoadedWeights:
         self._weights: list[int] | None = None  # checksums from before the first load
         self._masters: list[int] = []
         self._masters_follow = self._has_state = False
-        this = weakref.ref(self)
-
-        def before_load(module: nn.Module, *_: Any) -> None:
-            if (alive := this()) is not None:
-                alive._note(module)
-
-        if not isinstance(engine.module, torch.jit.ScriptModule):  # which takes no hooks
-            engine.module.register_load_state_dict_pre_hook(before_load)
+        self._gathers = engine.zero_optimization_stage() == 3 and consensus.transport.size > 1
+        for module in engine.module.modules():
+            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                module.register_load_state_dict_pre_hook(_Hook(self.note))
         if hasattr(engine.optimizer, "refresh_fp32_params"):
             engine.optimizer.refresh_fp32_params = self._refresh_masters
         consensus.register_step_pre_hook(self._before_step)
-        consensus.register_state_dict_pre_hook(self._before_step)
+        consensus.register_state_dict_pre_hook(self._before_save)
         consensus.register_load_state_dict_post_hook(lambda _: setattr(self, "_has_state", True))
 
     def clear(self) -> None:
@@ -58,9 +56,9 @@ class LoadedWeights:
         elif self._consensus.method.delay and not self._has_state:  # the mean would apply the round
             self._consensus.reset_memory()
 
-    def _note(self, module: nn.Module) -> None:
-        is_own = module is self._consensus.models[0]  # a deep copy has the hook too
-        if is_own and self._weights is None and self._consensus.mean_model.in_place is None:
+    def note(self) -> None:
+        """Remember the weights before the first load since a step."""
+        if self._weights is None and self._consensus.mean_model.in_place is None:
             self._weights = _checksums(self._seam.weights())
             self._masters = _checksums(self._seam.parameters())
 
@@ -69,6 +67,15 @@ class LoadedWeights:
         if self._weights is None and not self._has_state:  # written without load_state_dict
             self._consensus.reset_memory()
 
+    def _before_save(self, *_: Any) -> None:
+        if self._consensus.method.keeps and self._changed() and not self._has_state:
+            warnings.warn(
+                "a checkpoint of weights that were just loaded resets the outer optimizer or the "
+                "centre; to save other weights in between, write engine.save_16bit_model()",
+                stacklevel=1,
+            )
+        self._before_step()
+
     def _before_step(self, *_: Any) -> None:
         if self._consensus.mean_model.in_place is not None:
             return
@@ -76,10 +83,32 @@ class LoadedWeights:
             self._copy_to_masters()
         if self._changed() and not self._has_state:
             self._consensus.reset_memory()
+            if self._gathers:
+                warnings.warn(
+                    "weights were loaded under ZeRO stage 3, where GatheredParameters sends them "
+                    "only inside a worker: load on all ranks, outside of 'if rank == 0'",
+                    stacklevel=1,
+                )
         self.clear()
 
     def _changed(self) -> bool:
         return self._weights is not None and self._weights != _checksums(self._seam.weights())
+
+
+class _Hook:
+    """Calls a method while its object lives; in a copied or pickled model it does nothing."""
+
+    __slots__ = ("_method",)  # torch copies a hook's __dict__
+
+    def __init__(self, method: Callable[[], None]) -> None:
+        self._method = weakref.WeakMethod(method)
+
+    def __call__(self, *_: Any) -> None:
+        if (method := self._method()) is not None:
+            method()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (str.format, "")
 
 
 def _checksums(tensors: Iterable[Tensor]) -> list[int]:

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations.horovod_engine import HorovodEngine
-from consensus_opt.integrations.horovod_state import broadcast_parameters, follow, register_handlers
+from consensus_opt.integrations.horovod_state import broadcast_parameters, follow
 from consensus_opt.integrations.horovod_transport import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -26,8 +26,6 @@ from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.rounds.callers import find_caller
 
 __all__ = ["DistributedOptimizer", "HorovodPeerError", "HorovodTransport", "broadcast_parameters"]
-
-register_handlers()
 
 
 def __getattr__(name: str) -> Any:

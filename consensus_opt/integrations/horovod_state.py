@@ -28,6 +28,7 @@ def follow(optimizer: ConsensusOptimizer) -> None:
     optimizer.register_step_post_hook(lambda *_: engine.watch(True))
     optimizer.register_load_state_dict_post_hook(lambda _: engine.watch(False))
     _OPTIMIZERS.add(optimizer)
+    _register_handlers()
 
 
 def broadcast_parameters(params: Any, root_rank: int) -> None:
@@ -46,7 +47,7 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
         optimizer.workers.engine.refresh()
 
 
-def register_handlers() -> None:
+def _register_handlers() -> None:
     """Let ``TorchState`` use the handlers below in place of Horovod's own."""
     ours = {
         _elastic.ModelStateHandler: _ModelHandler,

@@ -89,7 +89,7 @@ class ConsensusTrainer(Trainer):
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the mean model."""
-        with self.accelerator.averaged():
+        with nullcontext() if self.workers_are_equal else self.accelerator.averaged():
             return super().evaluation_loop(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:

@@ -12,6 +12,7 @@ A rank that ends waits in ``MPI_Finalize`` for all others, which may be waiting 
 from __future__ import annotations
 
 import atexit
+import builtins
 import dis
 import math
 import os
@@ -68,7 +69,7 @@ class Exits:
                     raise TimeoutError(f"rank {rank} of the job has exited with status {status}")
 
     def install(self) -> None:
-        """Wrap ``sys.excepthook`` and ``sys.exit``."""
+        """Wrap ``sys.excepthook``, ``sys.exit`` and the builtin ``exit``."""
         print_error, plain_exit = sys.excepthook, sys.exit
         calls: list[tuple[Any, Any]] = []
 
@@ -94,6 +95,7 @@ class Exits:
                     self._limit_wait()
 
         sys.excepthook, sys.exit = abort, noted_exit
+        vars(builtins).update(exit=noted_exit, quit=noted_exit)
 
     def _has_peers(self) -> bool:
         mpi = self._mpi

@@ -152,7 +152,9 @@ class Rounds:
         """
         context, parts = self.context, self.context.participants(at.moved)
         sends = self._sends(at) if beside is None else []
-        text = str(list(map(len, sends))) if beside is None else describe(beside)
+        text = (
+            str(list(map(len, [at.compressions, *sends]))) if beside is None else describe(beside)
+        )
         agreed = agree(context, at, call, parts, text, sends, self._has_agreed)
         self._assign(clock=self.state.clock + agreed.clock - at.clock, exchanges=agreed.exchanges)
         self._has_agreed = True
@@ -162,7 +164,7 @@ class Rounds:
         if self.context is not context:
             parts, sends = self.context.participants(at.moved), sends and self._sends(at)
         if not agreed.alike:
-            sends = sent_by_all(context, sends)
+            sends = sends and sent_by_all(context, sends)
             self._assign(compressions=())
         if agreed.call is Call.STEP and self._added:
             self._broadcast(context.inventory.named(self._added))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import pickle
 from pathlib import Path
 from typing import Any
 
@@ -79,7 +80,9 @@ def swapped(folder: Path) -> dict[int, Any]:
     for stage in (0, 2):
         engine = train(start(DILOCO, stage), range(3))
         own = copy.deepcopy(engine.module.state_dict())
-        engine.module.load_state_dict(mlp(5).state_dict())
+        for layer, other in zip(engine.module, mlp(5), strict=True):
+            layer.load_state_dict(other.state_dict())
+        pickle.dumps(engine.module[1])  # the hooks that notice loads
         with consensus_of(engine).averaged():
             evaluated = weights(engine)
         engine.module.load_state_dict(own)

@@ -24,7 +24,8 @@ def test_a_tag_is_replaced_as_a_whole_wherever_the_job_ends(
 ) -> None:
     folder, rename, calls = tmp_path / "last", Path.rename, count()
     save(folder, 3, "old")
-    (folder / "notes.txt").write_text("the user's")
+    for name in (own := ("notes.txt", "ema_model_states.pt", "replica_1/rng.pt")):
+        (folder / name).write_text("the user's")
     save(layout.draft(folder), 2, "new")
 
     def interrupted(source: Path, target: Path) -> Path:
@@ -39,7 +40,7 @@ def test_a_tag_is_replaced_as_a_whole_wherever_the_job_ends(
     assert found == (["old"] * 3 if renames < 3 else ["new"] * 2)
     layout.clean(folder)
     assert list(tmp_path.iterdir()) == [folder]
-    assert (folder / "notes.txt").read_text() == "the user's"
+    assert [(folder / name).read_text() for name in own] == ["the user's"] * 3
 
 
 def test_the_latest_tag_is_found_through_all_layouts_that_a_run_has_had(tmp_path: Path) -> None:
