@@ -89,7 +89,7 @@ class ConsensusTrainer(Trainer):
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the mean model."""
-        with nullcontext() if self.workers_are_equal else self.accelerator.averaged():
+        with self.accelerator.averaged():  # in it, Trainer's own optimizer.eval() changes nothing
             return super().evaluation_loop(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:

@@ -18,10 +18,10 @@ import math
 import os
 import signal
 import sys
-import threading
 import time
 from collections import Counter
 from collections.abc import Collection
+from threading import Lock
 from typing import Any, NoReturn
 
 import numpy as np
@@ -48,7 +48,7 @@ class Exits:
 
     def __init__(self, mpi: Any) -> None:
         self.timeouts: set[float] = set()
-        self._mpi, self._pid, self._lock = mpi, os.getpid(), threading.Lock()
+        self._mpi, self._pid, self._lock = mpi, os.getpid(), Lock()
         self._started: Counter[int] = Counter()
         self._exited: dict[int, list[int]] = {}  # status and count, by rank
 

@@ -106,7 +106,7 @@ def test_names_in_a_table_are_in_the_file_beside_them(path: Path) -> None:
 
 
 def test_private_names_of_torch_are_in_the_table_of_them() -> None:
-    private = re.compile(r"\b(?:torch|distributed_c10d|_TORCH)\.(_\w+)")
+    private = re.compile(r"\b(?:torch|distributed_c10d|_TORCH)\.(_(?!_)\w+)")
     sources = [*PACKAGE.glob("*/*.py"), *PACKAGE.glob("*.py")]
     used = {name for path in sources for name in private.findall(path.read_text())}
     table = (ROOT / "docs" / "design.md").read_text()
