@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from consensus_opt.rounds.inventory import WRAPPERS
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import Transport
 
@@ -23,8 +24,6 @@ State: TypeAlias = dict[str, Any]
 _OMITTED = "frozen tensor, saved once for all workers: "
 _SMALL = 1024
 """Bytes up to which omitting a tensor is not worth it."""
-_WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module")
-"""What DistributedDataParallel, torch.compile and activation checkpointing add to names."""
 
 
 def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
@@ -134,4 +133,4 @@ def _match(saved: Iterable[str], current: Iterable[str]) -> dict[str, str]:
 
 
 def _bare(name: str) -> tuple[str, ...]:
-    return tuple(part for part in name.split(".") if part not in _WRAPPERS)
+    return tuple(part for part in name.split(".") if part not in WRAPPERS)

@@ -24,7 +24,9 @@ from consensus_opt.rounds.engine import Engine
 
 Named: TypeAlias = dict[str, Tensor]
 
-_WRAPPERS = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
+WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module")
+"""What DistributedDataParallel, torch.compile and activation checkpointing add to names."""
+_PREFIXES = re.compile(rf"\b({'|'.join(WRAPPERS)})\.")
 _LISTENERS: WeakSet[Inventory] = WeakSet()
 """Inventories to notify. Nothing is read from them, so it does not matter when one is freed."""
 _LOCK = threading.Lock()
@@ -88,7 +90,7 @@ class Inventory:
                 and (key in ignored or self.engine.is_private(tensor))
             ):
                 continue
-            name = _WRAPPERS.sub("", names.get(key, str(nameless)))
+            name = _PREFIXES.sub("", names.get(key, str(nameless)))
             nameless += key not in names
             while name in found:
                 name += "'"
@@ -108,7 +110,7 @@ class Inventory:
         ignored = set(self._ignored_by_ddp())
         found = [
             [
-                (_WRAPPERS.sub("", n), t)
+                (_PREFIXES.sub("", n), t)
                 for n, t in (*model.named_parameters(), *model.named_buffers())
             ]
             for model in self.models
