@@ -86,6 +86,29 @@ class ResNet20(nn.Module):
         return outputs
 
 
+def resnet8() -> nn.Module:
+    """Three residual blocks with BatchNorm, for grey images of ten classes: 75,002 parameters."""
+    stem = (_conv(1, 16, 1), nn.BatchNorm2d(16), nn.ReLU())
+    blocks = (_Block(a, b, "batch") for a, b in ((16, 16), (16, 32), (32, 64)))
+    return nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+
+
+class GPT(nn.Module):
+    """A causal transformer with two layers, for the 128 characters of ASCII."""
+
+    def __init__(self, context: int, width: int = 64) -> None:
+        super().__init__()
+        self.characters = nn.Embedding(128, width)
+        self.places = nn.Parameter(0.1 * torch.randn(context, width))
+        nn.init.normal_(self.characters.weight, std=0.1)
+        self.layers = nn.Sequential(*(_Attention(width, 4, widen=4, causal=True) for _ in range(2)))
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 128))
+
+    def forward(self, text: Tensor) -> Tensor:
+        """Logits (N, context, 128) of the character after each one of text (N, context)."""
+        return self.head(self.layers(self.characters(text) + self.places))
+
+
 class ViT(nn.Module):
     """A vision transformer with three layers, for patches of 2x2 pixels."""
 
@@ -106,19 +129,22 @@ class ViT(nn.Module):
 
 
 class _Attention(nn.Module):
-    def __init__(self, width: int, heads: int) -> None:
+    def __init__(self, width: int, heads: int, widen: int = 2, causal: bool = False) -> None:
         super().__init__()
-        self.heads = heads
+        self.heads, self.causal, hidden = heads, causal, widen * width
         self.before, self.queries = nn.LayerNorm(width), nn.Linear(width, 3 * width)
         self.joined = nn.Linear(width, width)
         self.mlp = nn.Sequential(
-            nn.LayerNorm(width), nn.Linear(width, 2 * width), nn.GELU(), nn.Linear(2 * width, width)
+            nn.LayerNorm(width), nn.Linear(width, hidden), nn.GELU(), nn.Linear(hidden, width)
         )
 
     def forward(self, x: Tensor) -> Tensor:
         each = self.queries(self.before(x)).unflatten(-1, (3, self.heads, -1))
         q, k, v = each.permute(2, 0, 3, 1, 4)
-        weights = (q @ k.transpose(-1, -2) / q.shape[-1] ** 0.5).softmax(-1)
+        scores = q @ k.transpose(-1, -2) / q.shape[-1] ** 0.5
+        if self.causal:
+            scores = scores + torch.full(scores.shape[-2:], -1e9, device=x.device).triu(1)
+        weights = scores.softmax(-1)
         x = x + self.joined((weights @ v).transpose(1, 2).flatten(2))
         outputs: Tensor = x + self.mlp(x)
         return outputs

@@ -1,0 +1,144 @@
+"""Three trainings, each with the settings that its user would have for DDP.
+
+A batch is that of all workers together, so any number of workers sees the same samples. The text
+is the source of Python's standard library: losses differ a little between versions of Python.
+"""
+
+from __future__ import annotations
+
+import math
+import sysconfig
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+
+import torch
+from torch import Generator, Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.optim import SGD, AdamW, Optimizer
+from torch.optim.lr_scheduler import LambdaLR
+
+from benchmarks.common import data, models
+
+CONTEXT = 32
+PRETRAINED = "distilbert/distilgpt2"
+Batch = tuple[Tensor, Tensor]
+
+
+@dataclass(frozen=True)
+class Task:
+    """A model, its data and its optimizer; `dataclasses.replace` makes variants."""
+
+    model: Callable[[], nn.Module]
+    draw: Callable[[int, Generator], Batch]
+    held_out: Callable[[], Batch]
+    inner: Callable[..., Optimizer]
+    lr: float
+    steps: int
+    batch: int
+
+    def optimizer(self, parameters: Iterator[Tensor]) -> Optimizer:
+        """Return the optimizer at the task's learning rate."""
+        return self.inner(parameters, lr=self.lr)
+
+    def schedule(self, optimizer: Optimizer) -> LambdaLR:
+        """Warm up for a twentieth of the steps, and follow a cosine down to 2 %."""
+
+        def factor(step: int) -> float:
+            cosine = 0.51 + 0.49 * math.cos(math.pi * step / self.steps)
+            return min(20 * (step + 1) / self.steps, cosine)
+
+        return LambdaLR(optimizer, factor)
+
+    def batches(self, seed: int, workers: int) -> Iterator[Batch]:
+        """Yield the inputs and targets of each step, with one row for each worker."""
+        generator = Generator().manual_seed(seed)
+        for _ in range(self.steps):
+            x, y = self.draw(self.batch, generator)
+            yield x.unflatten(0, (workers, -1)), y.unflatten(0, (workers, -1))
+
+    @torch.no_grad()
+    def held_out_loss(self, model: nn.Module) -> float:
+        """Return the loss on data that no worker trains on; leaves the model in eval mode."""
+        pieces = zip(*(each.chunk(16) for each in self.held_out()), strict=True)
+        return torch.stack([loss(model.eval()(x), y) for x, y in pieces]).mean().item()
+
+
+def loss(logits: Tensor, targets: Tensor) -> Tensor:
+    """Return the cross-entropy of images or of tokens."""
+    return cross_entropy(logits.flatten(0, -2), targets.flatten())
+
+
+def _source(held_out: bool) -> bytes:
+    """Return every tenth file, or the other nine, with single spaces for all white space."""
+    files = enumerate(sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+    chosen = [file for number, file in files if (number % 10 == 0) == held_out]
+    return b" ".join(word for file in chosen for word in file.read_bytes().split())
+
+
+@cache
+def _characters(held_out: bool) -> Tensor:
+    return torch.frombuffer(bytearray(_source(held_out)), dtype=torch.uint8).clamp(max=127)
+
+
+@cache
+def _tokens(held_out: bool) -> Tensor:
+    from transformers import AutoTokenizer
+
+    text = _source(held_out).decode(errors="ignore")
+    return torch.tensor(AutoTokenizer.from_pretrained(PRETRAINED)(text, verbose=False).input_ids)
+
+
+def _windows(text: Tensor, count: int, generator: Generator) -> Batch:
+    starts = torch.randint(len(text) - CONTEXT - 1, (count,), generator=generator)
+    windows = text.unfold(0, CONTEXT + 1, 1)[starts].long()
+    return windows[:, :-1], windows[:, 1:]
+
+
+@cache
+def _clothes() -> data.Split:
+    return data.load("fashion_mnist", downsample=2)
+
+
+def _images(count: int, generator: Generator) -> Batch:
+    chosen = torch.randint(len(_clothes().train_y), (count,), generator=generator)
+    return _clothes().train_x[chosen], _clothes().train_y[chosen]
+
+
+def _distilgpt2() -> nn.Module:
+    from transformers import AutoModelForCausalLM
+
+    model = AutoModelForCausalLM.from_pretrained(PRETRAINED, use_cache=False)
+    model.register_forward_hook(lambda _module, _inputs, output: output.logits)
+    return model.train()
+
+
+LANGUAGE_MODEL = Task(
+    model=partial(models.GPT, CONTEXT),
+    draw=lambda count, generator: _windows(_characters(False), count, generator),
+    held_out=lambda: _windows(_characters(True), 2048, Generator().manual_seed(0)),
+    inner=partial(AdamW, betas=(0.9, 0.95), weight_decay=0.1, fused=True),
+    lr=0.01,
+    steps=1200,
+    batch=32,
+)
+RESNET = Task(
+    model=models.resnet8,
+    draw=_images,
+    held_out=lambda: (_clothes().test_x[:4096], _clothes().test_y[:4096]),
+    inner=partial(SGD, momentum=0.9, nesterov=True, weight_decay=5e-4, fused=True),
+    lr=0.1,
+    steps=320,
+    batch=64,
+)
+DISTILGPT2 = Task(
+    model=_distilgpt2,
+    draw=lambda count, generator: _windows(_tokens(False), count, generator),
+    held_out=lambda: _windows(_tokens(True), 64, Generator().manual_seed(0)),
+    inner=partial(AdamW, fused=True),
+    lr=2e-4,
+    steps=24,
+    batch=4,
+)
+TASKS = {"language_model": LANGUAGE_MODEL, "resnet": RESNET, "distilgpt2": DISTILGPT2}
