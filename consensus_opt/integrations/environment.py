@@ -47,6 +47,16 @@ _LAUNCHERS = (
     ("srun", False, "SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
 )
 """Innermost first: mpirun or srun may start one torchrun a machine, which starts the workers."""
+_LOCAL_RANKS = (
+    "LOCAL_RANK",
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "MV2_COMM_WORLD_LOCAL_RANK",
+    "MPI_LOCALRANKID",
+    "HOROVOD_LOCAL_RANK",
+    "PALS_LOCAL_RANKID",
+    "SLURM_LOCALID",
+)
+"""In the same order."""
 
 
 def place() -> Place | None:
@@ -57,6 +67,14 @@ def place() -> Place | None:
                 return Place("an interactive shell of srun", size, False, 0, 1)
             return Place(launcher, size, mpi, int(os.environ[rank]), int(os.environ[size]))
     return None
+
+
+def local_rank() -> int:
+    """Return this process's number on its machine, under any launcher; 0 without one.
+
+    It chooses the GPU: ``torch.cuda.set_device(local_rank())``.
+    """
+    return next((int(os.environ[name]) for name in _LOCAL_RANKS if name in os.environ), 0)
 
 
 def _typed_into_slurm_shell() -> bool:

@@ -9,7 +9,7 @@ import pytest
 import torch.distributed as dist
 
 from consensus_opt.integrations import find_transport
-from consensus_opt.integrations.environment import init_process_group, place
+from consensus_opt.integrations.environment import init_process_group, local_rank, place
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
 
@@ -172,3 +172,12 @@ def test_ranks_meet_at_an_ipv6_address(address: str) -> None:
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
     assert run_ranks(2, meet_at, address, port) == [2, 2]
+
+
+def test_the_innermost_launcher_gives_the_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All ranks of an mpirun in a Slurm job inherit one and the same SLURM_LOCALID."""
+    monkeypatch.setattr(os, "environ", {})
+    assert local_rank() == 0
+    for rank, name in enumerate(("SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "LOCAL_RANK"), 1):
+        os.environ[name] = str(rank)
+        assert local_rank() == rank
