@@ -4,48 +4,33 @@ site_description: Train a PyTorch model on many machines without averaging gradi
 strict: true
 
 nav:
-  - Quick start: index.md
-  - Choosing a method: choosing.md
-  - Your training loop: training-loop.md
-  - Checkpoints and evaluation: checkpoints.md
-  - Frameworks and public scripts:
-      - guides/README.md
-      - timm: guides/timm.md
-      - torchvision: guides/torchvision.md
-      - nanoGPT: guides/nanogpt.md
+  - Home: index.md
+  - Slurm and mpirun: clusters.md
+  - Change a script:
+      - PyTorch scripts: guides/README.md
       - Hugging Face: guides/huggingface.md
       - Lightning: guides/lightning.md
       - Horovod: guides/horovod.md
       - DeepSpeed: guides/deepspeed.md
-      - Any other script: guides/any.md
-  - Large models: large-models.md
-  - Launchers and clusters: clusters.md
-  - Troubleshooting: troubleshooting.md
-  - Watch a run: watching.md
-  - Simulation: simulation.md
+  - Train:
+      - Your training loop: training-loop.md
+      - Checkpoints and evaluation: checkpoints.md
+      - Large models: large-models.md
+      - Watch a run: watching.md
+      - Troubleshooting: troubleshooting.md
   - Methods:
-      - Notation: notation.md
-      - Local SGD: methods/local_sgd.md
-      - Post-local SGD: methods/post_local.md
-      - Quadratic synchronization rule: methods/quadratic_sync.md
-      - Gossip SGD: methods/gossip_sgd.md
-      - Consensus control: methods/consensus_control.md
-      - DSGD-AC: methods/dsgd_ac.md
+      - Choosing a method: choosing.md
+      - Simulation: simulation.md
+      - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
+      - Gossip and consensus control: methods/gossip.md
       - DPPF: methods/dppf.md
-      - A wide valley, measured: valley.md
-      - Leader SGD: methods/lsgd.md
-      - Elastic averaging: methods/easgd.md
-      - MGRAWA: methods/mgrawa.md
-      - DiLoCo: methods/diloco.md
-      - SlowMo: methods/slowmo.md
-      - Workers with unlike data: methods/unlike_data.md
+  - Results:
+      - DPPF, measured: valley.md
   - Reference:
-      - Optimizer: reference/optimizer.md
-      - Methods: reference/methods.md
-      - Topologies: reference/topology.md
-      - Checkpoints, simulation, sharpness: reference/tools.md
+      - Optimizer, checkpoints and tools: reference/optimizer.md
+      - Methods and topologies: reference/methods.md
       - Engines and frameworks: reference/integrations.md
-  - Design: design.md
+      - Design: design.md
 
 extra:
   generator: false
@@ -53,7 +38,7 @@ extra:
 theme:
   name: material
   font: false # nothing is loaded from other hosts
-  features: [content.code.copy, navigation.indexes, navigation.top, search.highlight]
+  features: [content.code.copy, navigation.sections, navigation.top, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       toggle: {icon: material/weather-night, name: Dark}
@@ -77,6 +62,7 @@ plugins:
             docstring_style: google
             docstring_section_style: list
             extensions: [tools/docstrings.py]
+            filters: ["!^_"]
             heading_level: 2
             members_order: source
             merge_init_into_class: true

@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, stdev
 
 from benchmarks.common import store
 from benchmarks.common.report import markdown
 from benchmarks.valley.__main__ import ADAMW, DIGITS, FASHION, RESNET, SGD, THREE, VIT, key_of
 from benchmarks.valley.report import Run, best_rate, spread
-from benchmarks.valley.runs import OTHER_WIDTHS, Task
+from benchmarks.valley.runs import Task
 
 RESULTS = Path(__file__).parent / "results" / "valley.json"
-MODELS = {"CNN": DIGITS, "ViT with AdamW": VIT, "ResNet-20": RESNET}
+MODELS = {"CNN": DIGITS, "ViT": VIT, "ResNet": RESNET}
 SETTINGS = {
     "8 workers": replace(DIGITS, workers=8, batch=4),
     "a round every 16 steps": replace(DIGITS, period=16),
@@ -31,23 +31,19 @@ METHODS = {
     "SAM, synchronous": "SAM",
     "`quadratic_sync`": "QSR",
     "`dppf(4, radius=0.0)`: the pull alone": "pull alone",
-    "`dppf(4)`": "DPPF",
     "`dppf(4)` with SAM inside": "DPPF + SAM",
 }
 WIDTHS = {
-    "none: `local_sgd(4)`": "local SGD",
-    "5 drifts: `dppf(4)`": "DPPF",
-    "10 drifts": "DPPF, radius 10",
-    "20 drifts": "DPPF, radius 20",
-    "`lam=0.1`, `alpha=0.1`": "DPPF, lambda 0.1",
+    "`radius=10.0`": "DPPF, radius 10",
+    "`radius=20.0`": "DPPF, radius 20",
+    "`lam=0.1`": "DPPF, lambda 0.1",
     "`lam=0.3`": "DPPF, lambda 0.3",
     "`lam=1.0`": "DPPF, lambda 1.0",
-    **{name: f"DPPF, {name}" for name in OTHER_WIDTHS},
 }
 
 
 HEADINGS = ["synchronous SGD", "`local_sgd(4)`", "`dppf(4)`"]
-PARTS = (0.2, 0.0)
+PARTS = (0.0, 0.2)
 
 
 class Tables:
@@ -64,25 +60,31 @@ class Tables:
         return [run for run in found if run["lr"] == best]
 
     def best(self) -> str:
-        """Three methods, each at its best learning rate."""
+        """Other shares of random labels, with each method at its best learning rate."""
         rows = []
         for model, task in MODELS.items():
-            for redrawn in (0.0, 0.2, 0.4) if task == DIGITS else (0.0, 0.2):
+            for redrawn in (0.0, 0.4) if task == DIGITS else (0.0,):
                 every = [self.runs(replace(task, redrawn=redrawn), name) for name in THREE]
                 cells = [f"{spread(each, 'accuracy')} ({each[0]['lr']:g})" for each in every]
-                rows.append([model, f"{redrawn:.0%}", *bold(cells, every)])
+                rows.append([model, f"{redrawn:.0%}", *cells])
         return markdown(["model", "random labels", *HEADINGS], rows)
 
     def by_rate(self) -> str:
-        """The same with a fifth of the labels random, at each learning rate."""
+        """A fifth of the labels random, at each learning rate: last epoch, then best epoch."""
         rows = []
         for model, task in MODELS.items():
             for lr in sorted({key[2] for key in self._runs if key[:2] == (task, "DPPF")}):
                 every = [self.runs(task, name, lr) for name in THREE]
                 if all(every):
-                    cells = [spread(each, "accuracy") for each in every]
-                    rows.append([model, f"{lr:g}", *bold(cells, every)])
-        return markdown(["model", "learning rate", *HEADINGS], rows)
+                    best = [best_rate(self.runs(task, name)) for name in THREE]
+                    last = [
+                        f"**{spread(each, 'accuracy')}**" if lr == own else spread(each, "accuracy")
+                        for each, own in zip(every, best, strict=True)
+                    ]
+                    early = [spread(each, "best_epoch") for each in every]
+                    rows.append([model, f"{lr:g}", *last, *early])
+        names = ("sync", "local", "DPPF")
+        return markdown(["model", "rate", *names, *(f"{name}, early" for name in names)], rows)
 
     def settings(self) -> str:
         """Other numbers of workers, periods and data, at one learning rate."""
@@ -91,46 +93,32 @@ class Tables:
             for redrawn in (0.0, 0.2):
                 every = [self.runs(replace(task, redrawn=redrawn), each) for each in THREE[1:]]
                 cells = [spread(each, "accuracy") for each in every]
-                rows.append([name, f"{redrawn:.0%}", *bold(cells, every)])
+                rows.append([name, f"{redrawn:.0%}", *cells])
         return markdown(["CNN", "random labels", *HEADINGS[1:]], rows)
 
-    def methods(self) -> str:
-        """More methods, on digits and on Fashion-MNIST."""
-        tasks = [(replace(DIGITS, redrawn=part), SGD[0]) for part in (0.0, 0.2, 0.4)]
-        tasks += [(replace(FASHION, redrawn=part), 0.03) for part in (0.0, 0.2)]
-        rows = []
-        for title, name in METHODS.items():
-            every = [self.runs(task, name, lr) for task, lr in tasks]
-            cells = [spread(each, "accuracy") for each in every]
-            rows.append([title, *cells, f"{fmean(run['rounds'] for run in every[0]):.0f}"])
-        fashion = ("Fashion-MNIST, right", "20% random")
-        return markdown(["method", "digits, right", "20% random", "40%", *fashion, "rounds"], rows)
-
-    def widths(self) -> str:
-        """Other rules for the radius."""
-        usual = ((DIGITS, SGD[0]), (VIT, ADAMW[0]))
-        tasks = [(replace(task, redrawn=part), lr) for task, lr in usual for part in PARTS]
+    def variants(self, names: dict[str, str], tasks: dict[str, tuple[Task, float]]) -> str:
+        """Points of accuracy above `dppf(4)`, seed by seed."""
         rows = [
-            [title, *(spread(self.runs(task, name, lr), "accuracy") for task, lr in tasks)]
-            for title, name in WIDTHS.items()
+            [title, *(self._gain(name, *task) for task in tasks.values())]
+            for title, name in names.items()
         ]
-        return markdown(["radius", "CNN, 20% random", "right", "ViT, 20% random", "right"], rows)
+        return markdown(["in place of `dppf(4)`", *tasks], rows)
 
-
-def bold(cells: Sequence[str], every: Sequence[Sequence[Run]]) -> list[str]:
-    """Mark a method of which each run is better than all runs of the others."""
-    values = [[run["accuracy"] for run in each] for each in every]
-    wins = [
-        min(own) > max(value for j, other in enumerate(values) if j != i for value in other)
-        for i, own in enumerate(values)
-    ]
-    return [f"**{cell}**" if won else cell for cell, won in zip(cells, wins, strict=True)]
+    def _gain(self, name: str, task: Task, lr: float) -> str:
+        base = {run["seed"]: run["accuracy"] for run in self.runs(task, "DPPF", lr)}
+        gains = [100 * (run["accuracy"] - base[run["seed"]]) for run in self.runs(task, name, lr)]
+        return f"{round(fmean(gains), 1) + 0:+.1f} ± {stdev(gains):.1f}"
 
 
 def all_tables() -> list[str]:
     """Return the tables in the order of the page."""
     made = Tables(store.read(RESULTS))
-    return [made.best(), made.by_rate(), made.settings(), made.methods(), made.widths()]
+    cnn = {f"CNN, {part:.0%}": (replace(DIGITS, redrawn=part), SGD[0]) for part in PARTS}
+    vit = {f"ViT, {part:.0%}": (replace(VIT, redrawn=part), ADAMW[0]) for part in PARTS}
+    more = {"CNN, 40%": (replace(DIGITS, redrawn=0.4), SGD[0])}
+    more |= {f"Fashion, {part:.0%}": (replace(FASHION, redrawn=part), 0.03) for part in PARTS}
+    variants = made.variants(METHODS, cnn | more), made.variants(WIDTHS, cnn | vit)
+    return [made.by_rate(), made.best(), made.settings(), *variants]
 
 
 if __name__ == "__main__":

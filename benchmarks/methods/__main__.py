@@ -1,9 +1,9 @@
-"""Every method of the package on one small task, for the pages in docs/methods.
+"""Every method of the package on one small task, for the table in docs/choosing.md.
 
     python -m benchmarks.methods --json benchmarks/results/methods.json --kept
 
 16 simulated workers learn digits: with a fifth of the labels redrawn at random, and with right
-labels, but unlike data, where each worker has images of one or two digits alone. Nothing is tuned
+labels, but non-IID data, where each worker has images of one or two digits alone. Nothing is tuned
 for a method. Runs that the file already holds are not repeated; `--kept` shows what it holds, as
 the table of the documentation.
 """
@@ -31,7 +31,7 @@ def table(runs: Sequence[dict[str, Any]]) -> str:
         cells = [spread([100 * r["accuracy"] for r in own if r["data"] == data]) for data in DATA]
         sent = f"{own[0]['bytes'] / most:.0%}" if most else ""
         rows.append([f"`{name}`", *cells, sent])
-    return markdown(["method", *DATA, "bytes"], rows)
+    return markdown(["method", "random labels", "non-IID data", "bytes"], rows)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

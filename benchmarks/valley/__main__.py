@@ -4,7 +4,7 @@
 
 All methods see the same batches, and three of them have several learning rates, the best of which
 images held out tell. Runs that the JSON file already holds are not repeated, so that a measurement
-can be stopped and gone on with; `--kept` shows all that it holds. `make run` is a first look: three
+can be stopped and gone on with; `--kept` shows all that it holds. `--first-look` takes three
 methods, three seeds, one learning rate.
 """
 
@@ -19,13 +19,12 @@ from typing import Any
 from benchmarks.common import launchers, report, store
 from benchmarks.train.options import positive_int
 from benchmarks.valley.report import draw, overview, table
-from benchmarks.valley.runs import OTHER_WIDTHS, RULES, TRAVEL, Key, Task, train
+from benchmarks.valley.runs import RULES, TRAVEL, Key, Task, train
 
 ALL = ("sync", "SAM", "local SGD", "QSR", "pull alone", "DPPF", "DPPF + SAM")
 THREE = ("sync", "local SGD", "DPPF")
 PERIODIC = ("local SGD", "pull alone", "DPPF")
 WIDTHS = tuple(name for name in RULES if name.startswith(("DPPF, radius", "DPPF, lambda")))
-RIVALS = tuple(f"DPPF, {name}" for name in OTHER_WIDTHS)
 TRAVELLING = tuple(f"local SGD, {name}" for name in TRAVEL)
 DIGITS = Task()
 FASHION = Task("fashion_mnist", batch=32, epochs=20)
@@ -45,11 +44,11 @@ EVIDENCE: list[tuple[Task, Sequence[str], Sequence[float]]] = [
     (replace(RESNET, redrawn=0.0), THREE, (*SGD, 0.1)),
     (FASHION, ALL, (0.03,)),
     (replace(FASHION, redrawn=0.0), ALL, (0.03,)),
-    (DIGITS, (*ALL, *TRAVELLING, *WIDTHS, *RIVALS), SGD[:1]),
-    (replace(DIGITS, redrawn=0.0), (*ALL, *WIDTHS, *RIVALS), SGD[:1]),
+    (DIGITS, (*ALL, *TRAVELLING, *WIDTHS), SGD[:1]),
+    (replace(DIGITS, redrawn=0.0), (*ALL, *WIDTHS), SGD[:1]),
     (replace(DIGITS, redrawn=0.4), ALL, SGD[:1]),
-    (VIT, (*WIDTHS, *RIVALS), ADAMW[:1]),
-    (replace(VIT, redrawn=0.0), (*WIDTHS, *RIVALS), ADAMW[:1]),
+    (VIT, WIDTHS, ADAMW[:1]),
+    (replace(VIT, redrawn=0.0), WIDTHS, ADAMW[:1]),
     (replace(DIGITS, workers=8, batch=4), (*PERIODIC, "QSR", "DPPF + SAM"), SGD[:1]),
     (replace(DIGITS, workers=8, batch=4, redrawn=0.0), PERIODIC, SGD[:1]),
     (replace(DIGITS, period=16), (*PERIODIC, "QSR", "DPPF + SAM"), SGD[:1]),
@@ -58,12 +57,7 @@ EVIDENCE: list[tuple[Task, Sequence[str], Sequence[float]]] = [
     (replace(DIGITS, period=40, redrawn=0.0), PERIODIC, SGD[:1]),
 ]
 """Tasks, their methods and learning rates, in the order in which they are run."""
-FIRST_LOOK: list[Key] = [
-    (replace(VIT, redrawn=redrawn), name, 0.01, seed)
-    for redrawn, seeds in ((0.2, 3), (0.0, 1))
-    for seed in range(seeds)
-    for name in THREE
-]
+FIRST_LOOK: list[Key] = [(VIT, name, 0.01, seed) for seed in range(3) for name in THREE]
 LINE = (
     "{data} {model}, {redrawn:.0%} of the labels redrawn, {name}, lr {lr:g}, seed {seed}: "
     "{accuracy:.1%}, {seconds:.0f} s"
@@ -77,16 +71,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     missing = [key for key in wanted(options) if key not in done]
     calls = [[key] for key in missing]
     if options.first_look and not options.kept:
-        print(f"{len(missing)} trainings, in about 4 minutes", flush=True)
+        print(f"{len(missing)} trainings, in a few minutes", flush=True)
         calls, most = [], max(1, len(missing) // options.jobs)
         for name in reversed(THREE):  # those with the most work first
             found = [key for key in missing if key[1] == name]
             calls += [found[i : i + most] for i in range(0, len(found), most)]
     runs = store.extend(options, train, calls, LINE)
+    if options.first_look:
+        runs = [run for run in runs if key_of(run) in FIRST_LOOK]
     tasks = report.grouped(runs, lambda run: key_of(run)[0]).values()
     report.show(*([overview(runs)] if options.first_look else map(table, tasks)))
     draw(runs, options.json.with_suffix(".png"))
-    if options.first_look:
+    if options.first_look and not options.kept:
         real_processes()
     return 0
 
@@ -106,8 +102,8 @@ def wanted(options: argparse.Namespace) -> list[Key]:
 
 
 def real_processes() -> None:
-    """Train the same task by DPPF once more, in four processes that talk over the network."""
-    print("\nThe same by 4 processes, in a minute or two:", flush=True)
+    """Train by DPPF once more, in four processes that talk over the network."""
+    print("\nDPPF in 4 real processes, on 11 % more images (none is held out):", flush=True)
     like = {"model": "vit", "redrawn": 0.2, "epochs": 30, "batch-size": 8, "lr": 0.01}
     like |= {"method": "dppf", "warmup": 0.05, "weight-decay": 0.05, "out": "runs/processes"}
     line = [f"--{name}={value}" for name, value in like.items()]

@@ -56,20 +56,17 @@ def table(runs: Sequence[Run]) -> Table:
 
 
 def overview(runs: Sequence[Run]) -> Table:
-    """One row for each method, one column of accuracies for each share of wrong labels."""
+    """One row for each method: its accuracy without and with early stopping."""
     first = runs[0]
-    parts = sorted({run["redrawn"] for run in runs}, reverse=True)
-    title = f"{first['data']}, {first['workers']} workers: test accuracy of the mean model, in %"
+    title = f"{first['data']}, {first['redrawn']:.0%} of the labels random: test accuracy in %"
     caption = "mean and standard deviation over the seeds; MB sent by each worker"
-    titles = {0.0: "all labels right", 0.2: "a fifth of them random"}
-    headings = [titles.get(part, f"{part:.0%} random") for part in parts]
+    headings = ("last epoch", "stopped early")
     found, rows = by_name(runs), []
     for name in sorted(found, key=(*SHOWN, *found).index):
         each = found[name]
         rounds = fmean(run["rounds"] for run in each)
         sent = fmean(run["sent"] for run in each) / 1e6
-        of_parts = ([run for run in each if run["redrawn"] == part] for part in parts)
-        cells = [spread(part, "accuracy") for part in of_parts]
+        cells = [spread(each, key) for key in ("accuracy", "best_epoch")]
         rows.append([NAMES.get(name, name), *cells, f"{rounds:.0f}", f"{sent:.1f}"])
     return report.table(title, ["method", *headings, "rounds", "MB"], rows, caption)
 

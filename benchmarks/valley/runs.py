@@ -23,7 +23,6 @@ from benchmarks.common.data import Split, redraw
 from benchmarks.common.evaluate import accuracy
 from benchmarks.common.simulated import Trainer, batches, images, step_together
 from benchmarks.train.record import sync_bytes
-from benchmarks.valley.widths import Width
 from consensus_opt import Method, QuadraticSync, dppf, local_sgd
 
 HELD_OUT = 0.1
@@ -58,8 +57,6 @@ class Rule:
     sam: float = 0.0
     together: bool = False
     """One worker takes the batches of all: synchronous SGD, without the messages."""
-    width: tuple[str, float] | None = None
-    """What `Width` makes the rounds by, in place of the package."""
 
 
 TRAVEL: dict[str, Any] = {
@@ -67,13 +64,6 @@ TRAVEL: dict[str, Any] = {
     "int8": {"compress": "int8"},
     "overlap": {"overlap": True},
     "delay 2": {"delay": 2},
-}
-OTHER_WIDTHS = {
-    "5 drifts of each tensor": ("each tensor", 5.0),
-    "5 drifts, without gains and biases": ("no gains or biases", 5.0),
-    "a tenth of the norm": ("norm", 0.1),
-    "three tenths of the norm": ("norm", 0.3),
-    "a loss higher by a fifth": ("loss", 0.2),
 }
 RULES = {
     "sync": Rule(lambda task, lr: local_sgd(1), together=True),
@@ -94,10 +84,6 @@ RULES = {
     **{
         f"DPPF, lambda {lam}": Rule(lambda task, lr, push=lam: dppf(task.period, lam=push))
         for lam in (0.1, 0.3, 1.0)
-    },
-    **{
-        f"DPPF, {name}": Rule(lambda task, lr: local_sgd(1 << 30), width=width)
-        for name, width in OTHER_WIDTHS.items()
     },
 }
 
@@ -201,8 +187,6 @@ def build(
         total_steps=total,
     )
     simulation.rho = rule.sam
-    if rule.width is not None:
-        simulation.after_step = Width(simulation, task.period, *rule.width).after_step
     return simulation, split, held_out
 
 

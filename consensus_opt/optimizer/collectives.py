@@ -84,8 +84,8 @@ class Collectives(Wrapper):
     def ensemble(self, outputs: Tensor) -> Tensor:
         """Return the mean over the workers of what their own models say; a collective call.
 
-        DPPF's workers are good models that differ, and together they are often better than their
-        mean. All workers evaluate the same inputs, outside of ``averaged()``::
+        With a wide radius, DPPF's workers together beat their mean for a ViT, and not for a CNN
+        (docs/valley.md). All workers evaluate the same inputs, outside of ``averaged()``::
 
             probabilities = optimizer.ensemble(model(x).softmax(-1))
 

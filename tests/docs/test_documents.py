@@ -85,6 +85,8 @@ def test_links_lead_to_files_and_headings(path: Path) -> None:
         name, _, anchor = link.partition("#")
         target = path.parent / name if name else path
         assert target.exists(), link
+        on_the_site = target.resolve().is_relative_to(ROOT.resolve() / "docs")
+        assert on_the_site or path not in PAGES, link
         assert not anchor or anchor in anchors(target), link
 
 
@@ -114,12 +116,19 @@ def test_private_names_of_torch_are_in_the_table_of_them() -> None:
 
 
 def test_messages_in_troubleshooting_are_those_of_the_code() -> None:
-    """A heading in backticks is a part of a message, with ``…`` for what is filled in."""
+    """A quotation in backticks is a part of a message, with ``…`` for what is filled in."""
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     known = "\n".join(messages())
-    headings = re.findall(r"^### `(.+)`$", page, re.M)
-    assert len(headings) > 30
-    assert [heading for heading in headings if heading not in known] == []
+    quoted = re.findall(r"^> `(.+)`$", page, re.M)
+    assert len(quoted) > 30
+    assert [message for message in quoted if message not in known] == []
+
+
+def test_pages_that_the_code_names_exist() -> None:
+    for folder in ("consensus_opt", "benchmarks", "examples"):
+        for path in (ROOT / folder).rglob("*.py"):
+            named = re.findall(r"\bdocs/[\w/-]+\.md", path.read_text())
+            assert [page for page in named if not (ROOT / page).exists()] == [], path
 
 
 def messages() -> Iterator[str]:
@@ -138,13 +147,7 @@ def messages() -> Iterator[str]:
 def test_measured_rows_are_those_of_the_results() -> None:
     """``python -m benchmarks.methods --kept`` prints them."""
     measured = methods.table(store.read(ROOT / "benchmarks" / "results" / "methods.json"))
-    rows = [
-        row
-        for path in (ROOT / "docs" / "choosing.md", *(ROOT / "docs" / "methods").glob("*.md"))
-        for row in re.findall(r"^\| `.+ \|$", path.read_text().partition("## Measured")[2], re.M)
-    ]
-    assert len(rows) > len(methods.METHODS)
-    assert {*rows} - {*measured.splitlines()} == set()
+    assert measured in (ROOT / "docs" / "choosing.md").read_text()
 
 
 def test_the_tables_of_the_valley_are_those_of_the_results() -> None:
