@@ -14,6 +14,7 @@ from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.method import Method
 from consensus_opt.methods.outer import Outer
+from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.recipes import (
     consensus_control,
     diloco,
@@ -27,6 +28,7 @@ from consensus_opt.methods.recipes import (
     post_local,
     quadratic_sync,
     slowmo,
+    streaming,
 )
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.optimizer import ConsensusOptimizer, Recompute
@@ -55,6 +57,7 @@ __all__ = [
     "MovingCentre",
     "NotFiniteError",
     "Outer",
+    "Parts",
     "PeerError",
     "PostLocal",
     "QuadraticSync",
@@ -79,4 +82,5 @@ __all__ = [
     "quadratic_sync",
     "sharpness",
     "slowmo",
+    "streaming",
 ]

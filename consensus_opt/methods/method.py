@@ -17,6 +17,7 @@ from consensus_opt.methods.averaging import (
 from consensus_opt.methods.control import Control, Fixed
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.outer import Outer
+from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.timing import Every, Timing
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.transports.compression import KINDS
@@ -50,6 +51,9 @@ class Method:
             as far apart as it rounds: "bf16" a thousandth of the parameters' norm.
         outer: An optimizer that steps once a round, along the way that all have gone since the
             last one.
+        parts: Let a round average one part of the parameters. Memory: two such parts.
+        translate: Fit the settings of Adam and AdamW, which were chosen for the batch of all
+            workers, to the batch of one; for the time of each update.
     """
 
     timing: Timing = Every(1)
@@ -62,6 +66,8 @@ class Method:
     delay: int = 0
     compress: str | None = None
     outer: Outer | None = None
+    parts: Parts | None = None
+    translate: bool = False
 
     @property
     def weighs_by(self) -> str | None:
@@ -110,6 +116,14 @@ class Method:
                 f"the policy for optimizer state is {self.state!r}; it must be one of {POLICIES}; "
                 "write gossip_sgd('ring', state='average') to average momentum and moments too"
             )
+        if self.compress not in (None, *KINDS):
+            raise ValueError(
+                f"compress is {self.compress!r}; it must be one of {KINDS}; write "
+                "local_sgd(4, compress='bf16')"
+            )
+        self._check_background()
+
+    def _check_background(self) -> None:
         if self.overlap:
             object.__setattr__(self, "mix_first", True)
         whole_field(self, "delay", "local_sgd(period=16, delay=4)", minimum=0)
@@ -125,8 +139,9 @@ class Method:
                 f"state is {self.state!r}, which local steps change while a round travels; write "
                 "state='local' with overlap or delay"
             )
-        if self.compress not in (None, *KINDS):
+        given = self.average, self.force, self.control, self.outer, self.overlap
+        if self.parts is not None and given != (AllReduce(), Force(), Fixed(1), None, True):
             raise ValueError(
-                f"compress is {self.compress!r}; it must be one of {KINDS}; write "
-                "local_sgd(4, compress='bf16')"
+                f"parts is {self.parts}, which needs overlap=True and the default average, force, "
+                f"control and outer; they are {given}; write streaming(), or leave parts out"
             )

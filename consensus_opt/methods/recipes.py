@@ -12,6 +12,7 @@ import torch
 from typing_extensions import Unpack
 
 from consensus_opt.deprecation import moved
+from consensus_opt.errors import whole
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -24,6 +25,7 @@ from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow, Target
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.method import Method as Method  # older pickles look for it here
 from consensus_opt.methods.outer import Outer, OuterOptimizer
+from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.schedules import Annealed, CosineUp, LrPower, Schedule
 from consensus_opt.methods.schedules import schedule as _shaped
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
@@ -43,6 +45,28 @@ class Options(TypedDict, total=False):
     overlap: bool
     delay: int
     compress: str | None
+
+
+def streaming(
+    period: int = 4, *, pull: float = 1.5, translate: bool = True, compress: str | None = None
+) -> Method:
+    """The recommended recipe: keep the settings that you have for DDP.
+
+    In every step the workers average one of ``period`` parts of the model, while they compute
+    gradients. The link is used evenly, and no value is late by more than a step.
+
+    Sources: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025 (parts in
+    turn); Marek et al., "Small Batch Size Training for Language Models", 2025 (beta2).
+
+    Args:
+        period: Steps until a parameter is averaged again; a step sends 1 / period of DDP's bytes.
+        pull: How far a worker moves toward the mean, in (0, 2); see :class:`Parts`.
+        translate: Fit the settings of Adam and AdamW to a worker's batch. Other optimizers keep
+            theirs.
+        compress: "bf16" or "fp16" halves the bytes again, and "int8" quarters them.
+    """
+    parts = Parts(whole(period, "period", "streaming(period=4)"), pull)
+    return Method(overlap=True, compress=compress, parts=parts, translate=translate)
 
 
 def local_sgd(period: int, **options: Unpack[Options]) -> Method:

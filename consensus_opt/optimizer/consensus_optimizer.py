@@ -31,7 +31,6 @@ from consensus_opt.optimizer.mean_model import MeanModel
 from consensus_opt.optimizer.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
-from consensus_opt.rounds import saved
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
 from consensus_opt.rounds.inventory import Inventory
@@ -263,7 +262,7 @@ class ConsensusOptimizer(Collectives):
             return self._inner.step(*arguments, **keywords)
         self.mean_model.check_absent("step()")
         step = self._begin_step(bool(arguments or keywords))
-        loss = step.run(self._inner.step, arguments, keywords)
+        loss = step.run(arguments, keywords)
         if loss is not None:
             self.report_loss(loss)
         self._rounds.after_update(step)
@@ -370,7 +369,7 @@ class ConsensusOptimizer(Collectives):
         return {
             "held": (self._inner, self.method, list(self.models)),
             "settings": (self._timeout, self._replica_size, self._broadcast),
-            "rounds": saved.to_dict(context, self._rounds.state),
+            "rounds": self._rounds.save(),
             "workers": (context.total_steps, self._pieces),
             "agreed": {"order": context.order, "whole": context.whole},
             "has private": context.inventory.has_private,

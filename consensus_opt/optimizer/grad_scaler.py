@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
@@ -25,12 +25,13 @@ class ScaledStep:
         found_inf: Not 0 after an overflow; None without a scaler.
         scale: The factor that is still in the gradients, or None.
         has_gradients: Whether gradients are final before the inner step.
+        update: The inner step.
     """
 
     has_gradients = False
 
     def __init__(self, wrapper: Any, inner: Any) -> None:
-        self._inner = inner
+        self._inner, self.update = inner, inner.step
         self.found_inf: Tensor | int | None = getattr(wrapper, "found_inf", None)
         scale: Tensor | None = getattr(wrapper, "grad_scale", None)
         self.scale = None if scale is None or _is_unscaled(id(inner)) else scale
@@ -52,15 +53,15 @@ class ScaledStep:
             torch._foreach_mul_(here, inverse.to(device))
         self.scale = None
 
-    def run(self, step: Callable[..., Any], arguments: Any, keywords: Any) -> Any:
+    def run(self, arguments: Any, keywords: Any) -> Any:
         """Take the inner step, or skip it after an overflow."""
         if self.found_inf is not None and self._unscales:
             self._inner.grad_scale, self._inner.found_inf = self.scale, self.found_inf
             try:
-                return step(*arguments, **keywords)
+                return self.update(*arguments, **keywords)
             finally:
                 forget(self._inner)
-        return step(*arguments, **keywords) if self.is_applied else None
+        return self.update(*arguments, **keywords) if self.is_applied else None
 
 
 def forget(optimizer: Any) -> None:

@@ -17,7 +17,7 @@ KEY = "consensus"
 
 def with_rounds(inner: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
     """Return the inner optimizer's state dict with the state of rounds, and no NumPy numbers."""
-    own = saved.to_dict(rounds.context, rounds.state)
+    own = rounds.save()
     if not inner.get("param_groups"):
         return {**inner, KEY: own}
     groups = [{name: _plain(value) for name, value in g.items()} for g in inner["param_groups"]]

@@ -8,7 +8,8 @@ for its engine.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any
 
 from torch import Tensor
@@ -80,6 +81,15 @@ class Engine:
             return True
         module = sys.modules.get("torch.distributed.checkpoint.state_dict")
         return module is None or not find_caller(lambda f: f.f_globals is vars(module))
+
+    def around_update(
+        self, change: Callable[[Any], AbstractContextManager[None]]
+    ) -> AbstractContextManager[None]:
+        """Return a block in which the optimizer that has the settings steps in ``change(it)``.
+
+        An engine whose step also runs a scheduler must keep the scheduler outside of ``change``.
+        """
+        return change(self.optimizer)
 
     def new_transport(self) -> Transport | None:
         """Return a transport where the workers are others than before (elastic training)."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, TypeAlias
 
 import torch
+from torch import Tensor
 
 from consensus_opt.transports.buckets import Buckets
 
@@ -18,6 +19,7 @@ class Kept:
     def __init__(self, loaded: dict[str, Values] | None = None) -> None:
         self._found: dict[str, Buckets] = {}
         self._loaded = dict(loaded or {})
+        self._rooms: dict[object, Tensor] = {}
 
     def get(self, name: str, start: Buckets) -> Buckets:
         """Return the values of this name; those of ``start`` for parameters that have none yet."""
@@ -36,6 +38,20 @@ class Kept:
         copy = self.get(name, values)
         copy.copy_(values)
         return copy
+
+    def room(self, name: str, x: Buckets) -> list[Tensor]:
+        """Return an empty tensor for each bucket, in memory that all calls with this name share."""
+        sizes: dict[tuple[torch.device, torch.dtype], list[int]] = {}
+        for views in x.views:
+            sizes.setdefault((views[0].device, views[0].dtype), []).append(
+                sum(map(Tensor.numel, views))
+            )
+        pieces = {}
+        for (device, dtype), each in sizes.items():
+            if len(self._rooms.get(key := (name, device, dtype), ())) < sum(each):
+                self._rooms[key] = torch.empty(sum(each), dtype=dtype, device=device)
+            pieces[device, dtype] = iter(torch.split(self._rooms[key][: sum(each)], each))
+        return [next(pieces[v.device, v.dtype]).view(*x.batch, -1) for v, *_ in x.views]
 
     def values(self) -> dict[str, Values]:
         """Return the values by name and parameter."""

@@ -91,8 +91,9 @@ def plan(context: Context, state: State, x: Buckets) -> Plan:
     spread = _spread(context, x, matrices, pull, push) if pushes else None
     if method.compress:
         changes["compressed"] = owners = list(map(id, x.owners))
-        if state.compressed not in (None, owners) or len(state.compressions) != len(x):
-            changes["compressions"] = [Compression(method.compress) for _ in range(len(x))]
+        buckets = sum(map(len, x.parts(method.parts.number) if method.parts else [x]))
+        if state.compressed not in (None, owners) or len(state.compressions) != buckets:
+            changes["compressions"] = [Compression(method.compress) for _ in range(buckets)]
     return Plan(state.clock, lr, pull, push, outcome, matrices, weight, spread, changes)
 
 

@@ -6,12 +6,11 @@ which is a step ahead with ``overlap``, and behind where a resumed run repeats a
 
 from __future__ import annotations
 
-import copy
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -27,6 +26,7 @@ from consensus_opt.rounds.agree import (
     with_order,
     with_whole,
 )
+from consensus_opt.rounds.background import BackgroundFlight, flight_of
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.extensions.extension import Step
@@ -37,7 +37,7 @@ from consensus_opt.rounds.kept import Kept
 from consensus_opt.rounds.plan import is_due, plan
 from consensus_opt.rounds.state import NO_STEPS, Period, State
 from consensus_opt.rounds.telemetry import Sink, tell
-from consensus_opt.rounds.transfer import BackgroundFlight, Flight
+from consensus_opt.rounds.transfer import Flight
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compression import check_transport
 from consensus_opt.transports.pipeline import broadcast
@@ -92,7 +92,8 @@ class Rounds:
             if background and self.context.method.delay > 1:
                 snapshot = start.kept.copy_of("snapshot", x)
             flight = self._launch(start, x, sends, background, snapshot)
-            self._assign(moved=frozenset())
+            if self.context.method.parts is None:  # else a layer that is frozen now still differs
+                self._assign(moved=frozenset())
             if not background:
                 self._apply(flight)
         self._waited = self.context.traffic()[1] - waited
@@ -113,11 +114,15 @@ class Rounds:
         planned = plan(context, start, snapshot or x)
         for extension in self._extensions:
             extension.before_round(context, start)
-        if background:
-            self._flight = BackgroundFlight(context, start, planned, x, snapshot, self._copies)
-            start = start._replace(compressions=list(map(copy.copy, start.compressions)))
+        if background or context.method.parts:
+            kind = flight_of(context.method, planned)
+            flight: Flight = kind(context, start, planned, x, snapshot, self._copies)
+        else:
+            flight = Flight(context, start, planned, x)
+        self._flight = cast(BackgroundFlight, flight) if background else None
+        if "compressions" in planned.changes:
+            start = start._replace(has_arrived=False)
         self._assign(**planned.changes, launched=start if background else None)
-        flight = self._flight or Flight(context, start, planned, x)
         flight.launch(self.state, sends)
         return flight
 
@@ -125,9 +130,9 @@ class Rounds:
         """Wait for a round's messages, let extensions correct its result, and write parameters."""
         context, diagnostics = self.context, self.context.diagnostics
         flight.drain()
-        for extension in self._extensions:
-            self._assign(**extension.after_round(context, self.state, flight.plan, flight.x))
-        parameters = flight.apply()
+        with flight.applying() as parameters:
+            for extension in self._extensions:
+                self._assign(**extension.after_round(context, self.state, flight.plan, flight.x))
         context.refresh()
         exchanges = self.state.exchanges + flight.plan.outcome.exchanges
         self._assign(rounds=self.state.rounds + 1, exchanges=exchanges)
@@ -152,9 +157,8 @@ class Rounds:
         """
         context, parts = self.context, self.context.participants(at.moved)
         sends = self._sends(at) if beside is None else []
-        text = (
-            str(list(map(len, [at.compressions, *sends]))) if beside is None else describe(beside)
-        )
+        sizes = [at.has_arrived, *map(len, [at.compressions, *sends])]
+        text = str(sizes) if beside is None else describe(beside)
         agreed = agree(context, at, call, parts, text, sends, self._has_agreed)
         self._assign(clock=self.state.clock + agreed.clock - at.clock, exchanges=agreed.exchanges)
         self._has_agreed = True
@@ -281,13 +285,12 @@ class Rounds:
         """Launch the round again that was in flight when the loaded state was saved."""
         self._sent, self._waited = self.context.traffic()[0], 0.0
         with torch.no_grad(), self.context.guard.hold():
+            names = "period", "moved", "gradients", "loss", "has_arrived"
+            then = {name: getattr(launched, name) for name in names}
             agreed, x, sends = self._agree(
-                Call.STEP, self.state._replace(clock=launched.clock, moved=launched.moved)
+                Call.STEP, self.state._replace(**then, clock=launched.clock)
             )
             now = self.state
-            then = {
-                name: getattr(launched, name) for name in ("period", "moved", "gradients", "loss")
-            }
             start = now._replace(**then, clock=agreed.clock, launched=None)
             snapshot = now.kept.get("snapshot", x) if self.context.method.delay > 1 else None
             self._launch(start, x, sends, True, snapshot)
@@ -361,8 +364,15 @@ class Rounds:
             self._assign(period=Period())
         self._adopt(transport.size, transport.rank)
 
+    def save(self) -> dict[str, Any]:
+        """Return the state for a checkpoint; other ranks need not call it."""
+        launched = self.state.launched
+        if self._flight is not None and launched is not None:
+            launched = self._flight.saved(launched)
+        return saved.to_dict(self.context, self.state._replace(launched=launched))
+
     def load(self, state: dict[str, Any]) -> None:
-        """Go on from what ``saved.to_dict`` returned, in this release or an earlier one."""
+        """Go on from what :meth:`save` returned, in this release or an earlier one."""
         before, self.state = self.state, saved.from_dict(self.context, state)
         self._flight, self._has_stepped = None, False
         self.context.inventory.announce()

@@ -39,10 +39,11 @@ def to_dict(context: Context, state: State) -> Saved:
         "version": VERSION,
         **{name: getattr(state, name) for name in ("rounds", "exchanges", "workers", "worker")},
         **_progress(state, places),
-        "travelling": launched and _progress(launched, places) | _sums(launched),
+        "travelling": launched
+        and _progress(launched, places) | _sums(launched) | {"arrived": launched.has_arrived},
         "history": {
             **_sums(state),
-            "compressed": [each.kept for each in (launched or state).compressions],
+            "compressed": [each.copy("cpu").kept for each in (launched or state).compressions],
             "compressed by": json.dumps(_compressed_by(context.method, state.workers)),
             "drift": {
                 "rows": None if drift.rows is None else drift.rows.tolist(),
@@ -97,7 +98,10 @@ def from_dict(context: Context, saved: Saved) -> State:
             f"the memory of {len(places.unknown)} parameters",
             "the optimizer has none of their name or position, and shape",
         )
-    return state._replace(launched=launched and state._replace(**_read_progress(launched, places)))
+    if not launched:
+        return state
+    start = state._replace(**_read_progress(launched, places), has_arrived=launched["arrived"])
+    return state._replace(launched=start)
 
 
 def warn_of_loss(what: str, why: str) -> None:
@@ -148,7 +152,8 @@ def _options(text: str) -> dict[str, Any]:
 def _compressed_by(method: Method, workers: int | None) -> Saved:
     """Return what references depend on: the kind of message, and in gossip the mixing weights."""
     if method.compresses_over is None or workers is None:
-        return {"compress": method.compress, "mixing": hasattr(method.average, "topology")}
+        parts = {"parts": method.parts.number} if method.parts else {}
+        return {"compress": method.compress, "mixing": hasattr(method.average, "topology"), **parts}
     try:
         mixing = method.compresses_over.mixing(workers)
     except ValueError:  # the graph is for another number of workers
@@ -165,9 +170,10 @@ def _compressions(method: Method, saved: Saved) -> list[Compression]:
         fields = partial(re.findall, r"\w+=[\w.']+|[\d.]+")
         now, is_gossip = iter(fields(repr(method.average))), hasattr(method.average, "topology")
         fits = by["compress"] == method.compress and is_gossip == ("topology=" in by["text"])
+        fits = fits and method.parts is None
         fits = fits and (not is_gossip or all(field in now for field in fields(by["text"])))
     else:
         fits = by == _compressed_by(method, saved["workers"])
     if not fits:
         warn_of_loss("the references of compression", "compress= or the graph is another one")
-    return [Compression(by["compress"], each) for each in kept if fits]
+    return [Compression(by["compress"], each).copy() for each in kept if fits]

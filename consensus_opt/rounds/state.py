@@ -60,6 +60,7 @@ class State(NamedTuple):
         compressions: References and residuals of each bucket.
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
+        has_arrived: Of a saved ``launched``: whether ``compressions`` hold the round's result.
     """
 
     kept: Kept
@@ -80,6 +81,7 @@ class State(NamedTuple):
     compressions: Sequence[Compression] = ()
     compressed: Sequence[int] | None = None
     launched: State | None = None
+    has_arrived: bool = False
 
     def reset(self) -> State:
         """Return the state without what holds only for workers with a common past.

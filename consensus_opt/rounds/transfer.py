@@ -1,12 +1,12 @@
 """Transfer and apply: the buckets of a planned round are mixed, and written to the parameters.
 
-A round in the foreground mixes the parameters in place. One in the background mixes copies, so that
-the model can compute and a checkpoint can be written meanwhile.
+A round in the foreground mixes the parameters in place; ``background.py`` has those that do not.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain, repeat
 from typing import Any
 
@@ -16,7 +16,6 @@ from torch.profiler import record_function
 
 from consensus_opt.methods import force
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.kept import Kept
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.telemetry import RoundRecord
@@ -29,12 +28,14 @@ _NO_PUSH = torch.zeros((), dtype=torch.float64, device="cpu")
 
 
 class Flight:
-    """A round in the foreground: ``launch``, ``drain`` (messages are complete), ``apply``.
+    """A round in the foreground: ``launch``, ``drain`` (messages are complete), ``applying``.
 
     Attributes:
         plan: What the round does.
-        x: The values that it mixes; after ``drain`` its result.
+        x: The values that it mixes; in ``applying`` its result.
     """
+
+    _sends: Buckets | None = None
 
     def __init__(self, context: Context, state: State, plan: Plan, x: Buckets) -> None:
         self._context, self.plan, self.x = context, plan, x
@@ -96,10 +97,11 @@ class Flight:
         if self._sends is not None:
             self._sends.store()
 
-    def apply(self) -> Buckets:
-        """Write the result to the parameters, and return them."""
+    @contextmanager
+    def applying(self) -> Iterator[Buckets]:
+        """Yield the parameters; they get the result ``x`` after the block, which may correct it."""
+        yield self.x
         self.x.store()
-        return self.x
 
     def record(self, state: State, sent: int, waited: float) -> RoundRecord:
         """Return what this process knows of the round, which has led to ``state``."""
@@ -131,58 +133,3 @@ class Flight:
             slowest_rank=max(paces, key=paces.__getitem__, default=None),
             log_step=max(plan.clock, state.clock),
         )
-
-
-class BackgroundFlight(Flight):
-    """A round that mixes copies, in the reused memory of ``copies``, while the worker computes.
-
-    With a ``snapshot``, the parameters may change meanwhile: the round mixes the snapshot, and adds
-    what it changed. Without one, its result replaces the parameters.
-    """
-
-    def __init__(
-        self,
-        context: Context,
-        state: State,
-        plan: Plan,
-        parameters: Buckets,
-        snapshot: Buckets | None,
-        copies: Kept,
-    ) -> None:
-        super().__init__(context, state, plan, copies.copy_of("", snapshot or parameters))
-        self._parameters, self._snapshot, self._originals = parameters, snapshot, self._kept
-        self._kept = {name: copies.copy_of(name, each) for name, each in self._kept.items()}
-        self.accept_writes()
-
-    def _start(self) -> None:
-        used = (row for each in (self.x, *self._kept.values()) for row in each.rows)
-        self._stream.travel(self._context.transport, self.x.device, used)
-
-    def accept_writes(self) -> None:
-        """Take the parameters for unchanged: ``averaged()`` has restored their values."""
-        self._versions = [tensor._version for tensor in self._parameters.tensors]
-
-    def check_unchanged(self) -> None:
-        """Raise ``RuntimeError`` where the result would overwrite what the user has written."""
-        versions = [tensor._version for tensor in self._parameters.tensors]
-        if self._snapshot is None and versions != self._versions:
-            raise RuntimeError(
-                f"parameters were changed after step {self.plan.clock - 1}, while a round was on "
-                "its way that would overwrite them; load models before optimizer.step(), or write "
-                "delay=2 in place of overlap=True, which adds what a round has changed"
-            )
-
-    def apply(self) -> Buckets:
-        parameters = self._parameters
-        if not parameters.is_current(parameters.tensors):  # ``p.data = ...`` has moved values
-            parameters = self._context.cut(parameters.tensors)
-        if self._snapshot is not None and self.x.rows:
-            parameters.load()
-            torch._foreach_sub_(parameters.rows, self._snapshot.rows)
-            torch._foreach_add_(parameters.rows, self.x.rows)
-        else:
-            parameters.copy_(self.x)
-        for name, original in self._originals.items():
-            original.copy_(self._kept[name])
-        parameters.store()
-        return parameters

@@ -26,7 +26,12 @@ def _from_8(saved: Saved) -> Saved:
     }
 
 
-UPGRADES: dict[int, Callable[[Saved], Saved]] = {8: _from_8}
+def _from_9(saved: Saved) -> Saved:
+    """Version 10 tells whether the references of compression hold the round in flight."""
+    return saved | {"travelling": saved["travelling"] and saved["travelling"] | {"arrived": False}}
+
+
+UPGRADES: dict[int, Callable[[Saved], Saved]] = {8: _from_8, 9: _from_9}
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1
 

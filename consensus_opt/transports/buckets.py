@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import count
+from itertools import accumulate, count, pairwise
 
 import torch
 from torch import Tensor
@@ -41,6 +41,7 @@ class Buckets:
         rows: The same memory as vectors of reals, shape ``batch + (k,)``, in the order in which
             values lie there. A tensor with gaps in its memory has a copy; see :meth:`load`.
         cuts: What is in each bucket: numbers of tensors, and where their parts start and end.
+        views: For each bucket those parts of ``rows``.
     """
 
     def __init__(
@@ -59,10 +60,11 @@ class Buckets:
         pairs = zip(found, self.rows, strict=True)
         self._copies = [(t, row) for t, row in pairs if row.data_ptr() != t.data_ptr()]
         self.cuts = list(self._cut())
-        self._buckets = [[self.rows[i][..., a:b] for i, a, b in cut] for cut in self.cuts]
+        self._parts: list[Buckets] = []
+        self.views = [[self.rows[i][..., a:b] for i, a, b in cut] for cut in self.cuts]
 
     def __len__(self) -> int:
-        return len(self._buckets)
+        return len(self.views)
 
     @property
     def device(self) -> torch.device:
@@ -86,6 +88,18 @@ class Buckets:
         made = Buckets(tensors, self.batch, self._bucket_bytes, self.uncounted)
         made.owners = self.owners
         return made
+
+    def parts(self, number: int) -> list[Buckets]:
+        """Return views of so many parts of equal size, which follow each other through the rows."""
+        if len(self._parts) != number:
+            *starts, total = accumulate((row.shape[-1] for row in self.rows), initial=0)
+            self._parts = []
+            for a, b in pairwise(total * k // number for k in range(number + 1)):
+                rows = zip(self.rows, starts, strict=True)
+                views = [row[..., max(0, a - at) : max(0, b - at)] for row, at in rows]
+                filled = filter(Tensor.numel, views)
+                self._parts.append(Buckets(filled, self.batch, self._bucket_bytes))
+        return self._parts
 
     def sample(self) -> dict[tuple[torch.device, torch.dtype], Tensor]:
         """Return values of each device and dtype, scaled to have about the norm of all.
@@ -112,12 +126,12 @@ class Buckets:
 
     def read(self, number: int) -> Tensor:
         """Return a bucket's values, shape ``batch + (k,)``: in place if they are of one tensor."""
-        views = self._buckets[number]
+        views = self.views[number]
         return views[0] if len(views) == 1 else torch.cat(views, dim=-1)
 
     def write(self, number: int, values: Tensor) -> None:
         """Put the values of a bucket where they belong, unless they lie there already."""
-        views = self._buckets[number]
+        views = self.views[number]
         if len(views) > 1 or views[0].data_ptr() != values.data_ptr():
             parts = torch.split(values, [view.shape[-1] for view in views], dim=-1)
             torch._foreach_copy_(views, parts)

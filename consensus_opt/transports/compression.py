@@ -17,6 +17,7 @@ al., "1-bit Adam", ICML 2021 (a residual for each stage).
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
 
 import torch
 from torch import Tensor
@@ -24,7 +25,7 @@ from torch.nn.functional import pad
 
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.point_to_point import Message, PointToPoint
-from consensus_opt.transports.transport import Done, Pending, Transport
+from consensus_opt.transports.transport import Done, Pending, Transport, arithmetic_dtype
 
 HALF = {"bf16": torch.bfloat16, "fp16": torch.float16}
 KINDS = (*HALF, "int8")
@@ -39,19 +40,17 @@ def encode(values: Tensor, kind: str) -> Tensor:
         return values.to(_WHOLE[kind]).view(torch.uint8)
     blocks = torch.unflatten(values.float(), -1, (-1, BLOCK))
     factors = blocks.abs().amax(-1, keepdim=True).clamp(min=1e-30) / 127
-    small = (blocks / factors).round().to(torch.int8)
-    parts = [part.flatten(-2).contiguous().view(torch.uint8) for part in (small, factors)]
-    return torch.cat(parts, dim=-1)
+    small = (blocks / factors).round_().to(torch.int8)
+    return torch.cat([small.view(torch.uint8), factors.view(torch.uint8)], dim=-1).flatten(-2)
 
 
 def decode(wire: Tensor, kind: str) -> Tensor:
     """Return the values of :func:`encode`, in fp32."""
     if kind in _WHOLE:
         return wire.view(_WHOLE[kind]).float()
-    count = wire.shape[-1] * BLOCK // (BLOCK + 4)
-    small, factors = wire[..., :count], wire[..., count:].contiguous()
-    blocks = torch.unflatten(small.view(torch.int8).float(), -1, (-1, BLOCK))
-    return (blocks * factors.view(torch.float32).unsqueeze(-1)).flatten(-2)
+    blocks = torch.unflatten(wire, -1, (-1, BLOCK + 4))
+    small, factors = blocks[..., :BLOCK].view(torch.int8), blocks[..., BLOCK:].view(torch.float32)
+    return small.float().mul_(factors).flatten(-2)
 
 
 def check_transport(transport: Transport, kind: str | None, is_gossip: bool) -> None:
@@ -67,98 +66,154 @@ def check_transport(transport: Transport, kind: str | None, is_gossip: bool) -> 
 
 
 class Compression:
-    """Compresses the messages of one bucket.
+    """Compresses the messages of one bucket, a chunk at a time and in reused buffers.
 
     Args:
         kind: One of ``KINDS``.
 
     Attributes:
-        kept: References and residuals, for checkpoints; a new list after each message. Memory: up
-            to two more models altogether.
+        kept: References and residuals, which each message changes in place. Memory: two models,
+            and for the mean of n workers an n-th more.
     """
 
     def __init__(self, kind: str, kept: Sequence[Tensor] = ()) -> None:
-        self._kind, self.kept = kind, list(kept)
+        self.kind, self.kept = kind, list(kept)
+
+    def copy(self, device: str | None = None) -> Compression:
+        """Return one that later messages do not change."""
+        return Compression(self.kind, [each.to(device=device, copy=True) for each in self.kept])
 
     def run(
         self, way: Transport, values: Tensor, mixing: MixingMatrix | None, out: Tensor
     ) -> Iterator[Pending]:
         """Write the mean of all workers to ``out``, or the weighted one of the neighbours."""
-        self.kept = [each.to(values.device) for each in self.kept]  # a checkpoint's are on the CPU
+        if mixing is not None and self.kind in HALF:
+            yield from self._round(way, values, mixing, out)
+            return
+        yield from self.send(way, values, mixing)
         if mixing is None:
-            return self._mean(way, values, out)
-        if self._kind in HALF:
-            return self._round(way, values, mixing, out)
-        return self._follow(way, values, mixing, out)
+            out.copy_(self.kept[0])
+        else:
+            torch.add(values, self.kept[1].to(values.device), out=out)
 
-    def _mean(self, way: Transport, values: Tensor, out: Tensor) -> Iterator[Pending]:
-        n, width = way.size, values.shape[-1]
+    def send(
+        self, way: Transport, values: Tensor, mixing: MixingMatrix | None
+    ) -> Iterator[Pending]:
+        """Exchange the messages; their result is then in the references."""
+        yield Done()  # who only launches a round changes nothing: see Stream.settle
+        fits = self.kept and self.kept[0].shape == values.shape
+        self.kept = [each.to(values.device) for each in self.kept if fits]
+        if mixing is not None:
+            yield from self._follow(way, values, mixing)
+        elif fits:
+            yield from self._mean(way, values)
+        else:
+            yield way.start_mean(values, mean := torch.empty_like(values))
+            self.kept = [mean.float(), mean.new_zeros(0), mean.new_zeros(0)]
+
+    def _mean(self, way: Transport, values: Tensor) -> Iterator[Pending]:
+        n, width, kind = way.size, values.shape[-1], self.kind
         row = 4 * BLOCK  # so that each message begins at 16 bytes; elsewhere NCCL is slow
         part = -(-width // (n * row)) * row
-        if not self.kept or self.kept[0].shape != values.shape:
-            yield way.start_mean(values, out)
-            self.kept = [out.float().clone(), *(out.new_zeros(0) for _ in range(2))]
-            return
+        if not self.kept[1].numel():
+            self.kept[1] = values.new_zeros(
+                *way.batch, n, part, dtype=arithmetic_dtype(values.dtype)
+            )
+            self.kept[2] = self.kept[0].new_zeros(*way.batch, part)
         reference, residual, second = self.kept
-        change = pad(values - reference, (0, n * part - width)).view(*way.batch, n, part)
-        wire, lost = self._encode(change, residual)
-        received, pending = _swap(way, wire)
-        yield pending
-        wire, lost_again = self._encode(decode(received, self._kind).mean(-2), second)
-        received, pending = _swap(way, wire.unsqueeze(-2).expand(received.shape))
-        yield pending
-        reference = reference + decode(received, self._kind).flatten(-2)[..., :width]
-        self.kept = [reference, lost, lost_again]
-        out.copy_(reference)
-
-    def _encode(self, values: Tensor, residual: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the message, and what rounding takes from it."""
-        values = values + residual if residual.numel() else values
-        wire = encode(values, self._kind)
-        return wire, values - decode(wire, self._kind)
+        with _wire(way, residual, kind) as wire, _wire(way, residual, kind) as received:
+            for at, _ in _chunks(values, kind):
+                residual.flatten(-2)[..., at].add_(values[..., at] - reference[..., at])
+            _take(residual.flatten(-2), wire.flatten(-2), kind)
+            yield _swap(way, wire, received)
+            for at, sent in _chunks(residual, kind):
+                second[..., at].add_(decode(received[..., sent], kind).mean(-2))
+            _take(second, wire[..., 0, :], kind)
+            yield _swap(way, wire[..., :1, :].expand_as(wire), received)
+            for at, sent in _chunks(reference, kind):
+                change = decode(received.flatten(-2)[..., sent], kind)
+                reference[..., at].add_(change[..., : at.stop - at.start])
 
     def _round(
         self, way: Transport, values: Tensor, mixing: MixingMatrix, out: Tensor
     ) -> Iterator[Pending]:
-        rounded = values.to(HALF[self._kind])
-        lost = values - rounded
-        yield way.start_exchange(rounded, mixing, out)
-        out += lost
+        half = values.new_empty((), dtype=HALF[self.kind]).expand_as(values)
+        with way.lend(half) as rounded, way.lend(values) as mixed:
+            yield way.start_exchange(rounded.copy_(values), mixing, mixed)
+            for at, _ in _chunks(values, self.kind):
+                torch.add(mixed[..., at], values[..., at] - rounded[..., at], out=out[..., at])
 
-    def _follow(
-        self, way: Transport, values: Tensor, mixing: MixingMatrix, out: Tensor
+    def _follow(self, way: Transport, values: Tensor, mixing: MixingMatrix) -> Iterator[Pending]:
+        kind = self.kind if self.kept else "fp32"
+        self.kept = self.kept or [torch.zeros_like(values, dtype=torch.float32) for _ in range(2)]
+        (reference, apart), peers = self.kept, () if way.batch else mixing.receives(way.rank)
+        with ExitStack() as lent:
+            wire = lent.enter_context(_wire(way, values, kind))
+            received = {peer: lent.enter_context(_wire(way, values, kind)) for peer, _ in peers}
+            for at, sent in _chunks(values, kind):
+                change = pad(values[..., at] - reference[..., at], (0, -at.stop % BLOCK))
+                wire[..., sent] = encode(change, kind)
+            if way.batch:
+                way.bytes_sent += mixing.messages * wire.shape[-1]
+                own = decode(wire, kind)[..., : values.shape[-1]]
+                middle = own - own.mean(0)  # small: its rounding moves the mean by next to nothing
+                apart += own.new_tensor(mixing.weights) @ middle - middle
+            else:
+                yield _post(way, [(m, wire) for m in mixing.sends(way.rank)], [*received.items()])
+            for at, sent in _chunks(values, kind):
+                own = decode(wire[..., sent], kind)[..., : at.stop - at.start]
+                for peer, weight in peers:
+                    other = decode(received[peer][sent], kind)[: len(own)]
+                    apart[at].add_(other.sub_(own).mul_(weight))
+                reference[..., at].add_(own)
+
+
+class Arrived(Compression):
+    """References that hold a round's result already: ``run`` only reads it."""
+
+    def send(
+        self, way: Transport, values: Tensor, mixing: MixingMatrix | None
     ) -> Iterator[Pending]:
-        kind, width = self._kind, values.shape[-1]
-        if not self.kept or self.kept[0].shape != values.shape:
-            kind, self.kept = "fp32", [torch.zeros_like(values, dtype=torch.float32)] * 2
-        reference, apart = self.kept
-        wire = encode(pad(values - reference, (0, -width % BLOCK)), kind)
-        own = decode(wire, kind)[..., :width]
-        if way.batch:  # differences are small, and rounding them moves the mean by next to nothing
-            middle = own - own.mean(0)
-            weights = torch.tensor(mixing.weights, dtype=own.dtype, device=own.device)
-            apart = apart + (weights @ middle - middle)
-            way.bytes_sent += mixing.messages * wire.shape[-1]
-        else:
-            peers = mixing.receives(way.rank)
-            received = [torch.empty_like(wire) for _ in peers]
-            places = [(peer, place) for (peer, _), place in zip(peers, received, strict=True)]
-            yield _post(way, [(peer, wire) for peer in mixing.sends(way.rank)], places)
-            for (_, weight), each in zip(peers, received, strict=True):
-                apart = apart + (decode(each, kind)[..., :width] - own) * weight
-        self.kept = [reference + own, apart]
-        torch.add(values, apart, out=out)
+        return iter(())
 
 
-def _swap(way: Transport, wire: Tensor) -> tuple[Tensor, Pending]:
-    """Send row j of ``batch + (n, k)`` to worker j; return the rows that come from all."""
+def _bytes(count: int, kind: str) -> int:
+    """Return the length of the message for so many values, in whole blocks."""
+    return -(-count // BLOCK) * (BLOCK * _WHOLE[kind].itemsize if kind in _WHOLE else BLOCK + 4)
+
+
+def _wire(way: Transport, values: Tensor, kind: str) -> AbstractContextManager[Tensor]:
+    """Lend a buffer for the message of these values."""
+    shape = *values.shape[:-1], _bytes(values.shape[-1], kind)
+    return way.lend(values.new_empty((), dtype=torch.uint8).expand(shape))
+
+
+def _chunks(values: Tensor, kind: str) -> Iterator[tuple[slice, slice]]:
+    """Yield ranges of the last axis, each with its range in the message."""
+    most = 1 << 17 if values.is_cpu else 1 << 22  # a CPU's cache; on a GPU launches cost more
+    width, rows = values.shape[-1], values.shape[:-1].numel()
+    length = max(4, most // (rows * BLOCK)) * BLOCK
+    for start in range(0, width, length):
+        end = min(start + length, width)
+        yield slice(start, end), slice(_bytes(start, kind), _bytes(end, kind))
+
+
+def _take(values: Tensor, wire: Tensor, kind: str) -> None:
+    """Write ``Q(values)`` to the message, and leave in ``values`` what rounding took."""
+    for at, sent in _chunks(values, kind):
+        wire[..., sent] = encode(values[..., at], kind)
+        values[..., at].sub_(decode(wire[..., sent], kind))
+
+
+def _swap(way: Transport, wire: Tensor, received: Tensor) -> Pending:
+    """Send row j of ``batch + (n, k)`` to worker j, and receive a row from each."""
     if way.batch:
         way.bytes_sent += way.size * (way.size - 1) * wire.shape[-1]
-        return wire.transpose(0, 1).contiguous(), Done()
-    received = wire.clone()
+        received.copy_(wire.transpose(0, 1))
+        return Done()
+    received[way.rank] = wire[way.rank]
     others = [peer for peer in range(way.size) if peer != way.rank]
-    sends = [(peer, wire[peer]) for peer in others]
-    return received, _post(way, sends, [(peer, received[peer]) for peer in others])
+    return _post(way, [(m, wire[m]) for m in others], [(m, received[m]) for m in others])
 
 
 def _post(way: Transport, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:

@@ -29,6 +29,7 @@ class Stream:
         self._waiting, self._window = iter(transfers), window
         self._running: deque[tuple[Iterator[Pending], Pending]] = deque()
         self._elsewhere: Callable[[], object] | None = None
+        self._is_complete = False
 
     def launch(self) -> None:
         """Start as many buckets as the window holds."""
@@ -45,7 +46,8 @@ class Stream:
         Another thread waits for them; or, where waiting only queues work for a GPU, another stream.
         The allocator learns that this stream uses the tensors ``used``: their owner may be dropped.
         """
-        transport.drain = self.land
+        # An evaluation may drain in inference mode, and what is made then is written later.
+        transport.drain = torch.inference_mode(False)(self.land)
         if transport.waits_on_device and device.type == "cuda":
             side = _side_stream(device)
             side.wait_stream(torch.cuda.current_stream(device))
@@ -65,8 +67,17 @@ class Stream:
 
     def land(self) -> None:
         """Wait until all buckets are complete."""
-        complete, self._elsewhere = self._elsewhere or self._complete, None
-        complete()
+        (self._elsewhere or self._complete)()
+
+    def settle(self) -> bool:
+        """Wait for the other thread or stream, which needs no call on other ranks.
+
+        Returns:
+            Whether all buckets are complete. If not, none has got past its first operation.
+        """
+        if self._elsewhere is not None:
+            self._elsewhere()
+        return self._is_complete
 
     @torch.no_grad()
     def _complete_on(self, stream: torch.cuda.Stream | None) -> None:
@@ -81,6 +92,7 @@ class Stream:
             pending.wait()
             self._advance(transfer)
             self.launch()
+        self._is_complete = True
 
     def _advance(self, transfer: Iterator[Pending]) -> None:
         if (pending := next(transfer, None)) is not None:
@@ -125,12 +137,7 @@ def mixed(
         weight: Of this worker in the mean, shape ``batch``, 1 on average; None: all count alike.
     """
     if weight is not None:
-        if weight.dim():  # of stacked workers
-            factor = weight.to(values.device, arithmetic_dtype(values.dtype)).unsqueeze(-1)
-            product = torch.where(factor > 0, values * factor, 0.0)  # also of inf and nan
-        else:  # a number goes to a GPU with the kernel; for a tensor the host would wait
-            product = values * weight.item() if weight > 0 else torch.zeros_like(values)
-        values = target.copy_(product)
+        values = target.copy_(weighted(values, weight))
     across, part, place = transport.share(values, target)
     for mixing in [None] if matrices is None else matrices:
         if compression is not None:
@@ -141,6 +148,15 @@ def mixed(
             yield across.start_exchange(part, mixing, place)
         part = place
     transport.put_together(target)
+
+
+def weighted(values: Tensor, weight: Tensor) -> Tensor:
+    """Return the values times the worker's weight; 0 times inf or nan is 0."""
+    if weight.dim():  # of stacked workers
+        factor = weight.to(values.device, arithmetic_dtype(values.dtype)).unsqueeze(-1)
+        return torch.where(factor > 0, values * factor, 0.0).to(values.dtype)
+    # A number goes to a GPU with the kernel; for a tensor the host would wait.
+    return values * weight.item() if weight > 0 else torch.zeros_like(values)
 
 
 def broadcast(transport: Transport, x: Buckets) -> None:

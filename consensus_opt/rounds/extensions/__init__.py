@@ -9,6 +9,7 @@ from consensus_opt.rounds.extensions.extension import Extension
 from consensus_opt.rounds.extensions.optimizer_state import OptimizerState
 from consensus_opt.rounds.extensions.outer_step import OuterStep
 from consensus_opt.rounds.extensions.quasi_global_momentum import QuasiGlobalMomentum
+from consensus_opt.rounds.extensions.translation import Translation
 
 _OF_STATE: dict[str, type[Extension]] = {
     "average": OptimizerState,
@@ -20,6 +21,8 @@ _OF_STATE: dict[str, type[Extension]] = {
 def extensions_of(method: Method) -> list[Extension]:
     """Return a method's extensions in the order in which they run: the drift is measured last."""
     found = [_OF_STATE[method.state]()] if method.state in _OF_STATE else []
+    if method.translate:
+        found.append(Translation())
     if method.outer is not None:
         found.append(OuterStep(method.outer))
     if method.force.radius is not None:

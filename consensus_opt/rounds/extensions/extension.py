@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -17,6 +18,8 @@ class Step(Protocol):
 
     has_gradients: bool
     """Whether gradients are final before the update: no closure, no scale left in them."""
+    update: Callable[..., Any]
+    """The inner optimizer's ``step``; ``before_update`` may wrap it."""
 
     @property
     def is_applied(self) -> bool:

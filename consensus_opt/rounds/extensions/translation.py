@@ -1,0 +1,99 @@
+"""Adam's settings, translated from the batch of all n workers to the batch of one.
+
+A worker's gradient has n times the variance of DDP's, and Adam divides by its root. So where noise
+dominates, the workers' mean moves sqrt(n) times less than DDP's model at the same learning rate.
+
+- The learning rate is multiplied by sqrt(n), but never rises above its own peak: early in training
+  noise does not dominate, and a larger rate does lasting harm.
+- Decoupled weight decay is divided by sqrt(n), which keeps its ratio to the mean's move.
+- beta2 becomes beta2^(1/n), so that the second moment averages as many samples as before (Marek et
+  al., arXiv 2507.07101).
+
+Settings are translated only while the update runs. Schedulers, logs and checkpoints see the user's
+own, so that nothing can be translated twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions.extension import Extension, Step
+from consensus_opt.rounds.state import State
+
+_KNOWN = {"torch": ("Adam", "AdamW"), "deepspeed": ("FusedAdam", "DeepSpeedCPUAdam")}
+"""By package. A subclass may mean something else by its settings."""
+_LONGEST = 0.995
+"""No beta2 is raised beyond this: the second moment still has to follow the gradients."""
+
+
+class Translation(Extension):
+    """Wraps the inner optimizer's update."""
+
+    _has_told = False
+
+    def before_update(self, context: Context, state: State, step: Step) -> None:
+        workers, lr = context.transport.size, context.engine.lr()
+        if workers > 1:
+            gain = min(math.sqrt(workers), state.peak_lr / lr) if 0 < lr < state.peak_lr else 1.0
+            block = partial(context.engine.around_update, partial(self._translated, context, gain))
+            step.update = partial(_inside, block, step.update)
+
+    @contextmanager
+    def _translated(self, context: Context, gain: float, optimizer: Any) -> Iterator[None]:
+        kind, workers = type(optimizer), context.transport.size
+        is_known = kind.__name__ in _KNOWN.get(kind.__module__.partition(".")[0], ())
+        groups = list(optimizer.param_groups) if is_known else []
+        new = [_settings(optimizer, group, workers, gain) for group in groups]
+        old = [{key: g[key] for key in each} for g, each in zip(groups, new, strict=True)]
+        if groups and not self._has_told:
+            self._has_told = True
+            if not any(level.rank for level in (*context.transport.levels(), context.shards)):
+                logging.getLogger("consensus_opt").warning(_report(kind, workers, old, new))
+        try:
+            for group, settings in zip(groups, new, strict=True):
+                group.update(settings)
+            yield
+        finally:
+            for group, settings in zip(groups, old, strict=True):
+                group.update(settings)
+
+
+def _inside(block: Any, update: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    with block():
+        return update(*arguments, **keywords)
+
+
+def _settings(optimizer: Any, group: dict[str, Any], workers: int, gain: float) -> dict[str, Any]:
+    """Return a group's translated settings; numbers that are tensors stay tensors."""
+    beta1, beta2 = group["betas"]
+    longest = 0 * beta2 + _LONGEST
+    is_decoupled = group.get("decoupled_weight_decay", type(optimizer).__name__ == "AdamW")
+    is_decoupled = getattr(optimizer, "adam_w_mode", is_decoupled)  # DeepSpeed's name for it
+    return {
+        "lr": group["lr"] * gain,
+        "betas": (beta1, max(beta2, min(beta2 ** (1 / workers), longest))),
+        "weight_decay": group["weight_decay"] / math.sqrt(workers if is_decoupled else 1),
+    }
+
+
+def _report(kind: type, workers: int, old: list[dict[str, Any]], new: list[dict[str, Any]]) -> str:
+    changes = {
+        f"{name} {float(a):.4g} -> {float(b):.4g}; "
+        for was, now in zip(old, new, strict=True)
+        for name, a, b in (
+            ("beta2", was["betas"][1], now["betas"][1]),
+            ("weight_decay", was["weight_decay"], now["weight_decay"]),
+        )
+        if a != b
+    }
+    return (
+        f"consensus_opt: {kind.__name__} steps with settings translated for {workers} workers: "
+        f"{''.join(sorted(changes))}lr x {math.sqrt(workers):.3g} once it falls, never above its "
+        "peak. param_groups keep your values; streaming(translate=False) uses them as they are"
+    )

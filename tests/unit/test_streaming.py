@@ -1,0 +1,161 @@
+"""The recommended recipe, against plain loops."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.optim import SGD, Adam, AdamW
+
+from consensus_opt import ConsensusOptimizer, Method, Parts, StackedTransport, dppf, streaming
+from tests.support.problems import random_rows, same
+
+N, SIZES = 4, [700, 3, 0, 297]
+START, TARGETS = random_rows(1, 1000).repeat(N, 1), random_rows(N, 1000, seed=1)
+RATES = [0.02, 0.04, 0.08, 0.06, 0.05, 0.04, 0.03, 0.02, 0.01, 0.005, 0.0]
+TRANSLATED = [0.02, 0.04, 0.08, 0.08, 0.08, 0.08, 0.06, 0.04, 0.02, 0.01, 0.0]
+GIVEN = {"betas": (0.9, 0.9**4), "weight_decay": 0.2}
+ADAMW = partial(AdamW, **GIVEN)
+
+
+class Unknown(AdamW):
+    """An optimizer of somebody else."""
+
+
+def start(method: Method, inner: Any = ADAMW, rows: Tensor = START) -> ConsensusOptimizer:
+    parameters = [nn.Parameter(each.clone()) for each in rows.split(SIZES, 1)]
+    transport = StackedTransport(len(rows))
+    return ConsensusOptimizer(inner(parameters), method, transport=transport, broadcast=False)
+
+
+def values(optimizer: ConsensusOptimizer) -> Tensor:
+    return torch.cat(optimizer.param_groups[0]["params"], 1).detach()
+
+
+def train(optimizer: ConsensusOptimizer, until: int | None = None, visit: Any = None) -> Tensor:
+    for lr in RATES[optimizer.clock : until]:
+        (group,) = optimizer.param_groups
+        group["lr"] = lr
+        for p, target in zip(group["params"], TARGETS.split(SIZES, 1), strict=True):
+            p.grad = p.detach() - target[: len(p)]
+        optimizer.step()
+        assert group["lr"] == lr
+        if visit:
+            visit(optimizer)
+    return values(optimizer)
+
+
+def plain(inner: Any, rates: list[float], period: int = 4, limit: float = torch.inf) -> Tensor:
+    x, sent = START.clone(), START
+    optimizer = inner([x])
+    for step, lr in enumerate(rates):
+        optimizer.param_groups[0]["lr"], x.grad = lr, x - TARGETS
+        part = slice(1000 * (step % period) // period, 1000 * (step % period + 1) // period)
+        x[:, part] += 1.5 * (sent.mean(0) - sent)[:, part]
+        optimizer.step()
+        sent = x.clone()
+        x.clamp_(-limit, limit)
+    return x
+
+
+@pytest.mark.parametrize("period", [1, 3, 4, 2000])
+def test_parts_take_turns(period: int) -> None:
+    sgd = partial(SGD, momentum=0.9, weight_decay=0.1)
+    torch.testing.assert_close(train(start(streaming(period), sgd)), plain(sgd, RATES, period))
+
+
+def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
+    train(optimizer := start(streaming()))
+    assert optimizer.bytes_sent == len(RATES) * 2 * (N - 1) * START[0].nbytes // 4
+
+
+@pytest.mark.parametrize(
+    ("inner", "settings", "rates"),
+    [
+        (ADAMW, {"betas": (0.9, 0.9), "weight_decay": 0.1}, TRANSLATED),
+        (partial(ADAMW, fused=True), {"betas": (0.9, 0.9), "weight_decay": 0.1}, TRANSLATED),
+        (partial(Adam, **GIVEN), {"betas": (0.9, 0.9)}, TRANSLATED),
+        (partial(Adam, betas=(0.9, 0.99)), {"betas": (0.9, 0.995)}, TRANSLATED),
+        (Adam, {}, TRANSLATED),
+        (partial(Unknown, **GIVEN), {}, RATES),
+    ],
+)
+def test_adam_is_translated_and_says_so_once(
+    inner: Any, settings: dict[str, Any], rates: list[float], caplog: pytest.LogCaptureFixture
+) -> None:
+    found = train(start(streaming(), inner))
+    torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
+    assert len(caplog.records) == (rates is TRANSLATED)
+    assert ("weight_decay 0.2 -> 0.1" in caplog.text) == ("weight_decay" in settings)
+
+
+def test_settings_stay_when_asked_and_for_one_worker() -> None:
+    found = train(start(streaming(translate=False)))
+    torch.testing.assert_close(found, plain(ADAMW, RATES), atol=1e-4, rtol=0)
+    assert same(train(start(streaming(), rows=START[:1])), train(start(Method(), rows=START[:1])))
+
+
+def test_a_step_that_raises_leaves_the_given_settings() -> None:
+    optimizer = start(streaming())
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    assert GIVEN.items() <= optimizer.state_dict()["param_groups"][0].items()
+
+
+def evaluate(optimizer: ConsensusOptimizer) -> None:
+    with torch.inference_mode():
+        optimizer.eval()
+        optimizer.train()
+
+
+@pytest.mark.parametrize("visit", [None, evaluate])
+@pytest.mark.parametrize("compress", [None, "int8"])
+def test_evaluating_and_resuming_change_no_bit(compress: str | None, visit: Any) -> None:
+    method = streaming(compress=compress)
+    expected = train(start(method))
+    for stop in range(1, len(RATES)):
+        rows = train(first := start(method), stop, visit)
+        second, twin = start(method, rows=rows), pickle.loads(pickle.dumps(first))
+        second.load_state_dict(copy.deepcopy(first.state_dict()))
+        twin.connect(StackedTransport(N))
+        assert all(same(train(each), expected) for each in (first, second, twin)), stop
+
+
+def test_compressed_parts_stay_near_whole_ones() -> None:
+    whole, small = (train(start(streaming(compress=kind), SGD)) for kind in (None, "int8"))
+    assert 0 < (small - whole).norm() < 0.03 * (whole - START).norm()
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+def test_weights_may_be_written_between_steps(in_place: bool) -> None:
+    @torch.no_grad()
+    def clip(optimizer: ConsensusOptimizer) -> None:
+        for p in optimizer.param_groups[0]["params"]:
+            p.data = p.clamp_(-1, 1) if in_place else p.clamp(-1, 1)
+
+    found = train(start(streaming(), SGD), visit=clip)
+    torch.testing.assert_close(found, plain(SGD, RATES, limit=1))
+
+
+def test_a_layer_that_is_frozen_later_becomes_equal_on_all_workers() -> None:
+    mean = train(optimizer := start(streaming())).mean(0)
+    optimizer.zero_grad()
+    optimizer.param_groups[0]["params"][0].requires_grad_(False)
+    for _ in range(80):
+        optimizer.step()
+    torch.testing.assert_close(values(optimizer), mean.expand(N, -1))
+
+
+def test_bad_arguments_say_what_to_write() -> None:
+    with pytest.raises(ValueError, match=r"period.*0.*streaming\(period=4\)"):
+        streaming(0)
+    with pytest.raises(ValueError, match=r"pull is 2.*below 2.*pull=1.5"):
+        streaming(pull=2)
+    with pytest.raises(ValueError, match=r"parts is.*default average, force.*write streaming"):
+        replace(dppf(overlap=True), parts=Parts())
