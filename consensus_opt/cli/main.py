@@ -1,4 +1,4 @@
-"""The ``consensus-opt`` command: plans a run, examines an installation.
+"""The ``consensus-opt`` command: checks a cluster, plans a run, examines an installation.
 
 What is refused is said in one line, with exit status 2.
 """
@@ -10,7 +10,8 @@ from collections.abc import Sequence
 import click
 
 from consensus_opt import __version__
-from consensus_opt.cli import doctor, planner, units
+from consensus_opt.cli import doctor, units
+from consensus_opt.cli.cluster_commands import show_check, show_plan
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -30,21 +31,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 @click.group(no_args_is_help=False)
 @click.version_option(__version__, message="consensus-opt %(version)s")
+@click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:
     """Train a PyTorch model on many machines without averaging gradients in every step."""
 
 
-@command.command("plan")
-@click.option("-n", "--workers", type=click.IntRange(2), required=True)
-@click.option("--params", default="25.6M", show_default=True, help="Of the model, in fp32.")
-@click.option("--bandwidth", required=True, help="Of a worker's link: 10Gbit")
-@click.option("--latency", default="50us", show_default=True, help="Of a message.")
-@click.option("--step-time", required=True, help="Of a step without communication: 250ms")
-def show_plan(workers: int, params: str, bandwidth: str, latency: str, step_time: str) -> None:
-    """Say what averaging gradients costs, and which line of code removes it."""
-    link = units.bandwidth(bandwidth), units.duration(latency)
-    communication = planner.all_reduce_seconds(workers, 4 * units.count(params), *link)
-    click.echo(planner.plan(communication, units.duration(step_time)))
+command.add_command(show_check)
+command.add_command(show_plan)
 
 
 @command.command("doctor")

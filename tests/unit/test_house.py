@@ -26,7 +26,7 @@ HOUSE = Path(consensus_opt.__file__).parent
 
 def test_there_are_only_these_rooms_beside_the_adapters() -> None:
     found = {path.stem for path in HOUSE.iterdir() if path.suffix == ".py" or path.is_dir()}
-    assert found - {"__init__", "__pycache__", "integrations"} == set(ROOMS)
+    assert found - {"__init__", "__main__", "__pycache__", "integrations"} == set(ROOMS)
 
 
 def test_each_room_uses_only_those_below_it() -> None:
@@ -34,7 +34,7 @@ def test_each_room_uses_only_those_below_it() -> None:
     upward = []
     for path in HOUSE.rglob("*.py"):
         room = path.relative_to(HOUSE).parts[0].removesuffix(".py")
-        if room not in ROOMS:
+        if room not in ROOMS[1:]:  # the command may use all, and the adapters too
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(

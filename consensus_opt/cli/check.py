@@ -1,0 +1,155 @@
+"""What a launched job finds out about itself: its machines, their faults, and the link."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from consensus_opt import __version__
+from consensus_opt.cli import interfaces
+from consensus_opt.cli.meeting import Meeting
+from consensus_opt.cli.units import scaled
+from consensus_opt.integrations.engine_transport import EngineTransport
+from consensus_opt.integrations.environment import place
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+
+_SMALLEST, _LARGEST = 1 << 14, 1 << 26
+"""Bytes of a rank's message."""
+_ENOUGH = 0.4
+"""Seconds of a message beside which latency and the first burst do not count."""
+
+
+class Rank(NamedTuple):
+    """What a rank tells the others; ``gpu`` is a UUID, or empty."""
+
+    rank: int
+    host: str
+    machine: str
+    gpu: str
+    versions: str
+    ordered_nccl: bool
+
+
+class Link(NamedTuple):
+    """The slowest link between machines: bytes a second each way, and seconds of a message."""
+
+    bandwidth: float
+    latency: float
+
+
+class Findings(NamedTuple):
+    """The ranks of each machine, and the link if there are several machines."""
+
+    backend: str
+    machines: list[list[Rank]]
+    link: Link | None
+
+    def describe(self) -> str:
+        """Return a line for each machine, for the link and for each fault."""
+        lines = [f"All {sum(map(len, self.machines))} ranks met, over {self.backend}."]
+        for ranks in self.machines:
+            gpus = len({each.gpu for each in ranks} - {""})
+            numbers = [each.rank for each in ranks]
+            lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
+        if self.link is not None:
+            speed, latency = scaled(8 * self.link.bandwidth, "bit/s"), self.link.latency
+            lines += [f"Between machines: {speed} each way, latency {scaled(latency, 's')}."]
+        return "\n".join([*lines, *(f"Warning: {fault}" for fault in self._faults())])
+
+    def _faults(self) -> Iterator[str]:
+        ranks = [each for machine in self.machines for each in machine]
+        if len({each.versions for each in ranks}) > 1:
+            yield "the versions differ; install the same on all machines."
+        if len({*map(len, self.machines)}) > 1:
+            yield "replica_size needs equally many ranks on each machine."
+        if ranks != sorted(ranks):
+            yield (
+                "replica_size needs consecutive ranks on a machine; write mpirun --map-by slot, or "
+                "srun --distribution=block."
+            )
+        gpus = [each.gpu for each in ranks if each.gpu]
+        if len({*gpus}) < len(gpus):
+            yield "ranks share a GPU; start one rank for each GPU."
+        spans_gpus = self.backend == "nccl" and 1 < len(self.machines) < len(ranks)
+        if spans_gpus and not all(each.ordered_nccl for each in ranks):
+            yield "with replica_size NCCL may hang; set NCCL_LAUNCH_ORDER_IMPLICIT=1 on all ranks."
+
+
+def examine(engine: str, timeout: float) -> Findings | None:
+    """Connect the ranks and measure the link; return the findings on rank 0. Collective.
+
+    Raises:
+        ValueError: If no launcher started several processes.
+    """
+    here = place()
+    if here is None or here.size == 1:
+        raise ValueError(
+            "check needs several ranks, and this process is alone; start it with the launcher and "
+            "options of your training: torchrun ... -m consensus_opt check, deepspeed ... --module "
+            "consensus_opt check, or mpirun, srun or horovodrun ... python -m consensus_opt check"
+        )
+    meeting = Meeting(here, engine, timeout)
+    transport = meeting.connect()
+    with meeting.stage("exchange tensors", interfaces.advice(engine)):
+        machines = _machines(transport)
+        gpus = {each.gpu for ranks in machines for each in ranks} - {""}
+        device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
+        transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
+    with meeting.stage("measure the link", interfaces.advice(engine)):
+        numbers = [[each.rank for each in ranks] for ranks in machines]
+        link = measure(transport, numbers, device) if len(machines) > 1 else None
+        gather_numbers(transport, [0])  # a barrier
+        meeting.close()
+    return Findings(meeting.backend, machines, link) if here.rank == 0 else None
+
+
+def measure(transport: EngineTransport, machines: Sequence[Sequence[int]], device: str) -> Link:
+    """Let each rank send to its counterpart on the next machine, all at once. Collective."""
+    rings = [*zip(*machines, strict=False)]
+    own = [(ring, ring.index(transport.rank)) for ring in rings if transport.rank in ring]
+
+    def seconds(size: int, repetitions: int) -> list[float]:
+        data, room = torch.zeros((2, size), dtype=torch.uint8, device=device)
+        sends = [(ring[(i + 1) % len(ring)], data) for ring, i in own]
+        receives = [(ring[i - 1], room) for ring, i in own]
+        times = []
+        for _ in range(repetitions):
+            gather_numbers(transport, [0])  # a barrier
+            start = time.perf_counter()
+            transport.post(sends, receives).wait()
+            room[-1].item()  # waits for a GPU
+            times.append(time.perf_counter() - start)
+        return gather_numbers(transport, times).amax(0).tolist()
+
+    latency, size = min(seconds(1, 10)), _SMALLEST
+    while size < _LARGEST and seconds(size, 1)[0] < _ENOUGH + 2 * latency:
+        size *= 2
+    return Link(len(rings) * size / min(seconds(size, 5)), latency)
+
+
+def _machines(transport: EngineTransport) -> list[list[Rank]]:
+    gpu = torch.cuda.get_device_properties("cuda").uuid if torch.cuda.is_available() else ""
+    versions = f"torch {torch.__version__}, consensus-opt {__version__}"
+    ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"
+    own = Rank(transport.rank, socket.gethostname(), _machine(), str(gpu), versions, ordered)
+    machines: dict[str, list[Rank]] = {}
+    for text in gather_texts(transport, json.dumps(own)):
+        each = Rank(*json.loads(text))
+        machines.setdefault(each.machine, []).append(each)
+    return [*machines.values()]
+
+
+def _machine() -> str:
+    """Identify this kernel and network stack: machines from one image may have one host name."""
+    with suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+        return boot + os.readlink("/proc/self/ns/net")
+    return socket.gethostname()

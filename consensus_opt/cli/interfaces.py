@@ -1,0 +1,54 @@
+"""This machine's network interfaces, and which one to name where ranks cannot connect."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from contextlib import suppress
+
+_SETTINGS = (
+    "GLOO_SOCKET_IFNAME",
+    "NCCL_SOCKET_IFNAME",
+    "HOROVOD_GLOO_IFACE",
+    "OMPI_MCA_btl_tcp_if_include",
+)
+_CURES = {
+    "horovod": "horovodrun --network-interface {0}",
+    "mpi": "mpirun --mca btl_tcp_if_include {0}",
+}
+_SIOCGIFADDR = 0x8915
+
+
+def advice(engine: str) -> str:
+    """Say which interfaces there are, which one is chosen, and how to choose another."""
+    found, master = _addresses(), os.environ.get("MASTER_ADDR")
+    listed = ", ".join(f"{name} ({address})" for address, name in found.items())
+    chosen = ", ".join(f"{name}={os.environ[name]}" for name in _SETTINGS if name in os.environ)
+    right = found.get(_own_address_toward(master)) if master else None
+    cure = _CURES.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
+    return (
+        f"Interfaces here: {listed or 'see ip -br address'}. Chosen: {chosen or 'none'}.\n"
+        f"Name the one that leads to the other machines: {cure.format(right or 'NAME')}\n"
+        "If it is named already, look for a firewall: ranks connect on arbitrary TCP ports."
+    )
+
+
+def _addresses() -> dict[str, str]:
+    """Return the names of the interfaces by their IPv4 addresses, without the loopback."""
+    found: dict[str, str] = {}
+    if sys.platform == "linux":
+        from fcntl import ioctl
+
+        for _, name in socket.if_nameindex():
+            with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+                answer = ioctl(probe, _SIOCGIFADDR, name.encode().ljust(256, b"\0"))
+                found[socket.inet_ntoa(answer[20:24])] = name
+    return {address: name for address, name in found.items() if name != "lo"}
+
+
+def _own_address_toward(host: str) -> str:
+    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.connect((host, 9))  # chooses a route, and sends nothing
+        return str(probe.getsockname()[0])
+    return ""

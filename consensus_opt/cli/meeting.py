@@ -1,0 +1,138 @@
+"""The ranks of ``check`` connect as those of a training would, or say in time why they cannot.
+
+Engines wait for a peer inside calls that Python cannot interrupt, some of them without end. So a
+timer prints the message and ends the process.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from consensus_opt.cli import interfaces
+from consensus_opt.integrations.engine_transport import EngineTransport
+from consensus_opt.integrations.environment import Place, init_process_group, local_rank
+from consensus_opt.integrations.torch_distributed import TorchTransport
+
+_TORCH: Any = dist
+_SPARE = 3.0
+"""Seconds for an engine's own error, which says more than the timer's."""
+
+
+def engine_of_launcher() -> str:
+    """Return the engine that scripts under this process's launcher usually have."""
+    if "HOROVOD_RANK" in os.environ:  # over MPI, horovodrun looks like mpirun
+        return "horovod"
+    return "deepspeed" if "CROSS_RANK" in os.environ else "torch"
+
+
+class Meeting:
+    """One rank's connection to the others; each stage has ``timeout`` seconds.
+
+    Attributes:
+        backend: What carries the messages, once they are connected.
+    """
+
+    def __init__(self, here: Place, engine: str, timeout: float) -> None:
+        self._here, self._engine, self._timeout = here, engine, timeout
+        self.backend = ""
+
+    def connect(self) -> EngineTransport:
+        """Start the engine, and return a transport over all ranks."""
+        if gpus := torch.cuda.device_count():
+            torch.cuda.set_device(local_rank() % gpus)
+        start = {"horovod": self._horovod, "mpi": self._mpi}.get(self._engine, self._torch)
+        advice = interfaces.advice(self._engine)
+        if start == self._torch and {"MASTER_ADDR", "MASTER_PORT"} <= {*os.environ}:
+            self._call_roll(os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"])
+        else:
+            advice = f"Either a rank has not started, or the network is the wrong one.\n{advice}"
+        with self.stage("connect to the other ranks", advice):
+            transport = start()
+        if transport.size != self._here.size:
+            raise ValueError(
+                f"{self._here.launcher} started {self._here.size} ranks, and {self.backend} sees "
+                f"{transport.size}; start with that engine's own launcher, or give another --engine"
+            )
+        return transport
+
+    @contextmanager
+    def stage(self, task: str, advice: str) -> Iterator[None]:
+        """End the process with status 1 and this advice if the block fails or takes too long."""
+
+        def fail(cause: object) -> NoReturn:
+            who = f"rank {self._here.rank} on {socket.gethostname()}"
+            sys.stderr.write(f"\nconsensus-opt: {who} could not {task}: {cause}\n{advice}\n\n")
+            sys.stderr.flush()
+            time.sleep(_SPARE)  # the launcher ends the other ranks, which may know the cause
+            os._exit(1)
+
+        late = f"no answer within {self._timeout:g} s (--timeout)"
+        timer = threading.Timer(self._timeout + _SPARE, fail, [late])
+        timer.start()
+        # The timer cannot run while an engine holds the GIL.
+        faulthandler.dump_traceback_later(self._timeout + 4 * _SPARE, exit=True)
+        try:
+            yield
+        except ImportError as error:
+            raise ValueError(str(error)) from error
+        except (RuntimeError, OSError, ValueError) as error:
+            timer.cancel()
+            fail(str(error.__cause__ or error).partition("\n")[0])
+        finally:
+            timer.cancel()
+            faulthandler.cancel_dump_traceback_later()
+
+    def _call_roll(self, host: str, port: str) -> None:
+        """Wait for all ranks at the store, to tell an absent rank from a wrong interface."""
+        rank, limit = self._here.rank, timedelta(seconds=self._timeout)
+        serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+        advice = (
+            "Start the command on every machine, with the same address and port.\n"
+            f"Rank 0 has to run on {host}, with port {port} free and open to the others."
+        )
+        with self.stage(f"meet the others at {host}:{port}", advice):
+            deadline = time.monotonic() + self._timeout
+            self._store = _TORCH.TCPStore(host, int(port), None, serves, limit, multi_tenant=True)
+            self._store.set(f"check/{rank}", "")
+            absent = [*range(self._here.size)]
+            while absent := [m for m in absent if not self._store.check([f"check/{m}"])]:
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"ranks {absent} are absent after {self._timeout:g} s")
+                time.sleep(0.1)
+
+    def _torch(self) -> EngineTransport:
+        self.backend = "nccl" if torch.cuda.is_available() else "gloo"
+        init_process_group(self.backend, self._timeout)
+        return TorchTransport(timeout=self._timeout)
+
+    def _horovod(self) -> EngineTransport:
+        from consensus_opt.integrations.horovod_transport import HorovodTransport, hvd
+
+        self.backend = "Horovod"
+        hvd.init()
+        return HorovodTransport(timeout=self._timeout)
+
+    def _mpi(self) -> EngineTransport:
+        from consensus_opt.integrations.mpi import MPITransport
+
+        self.backend = "MPI"
+        return MPITransport(timeout=self._timeout)
+
+    def close(self) -> None:
+        """End the engine; under Horovod, a rank that ends first fails the others' last call."""
+        if self._engine == "horovod":
+            sys.modules["horovod.torch"].barrier()
+        elif dist.is_initialized():
+            dist.destroy_process_group()

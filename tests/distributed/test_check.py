@@ -1,0 +1,98 @@
+"""``consensus-opt check`` under each launcher, behind a known link, and where ranks cannot meet."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from benchmarks import network
+from benchmarks.common import launchers
+from consensus_opt.cli import main, units
+from consensus_opt.cli.check import Findings, Rank
+from tests.benchmarks.test_network import as_root  # noqa: F401
+
+PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
+CHECK = [sys.executable, "-m", "consensus_opt", "check", PATIENT]
+
+
+def by_hand(lines: Sequence[Sequence[str]], size: int, **variables: str) -> list[launchers.Run]:
+    """Start the first ranks of a job, one for each line."""
+    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(launchers.free_port())}
+    job |= {"WORLD_SIZE": str(size), **variables}
+
+    def start(rank: int) -> launchers.Run:
+        return launchers.execute(lines[rank], 200, job | {"RANK": str(rank)})
+
+    with ThreadPoolExecutor(len(lines)) as pool:
+        return list(pool.map(start, range(len(lines))))
+
+
+@pytest.mark.parametrize(
+    ("launcher", "arguments", "backend"),
+    [
+        ("torchrun", "check", "gloo"),
+        pytest.param("mpirun", "check --engine=mpi", "MPI", marks=pytest.mark.mpi),
+        pytest.param("horovodrun-gloo", "check", "Horovod", marks=pytest.mark.horovod),
+        pytest.param("deepspeed", "--local_rank=0 check", "gloo", marks=pytest.mark.deepspeed),
+    ],
+)
+def test_each_launcher_starts_it(launcher: str, arguments: str, backend: str) -> None:
+    line = [*arguments.split(), PATIENT]
+    shown = launchers.run(launcher, 2, "consensus_opt", line, 200).checked().output
+    assert shown.count(f"All 2 ranks met, over {backend}.") == 1
+    assert "ranks [0, 1]" in shown
+    assert "Between machines" not in shown
+
+
+@pytest.mark.usefixtures("as_root")
+def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
+    """Two ranks share each link, so one of them alone sees half of it."""
+    rate = units.bandwidth("20Mbit")
+    with network.cluster(2, rate) as machines:
+        lines = [["ip", "netns", "exec", machines[rank // 2], *CHECK] for rank in range(4)]
+        runs = by_hand(lines, 4, MASTER_ADDR="10.0.0.1", GLOO_SOCKET_IFNAME="eth0")
+    shown = "".join(run.checked().output for run in runs)
+    assert re.findall(r"ranks (\[.*\])", shown) == ["[0, 1]", "[2, 3]"]
+    (measured,) = re.findall(r"Between machines: (.*) each way", shown)
+    assert 0.5 < units.bandwidth(measured) / rate < 1.05
+
+
+def test_absent_ranks_are_named() -> None:
+    (run,) = by_hand([[*CHECK, "--timeout=1"]], 3)
+    assert run.status == 1
+    assert "ranks [1, 2] are absent" in run.output
+    assert "Traceback" not in run.output
+
+
+def test_a_wrong_interface_is_named_with_its_cure() -> None:
+    for run in by_hand([CHECK, CHECK], 2, GLOO_SOCKET_IFNAME="none0"):
+        assert run.status == 1
+        assert "Chosen: GLOO_SOCKET_IFNAME=none0" in run.output
+        assert "export GLOO_SOCKET_IFNAME=" in run.output
+
+
+def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check"]) == 2
+    assert "torchrun ... -m consensus_opt check" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("layout", "last", "warning"),
+    [
+        ([[0, 2], [1, 3]], {}, "consecutive"),
+        ([[0], [1, 2, 3]], {}, "equally many"),
+        ([[0, 1], [2, 3]], {"versions": "older"}, "versions differ"),
+        ([[0, 1], [2, 3]], {"gpu": "GPU 2"}, "share a GPU"),
+        ([[0, 1], [2, 3]], {"ordered_nccl": False}, "NCCL_LAUNCH_ORDER_IMPLICIT"),
+    ],
+)
+def test_each_fault_gets_its_own_warning(layout: list[list[int]], last: dict, warning: str) -> None:
+    ranks = [Rank(m, "host", "", f"GPU {m}", "same", True) for m in range(4)]
+    ranks[3] = ranks[3]._replace(**last)
+    shown = Findings("nccl", [[ranks[m] for m in each] for each in layout], None).describe()
+    (found,) = re.findall("Warning: .*", shown)
+    assert warning in found
