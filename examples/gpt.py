@@ -1,6 +1,6 @@
 """A small GPT on the bytes of any text, on workers that take local steps.
 
-torchrun --nproc-per-node 2 examples/gpt.py README.md docs/*.md --method diloco --period 50
+torchrun --nproc-per-node 2 examples/gpt.py README.md docs/*.md --method streaming
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from consensus_opt import ConsensusOptimizer, diloco, dppf, local_sgd
-from consensus_opt.integrations.environment import init_process_group, place
+from consensus_opt import ConsensusOptimizer, diloco, dppf, local_sgd, streaming
+from consensus_opt.integrations.environment import init_process_group, local_rank, place
 
-METHODS = {"dppf": dppf, "local_sgd": local_sgd, "diloco": diloco}
+METHODS = {"streaming": streaming, "dppf": dppf, "local_sgd": local_sgd, "diloco": diloco}
 
 
 class GPT(nn.Module):
@@ -59,7 +59,7 @@ def connect() -> tuple[torch.device, int]:
         init_process_group("nccl" if gpus else "gloo")
     rank = here.rank if here else 0
     if gpus:
-        torch.cuda.set_device(rank % gpus)
+        torch.cuda.set_device(local_rank() % gpus)
     return torch.device("cuda" if gpus else "cpu"), rank
 
 

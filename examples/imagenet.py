@@ -30,10 +30,10 @@ from torchvision.datasets import ImageFolder
 from torchvision.models import get_model
 from torchvision.transforms import v2
 
-from consensus_opt import ConsensusOptimizer, checkpoint, dppf, local_sgd
+from consensus_opt import ConsensusOptimizer, checkpoint, dppf, local_sgd, streaming
 from consensus_opt.integrations.environment import init_process_group, place
 
-METHODS = {"dppf": dppf, "local_sgd": local_sgd}
+METHODS = {"streaming": streaming, "dppf": dppf, "local_sgd": local_sgd}
 EMA_EVERY = 32
 
 
