@@ -48,7 +48,7 @@ class Options(TypedDict, total=False):
 
 
 def streaming(
-    period: int = 4, *, pull: float = 1.5, translate: bool = True, compress: str | None = None
+    period: int = 2, *, pull: float = 1.5, translate: bool = True, compress: str | None = "fp16"
 ) -> Method:
     """The recommended recipe: keep the settings that you have for DDP.
 
@@ -59,11 +59,13 @@ def streaming(
     turn); Marek et al., "Small Batch Size Training for Language Models", 2025 (beta2).
 
     Args:
-        period: Steps until a parameter is averaged again; a step sends 1 / period of DDP's bytes.
+        period: Steps until a parameter is averaged again. A step sends 1 / (2 period) of DDP's
+            bytes: by default a quarter.
         pull: How far a worker moves toward the mean, in (0, 2); see :class:`Parts`.
         translate: Fit the settings of Adam and AdamW to a worker's batch. Other optimizers keep
             theirs.
-        compress: "bf16" or "fp16" halves the bytes again, and "int8" quarters them.
+        compress: What is sent: "fp16", "bf16", None for fp32, or "int8", which halves the bytes
+            again and keeps references.
     """
     parts = Parts(whole(period, "period", "streaming(period=4)"), pull)
     return Method(overlap=True, compress=compress, parts=parts, translate=translate)
@@ -193,7 +195,8 @@ def dsgd_ac(
     return Method(Every(1), Gossip(_resolve(topology)), force, mix_first=True)
 
 
-_RADIUS, _PULL = 5.0, 0.1
+_RADIUS = 5.0
+_PULL = 0.1
 
 
 def dppf(

@@ -76,7 +76,7 @@ def warn_of_pieces(parameters: Iterable[Tensor]) -> None:
 
 def warn_of_lost_state(method: Method) -> None:
     """Warn where an optimizer was loaded before it was wrapped, and holds not all of the state."""
-    if method.keeps or method.compress:
+    if method.keeps or (method.compress == "int8" if method.parts else method.compress):
         warnings.warn(
             "the optimizer was loaded before ConsensusOptimizer was made: the clock goes on, and "
             "the outer optimizer, the centre or compression begins anew; to keep it, write "

@@ -18,7 +18,8 @@ from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.transfer import Flight
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compression import Arrived, Compression
+from consensus_opt.transports.compression import HALF, Arrived, Compression
+from consensus_opt.transports.differences import to_differences
 from consensus_opt.transports.pipeline import Stream, mixed, weighted
 from consensus_opt.transports.transport import Pending
 
@@ -146,10 +147,11 @@ class PartFlight(CompressedFlight):
         parts = self._parameters.parts(self._parts.number)
         self._turn, self._is_hard = state.exchanges % len(parts), False
         self._first = sum(map(len, parts[: self._turn]))  # its first bucket among those of all
-        self._values = copies.room("values", part := parts[self._turn])
-        self._changes = copies.room("changes", part)
+        part, self._half = parts[self._turn], HALF.get(self._context.method.compress or "")
+        self._values = copies.room("values", part, self._half)
+        self._changes = self._values if self._half else copies.room("changes", part)
         for views, values in zip(part.views, self._values, strict=True):
-            torch.cat(views, dim=-1, out=values)
+            torch._foreach_copy_(_like(views, values), views)
 
     def _start(self) -> None:
         self._stream.travel(self._context.transport, self.x.device, self._values + self._changes)
@@ -162,8 +164,14 @@ class PartFlight(CompressedFlight):
 
     def _transfer(self, number: int, compression: Compression | None) -> Iterator[Pending]:
         values, change = self._values[number], self._changes[number]
-        yield from mixed(self._context.transport, values, change, None, compression)
-        change.sub_(values).nan_to_num_(0.0, 0.0, 0.0)  # the infinities of a mask stay
+        transport = self._context.transport
+        if self._half:
+            across, share, _ = transport.share(values, values)
+            yield from to_differences(across, share)
+            transport.put_together(values)
+        else:
+            yield from mixed(transport, values, change, None, compression)
+            change.sub_(values).nan_to_num_(0.0, 0.0, 0.0)  # the infinities of a mask stay
 
     def check_unchanged(self) -> None:
         """Allow all writes: none is overwritten."""
@@ -173,10 +181,14 @@ class PartFlight(CompressedFlight):
         parameters = self._current()
         part = parameters.parts(self._parts.number)[self._turn]
         for views, change in zip(part.views, self._changes, strict=True):
-            changes = torch.split(change, [view.shape[-1] for view in views], dim=-1)
+            changes = _like(views, change.to(views[0].dtype))
             torch._foreach_add_(views, changes, alpha=self._parts.pull)
         yield parameters
         parameters.store()
+
+
+def _like(views: list[Tensor], bucket: Tensor) -> tuple[Tensor, ...]:
+    return torch.split(bucket, [view.shape[-1] for view in views], dim=-1)
 
 
 def flight_of(method: Method, plan: Plan) -> type[BackgroundFlight]:

@@ -39,7 +39,7 @@ class Kept:
         copy.copy_(values)
         return copy
 
-    def room(self, name: str, x: Buckets) -> list[Tensor]:
+    def room(self, name: str, x: Buckets, cast: torch.dtype | None = None) -> list[Tensor]:
         """Return an empty tensor for each bucket, in memory that all calls with this name share."""
         sizes: dict[tuple[torch.device, torch.dtype], list[int]] = {}
         for views in x.views:
@@ -49,7 +49,7 @@ class Kept:
         pieces = {}
         for (device, dtype), each in sizes.items():
             if len(self._rooms.get(key := (name, device, dtype), ())) < sum(each):
-                self._rooms[key] = torch.empty(sum(each), dtype=dtype, device=device)
+                self._rooms[key] = torch.empty(sum(each), dtype=cast or dtype, device=device)
             pieces[device, dtype] = iter(torch.split(self._rooms[key][: sum(each)], each))
         return [next(pieces[v.device, v.dtype]).view(*x.batch, -1) for v, *_ in x.views]
 

@@ -24,7 +24,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.state import Changes, State
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compression import Compression
+from consensus_opt.transports.compression import HALF, Compression
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import total
 
@@ -89,7 +89,7 @@ def plan(context: Context, state: State, x: Buckets) -> Plan:
     weight = _weight(context, state, changes) if method.weighs_by else None
     pushes = push > 0 or method.force.radius is not None
     spread = _spread(context, x, matrices, pull, push) if pushes else None
-    if method.compress:
+    if method.compress and not (method.parts and method.compress in HALF):
         changes["compressed"] = owners = list(map(id, x.owners))
         buckets = sum(map(len, x.parts(method.parts.number) if method.parts else [x]))
         if state.compressed not in (None, owners) or len(state.compressions) != buckets:

@@ -61,7 +61,7 @@ def check_transport(transport: Transport, kind: str | None, is_gossip: bool) -> 
         raise TypeError(
             f"compress is {kind!r}, which sends bytes from rank to rank, and the transport "
             f"{type(across).__name__} is no PointToPoint; derive it from "
-            "consensus_opt.transports.PointToPoint and write its post(), or leave compress out"
+            "consensus_opt.transports.PointToPoint and write its post(), or write compress=None"
         )
 
 
@@ -109,28 +109,33 @@ class Compression:
             yield from self._mean(way, values)
         else:
             yield way.start_mean(values, mean := torch.empty_like(values))
-            self.kept = [mean.float(), mean.new_zeros(0), mean.new_zeros(0)]
+            self.kept = [
+                mean.to(arithmetic_dtype(mean.dtype)),
+                mean.new_zeros(0),
+                mean.new_zeros(0),
+            ]
 
     def _mean(self, way: Transport, values: Tensor) -> Iterator[Pending]:
         n, width, kind = way.size, values.shape[-1], self.kind
         row = 4 * BLOCK  # so that each message begins at 16 bytes; elsewhere NCCL is slow
         part = -(-width // (n * row)) * row
         if not self.kept[1].numel():
+            self.kept[0] = self.kept[0].float()
             self.kept[1] = values.new_zeros(
                 *way.batch, n, part, dtype=arithmetic_dtype(values.dtype)
             )
             self.kept[2] = self.kept[0].new_zeros(*way.batch, part)
         reference, residual, second = self.kept
         with _wire(way, residual, kind) as wire, _wire(way, residual, kind) as received:
-            for at, _ in _chunks(values, kind):
+            for at, _ in chunks(values, kind):
                 residual.flatten(-2)[..., at].add_(values[..., at] - reference[..., at])
             _take(residual.flatten(-2), wire.flatten(-2), kind)
             yield _swap(way, wire, received)
-            for at, sent in _chunks(residual, kind):
+            for at, sent in chunks(residual, kind):
                 second[..., at].add_(decode(received[..., sent], kind).mean(-2))
             _take(second, wire[..., 0, :], kind)
             yield _swap(way, wire[..., :1, :].expand_as(wire), received)
-            for at, sent in _chunks(reference, kind):
+            for at, sent in chunks(reference, kind):
                 change = decode(received.flatten(-2)[..., sent], kind)
                 reference[..., at].add_(change[..., : at.stop - at.start])
 
@@ -140,7 +145,7 @@ class Compression:
         half = values.new_empty((), dtype=HALF[self.kind]).expand_as(values)
         with way.lend(half) as rounded, way.lend(values) as mixed:
             yield way.start_exchange(rounded.copy_(values), mixing, mixed)
-            for at, _ in _chunks(values, self.kind):
+            for at, _ in chunks(values, self.kind):
                 torch.add(mixed[..., at], values[..., at] - rounded[..., at], out=out[..., at])
 
     def _follow(self, way: Transport, values: Tensor, mixing: MixingMatrix) -> Iterator[Pending]:
@@ -150,7 +155,7 @@ class Compression:
         with ExitStack() as lent:
             wire = lent.enter_context(_wire(way, values, kind))
             received = {peer: lent.enter_context(_wire(way, values, kind)) for peer, _ in peers}
-            for at, sent in _chunks(values, kind):
+            for at, sent in chunks(values, kind):
                 change = pad(values[..., at] - reference[..., at], (0, -at.stop % BLOCK))
                 wire[..., sent] = encode(change, kind)
             if way.batch:
@@ -159,8 +164,8 @@ class Compression:
                 middle = own - own.mean(0)  # small: its rounding moves the mean by next to nothing
                 apart += own.new_tensor(mixing.weights) @ middle - middle
             else:
-                yield _post(way, [(m, wire) for m in mixing.sends(way.rank)], [*received.items()])
-            for at, sent in _chunks(values, kind):
+                yield post(way, [(m, wire) for m in mixing.sends(way.rank)], [*received.items()])
+            for at, sent in chunks(values, kind):
                 own = decode(wire[..., sent], kind)[..., : at.stop - at.start]
                 for peer, weight in peers:
                     other = decode(received[peer][sent], kind)[: len(own)]
@@ -188,7 +193,7 @@ def _wire(way: Transport, values: Tensor, kind: str) -> AbstractContextManager[T
     return way.lend(values.new_empty((), dtype=torch.uint8).expand(shape))
 
 
-def _chunks(values: Tensor, kind: str) -> Iterator[tuple[slice, slice]]:
+def chunks(values: Tensor, kind: str) -> Iterator[tuple[slice, slice]]:
     """Yield ranges of the last axis, each with its range in the message."""
     most = 1 << 17 if values.is_cpu else 1 << 22  # a CPU's cache; on a GPU launches cost more
     width, rows = values.shape[-1], values.shape[:-1].numel()
@@ -200,7 +205,7 @@ def _chunks(values: Tensor, kind: str) -> Iterator[tuple[slice, slice]]:
 
 def _take(values: Tensor, wire: Tensor, kind: str) -> None:
     """Write ``Q(values)`` to the message, and leave in ``values`` what rounding took."""
-    for at, sent in _chunks(values, kind):
+    for at, sent in chunks(values, kind):
         wire[..., sent] = encode(values[..., at], kind)
         values[..., at].sub_(decode(wire[..., sent], kind))
 
@@ -213,10 +218,11 @@ def _swap(way: Transport, wire: Tensor, received: Tensor) -> Pending:
         return Done()
     received[way.rank] = wire[way.rank]
     others = [peer for peer in range(way.size) if peer != way.rank]
-    return _post(way, [(m, wire[m]) for m in others], [(m, received[m]) for m in others])
+    return post(way, [(m, wire[m]) for m in others], [(m, received[m]) for m in others])
 
 
-def _post(way: Transport, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+def post(way: Transport, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    """Start messages, and count their bytes."""
     assert isinstance(way, PointToPoint)  # see check_transport
     way.bytes_sent += sum(len(data) for _, data in sends)
     return way.post(sends, receives)

@@ -21,6 +21,7 @@ from consensus_opt import (
     post_local,
     quadratic_sync,
     slowmo,
+    streaming,
 )
 from consensus_opt.methods.schedules import Linear
 from tests.support.harness import run_ranks
@@ -41,12 +42,14 @@ METHODS: dict[str, Method] = {
     "bf16_on_its_way": local_sgd(4, delay=3, compress="bf16"),
     "control_on_its_way": consensus_control("ring", during=(0.0, 0.7), overlap=True),
     "outer_on_its_way": slowmo(4, delay=2),
+    "int8_twice_on_its_way": gossip_sgd("star", exchanges=2, overlap=True, compress="int8"),
+    "parts": streaming(3, compress="int8"),
     "variates": local_sgd(4, state="control_variates"),
 }
 
 
 def wrap(model: nn.Module, name: str) -> ConsensusOptimizer:
-    if name == "one_peer":
+    if name in ("one_peer", "parts"):
         inner: torch.optim.Optimizer = Adam(model.parameters(), lr=0.01)
     else:
         inner = SGD(model.parameters(), lr=0.1, momentum=0.9, nesterov=True)

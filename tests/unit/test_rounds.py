@@ -95,7 +95,7 @@ class Collective(SoloTransport):
 )
 def test_compression_names_what_it_needs_of_a_transport(method: Method) -> None:
     inner = torch.optim.SGD([nn.Parameter(torch.ones(2))])
-    with pytest.raises(TypeError, match=r"Collective is no PointToPoint.*leave compress out"):
+    with pytest.raises(TypeError, match=r"Collective is no PointToPoint.*write compress=None"):
         ConsensusOptimizer(inner, method, transport=Collective())
 
 

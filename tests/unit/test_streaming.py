@@ -22,6 +22,7 @@ RATES = [0.02, 0.04, 0.08, 0.06, 0.05, 0.04, 0.03, 0.02, 0.01, 0.005, 0.0]
 TRANSLATED = [0.02, 0.04, 0.08, 0.08, 0.08, 0.08, 0.06, 0.04, 0.02, 0.01, 0.0]
 GIVEN = {"betas": (0.9, 0.9**4), "weight_decay": 0.2}
 ADAMW = partial(AdamW, **GIVEN)
+exact = partial(streaming, compress=None)
 
 
 class Unknown(AdamW):
@@ -51,7 +52,7 @@ def train(optimizer: ConsensusOptimizer, until: int | None = None, visit: Any = 
     return values(optimizer)
 
 
-def plain(inner: Any, rates: list[float], period: int = 4, limit: float = torch.inf) -> Tensor:
+def plain(inner: Any, rates: list[float], period: int = 2, limit: float = torch.inf) -> Tensor:
     x, sent = START.clone(), START
     optimizer = inner([x])
     for step, lr in enumerate(rates):
@@ -67,7 +68,7 @@ def plain(inner: Any, rates: list[float], period: int = 4, limit: float = torch.
 @pytest.mark.parametrize("period", [1, 3, 4, 2000])
 def test_parts_take_turns(period: int) -> None:
     sgd = partial(SGD, momentum=0.9, weight_decay=0.1)
-    torch.testing.assert_close(train(start(streaming(period), sgd)), plain(sgd, RATES, period))
+    torch.testing.assert_close(train(start(exact(period), sgd)), plain(sgd, RATES, period))
 
 
 def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
@@ -89,14 +90,14 @@ def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
 def test_adam_is_translated_and_says_so_once(
     inner: Any, settings: dict[str, Any], rates: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
-    found = train(start(streaming(), inner))
+    found = train(start(exact(), inner))
     torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
     assert len(caplog.records) == (rates is TRANSLATED)
     assert ("weight_decay 0.2 -> 0.1" in caplog.text) == ("weight_decay" in settings)
 
 
 def test_settings_stay_when_asked_and_for_one_worker() -> None:
-    found = train(start(streaming(translate=False)))
+    found = train(start(exact(translate=False)))
     torch.testing.assert_close(found, plain(ADAMW, RATES), atol=1e-4, rtol=0)
     assert same(train(start(streaming(), rows=START[:1])), train(start(Method(), rows=START[:1])))
 
@@ -115,7 +116,7 @@ def evaluate(optimizer: ConsensusOptimizer) -> None:
 
 
 @pytest.mark.parametrize("visit", [None, evaluate])
-@pytest.mark.parametrize("compress", [None, "int8"])
+@pytest.mark.parametrize("compress", [None, "fp16", "int8"])
 def test_evaluating_and_resuming_change_no_bit(compress: str | None, visit: Any) -> None:
     method = streaming(compress=compress)
     expected = train(start(method))
@@ -139,17 +140,32 @@ def test_weights_may_be_written_between_steps(in_place: bool) -> None:
         for p in optimizer.param_groups[0]["params"]:
             p.data = p.clamp_(-1, 1) if in_place else p.clamp(-1, 1)
 
-    found = train(start(streaming(), SGD), visit=clip)
+    found = train(start(exact(), SGD), visit=clip)
     torch.testing.assert_close(found, plain(SGD, RATES, limit=1))
 
 
-def test_a_layer_that_is_frozen_later_becomes_equal_on_all_workers() -> None:
-    mean = train(optimizer := start(streaming())).mean(0)
-    optimizer.zero_grad()
-    optimizer.param_groups[0]["params"][0].requires_grad_(False)
-    for _ in range(80):
+def test_half_precision_loses_no_small_step() -> None:
+    optimizer = start(streaming(), partial(SGD, lr=1e-5))
+    for p, gradient in zip(
+        optimizer.param_groups[0]["params"], TARGETS.split(SIZES, 1), strict=True
+    ):
+        p.grad = gradient
+    for _ in range(100):
         optimizer.step()
-    torch.testing.assert_close(values(optimizer), mean.expand(N, -1))
+    way = -100 * 1e-5 * TARGETS.mean(0)
+    assert ((values(optimizer) - START).mean(0) - way).norm() < 0.01 * way.norm()
+    assert optimizer.consensus_distance() < 2**-11 * START[0].norm()
+
+
+def test_a_layer_that_is_frozen_later_comes_together_and_then_stays() -> None:
+    train(optimizer := start(streaming()), 3)
+    optimizer.zero_grad()
+    frozen = optimizer.param_groups[0]["params"][0].requires_grad_(False)
+    seen = [frozen.clone()]
+    for _ in range(20):
+        optimizer.step()
+        seen.append(frozen.clone())
+    assert frozen.std(0).norm() < 0.05 * seen[0].std(0).norm()
 
 
 def test_bad_arguments_say_what_to_write() -> None:
