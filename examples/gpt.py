@@ -44,12 +44,17 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("text", type=Path, nargs="+", help="files")
     parser.add_argument("--method", choices=METHODS, default="local_sgd", help="how to average")
-    parser.add_argument("--period", type=int, default=4, help="steps between rounds")
+    parser.add_argument(
+        "--period", type=int, help="steps between averages: 2 for streaming, else 4"
+    )
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--lr", type=float, default=2e-3, help="highest learning rate of AdamW")
     parser.add_argument("--batch-size", type=int, default=16, help="pieces of a worker in a step")
     parser.add_argument("--context", type=int, default=64, help="bytes of a piece")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.period is None:
+        options.period = 2 if options.method == "streaming" else 4
+    return options
 
 
 def connect() -> tuple[torch.device, int]:

@@ -42,7 +42,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("data", type=Path, help="folder with train/CLASS/ and val/CLASS/")
     parser.add_argument("--recipe", choices=RECIPES, default="resnet50", help="hyperparameters")
     parser.add_argument("--method", choices=METHODS, default="local_sgd", help="how to average")
-    parser.add_argument("--period", type=int, default=4, help="steps between rounds")
+    parser.add_argument(
+        "--period", type=int, help="steps between averages: 2 for streaming, else 4"
+    )
     parser.add_argument("--replica-size", type=int, help="ranks that are one worker, say 8 GPUs")
     parser.add_argument("--batch-size", type=int, default=128, help="images of a rank in a step")
     parser.add_argument("--checkpoints", default="runs/imagenet", help="saved to, resumed from")
@@ -50,7 +52,10 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--model", help="another model of torchvision")
     parser.add_argument("--size", type=int, help="side of all images, in place of the recipe's")
     parser.add_argument("--epochs", type=int, help="in place of the recipe's")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.period is None:
+        options.period = 2 if options.method == "streaming" else 4
+    return options
 
 
 def choose(options: argparse.Namespace) -> Recipe:
