@@ -25,13 +25,14 @@ from consensus_opt.optimizer.arguments import (
     warn_of_sync_batch_norm,
 )
 from consensus_opt.optimizer.collectives import Collectives
-from consensus_opt.optimizer.grad_scaler import ScaledStep
+from consensus_opt.optimizer.grad_scaler import PlainStep
 from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.mean_model import MeanModel
 from consensus_opt.optimizer.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
 from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
 from consensus_opt.rounds.inventory import Inventory
 from consensus_opt.rounds.rounds import Rounds
@@ -62,6 +63,7 @@ class ConsensusOptimizer(Collectives):
             gradients, except among the ranks of one worker.
         replica_size: Number of ranks that are one worker, for example the GPUs of a machine:
             ``model``, in DistributedDataParallel, averages gradients among them. 1 if not given.
+            With NCCL set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
         transport: How to reach the other workers; found from what is initialised if not given.
         shards: How to reach the ranks that hold the other pieces of this replica, where it is
             sharded; ``transport`` then reaches the same piece of the other replicas.
@@ -77,7 +79,6 @@ class ConsensusOptimizer(Collectives):
             trained: ``model``, and what you append, such as an exponential moving average of it
             (the mean of the workers' averages is the average of their mean). Append on all ranks:
             before the first step, ``broadcast`` gives the module rank 0's values.
-        workers, mean_model: For modules of this package.
 
     Raises:
         TypeError: If an argument is of the wrong kind.
@@ -247,7 +248,7 @@ class ConsensusOptimizer(Collectives):
 
         The inner optimizer gets the arguments, usually a closure, and its result is returned. Under
         ``torch.amp.GradScaler`` an overflow skips the inner step on this rank only; the round
-        happens all the same, because the other ranks are in it (contract C4).
+        happens all the same, because the other ranks are in it.
 
         Raises:
             RuntimeError: If called inside ``averaged()``, or between ``eval()`` and ``train()``.
@@ -262,14 +263,14 @@ class ConsensusOptimizer(Collectives):
             return self._inner.step(*arguments, **keywords)
         self.mean_model.check_absent("step()")
         step = self._begin_step(bool(arguments or keywords))
-        loss = step.run(arguments, keywords)
+        loss = step.update(*arguments, **keywords)
         if loss is not None:
             self.report_loss(loss)
         self._rounds.after_update(step)
         return loss
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _begin_step(self, has_closure: bool) -> ScaledStep:
+    def _begin_step(self, has_closure: bool) -> Step:
         """Do all that comes before the inner optimizer's update."""
         has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         if has_gpu and torch.cuda.is_current_stream_capturing():
@@ -282,9 +283,8 @@ class ConsensusOptimizer(Collectives):
         if self._rounds.context.join == "stop":
             stop_with_others(self._rounds)
         self._overwritten.values.clear()
-        self._last = step = self._scaled or ScaledStep(self, self._inner)
-        # A closure makes gradients in the inner step, and a fused optimizer unscales them there.
-        step.has_gradients = not has_closure and step.scale is None
+        vars(self)["_last"] = step = self._scaled or PlainStep(self._inner.step)
+        step.has_gradients &= not has_closure  # which makes them in the inner step
         self._rounds.before_update(step)
         return step
 

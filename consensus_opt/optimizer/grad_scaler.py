@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
+from weakref import ref
 
 import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
 from consensus_opt.rounds.callers import find_caller
+
+
+@dataclass
+class PlainStep:
+    """A step without a scaler: the inner ``update`` as it is."""
+
+    update: Callable[..., Any]
+    has_gradients: bool = True
+    is_applied: bool = True
 
 
 class ScaledStep:
@@ -22,27 +33,27 @@ class ScaledStep:
     user's step hooks see them, unless the inner optimizer does so itself (fused ones do).
 
     Attributes:
-        found_inf: Not 0 after an overflow; None without a scaler.
+        found_inf: Not 0 after an overflow.
         scale: The factor that is still in the gradients, or None.
         has_gradients: Whether gradients are final before the inner step.
-        update: The inner step.
     """
 
-    has_gradients = False
-
     def __init__(self, wrapper: Any, inner: Any) -> None:
-        self._inner, self.update = inner, inner.step
+        self._inner = inner
+        self.update: Callable[..., Any] = self._update
         self.found_inf: Tensor | int | None = getattr(wrapper, "found_inf", None)
         scale: Tensor | None = getattr(wrapper, "grad_scale", None)
         self.scale = None if scale is None or _is_unscaled(id(inner)) else scale
         self._unscales = getattr(inner, "_step_supports_amp_scaling", False)
+        self._unscale({id(p): p for g in wrapper.param_groups for p in g["params"]}.values())
+        self.has_gradients = self.scale is None
 
     @cached_property
     def is_applied(self) -> bool:
         """Whether the step changes parameters. On a GPU the host waits to know it, once."""
         return not self.found_inf  # None, a tensor, or 0 where no parameter had a gradient
 
-    def unscale(self, parameters: Sequence[Tensor]) -> None:
+    def _unscale(self, parameters: Iterable[Tensor]) -> None:
         """Divide gradients by the factor, as GradScaler's ``unscale_`` does."""
         if self.scale is None or self._unscales or not self.is_applied:
             return
@@ -53,15 +64,15 @@ class ScaledStep:
             torch._foreach_mul_(here, inverse.to(device))
         self.scale = None
 
-    def run(self, arguments: Any, keywords: Any) -> Any:
+    def _update(self, /, *arguments: Any, **keywords: Any) -> Any:
         """Take the inner step, or skip it after an overflow."""
         if self.found_inf is not None and self._unscales:
             self._inner.grad_scale, self._inner.found_inf = self.scale, self.found_inf
             try:
-                return self.update(*arguments, **keywords)
+                return self._inner.step(*arguments, **keywords)
             finally:
                 forget(self._inner)
-        return self.update(*arguments, **keywords) if self.is_applied else None
+        return self._inner.step(*arguments, **keywords) if self.is_applied else None
 
 
 def forget(optimizer: Any) -> None:
@@ -73,12 +84,17 @@ def forget(optimizer: Any) -> None:
 def refuse_inner_steps(wrapper: Any, inner: Any) -> None:
     """Let the inner optimizer refuse a scaler that has unscaled gradients by way of the wrapper."""
     with suppress(AttributeError):  # not every optimizer has hooks
-        inner.register_step_pre_hook(partial(_refuse, id(wrapper)))
+        inner.register_step_pre_hook(partial(_refuse, ref(wrapper)))
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _refuse(wrapper: int, inner: Any, *_: Any) -> None:
-    if _is_unscaled(wrapper, stepping=inner):
+def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
+    wrapper = found()
+    if (
+        wrapper is not None
+        and not wrapper._is_stepping
+        and _is_unscaled(id(wrapper), stepping=inner)
+    ):
         raise RuntimeError(
             "scaler.unscale_() was given the ConsensusOptimizer, and scaler.step() the optimizer "
             "inside it: gradients would be divided twice, and no round would come; write "

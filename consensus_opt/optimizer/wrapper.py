@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.optimizer.grad_scaler import ScaledStep, forget, refuse_inner_steps
+from consensus_opt.rounds.extensions.extension import Step
 
 _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
 
@@ -28,25 +29,29 @@ class Wrapper(torch.optim.Optimizer):
             if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
                 delattr(self, name)
         self._inner = optimizer
+        self._is_stepping = False
         self._scaled: ScaledStep | None = None
-        self._last: ScaledStep | None = None
-        self.register_step_pre_hook(_unscale)
+        self._last: Step | None = None
         refuse_inner_steps(self, optimizer)
 
     @staticmethod
     def profile_hook_step(func: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap ``step`` outside of its hooks: whatever raises, no loss scale stays (C12)."""
+        """Wrap ``step`` and its hooks: they see unscaled gradients, and leave no scale (C12)."""
         hooked = torch.optim.Optimizer.profile_hook_step(func)
 
         @wraps(func)
         def step(self: Wrapper, *arguments: Any, **keywords: Any) -> Any:
+            own = vars(self)
             try:
+                own["_is_stepping"] = True
+                if "found_inf" in own and own["_scaled"] is None:  # subclasses come here twice
+                    own["_scaled"] = ScaledStep(self, self._inner)
                 return hooked(self, *arguments, **keywords)
             except BaseException:
                 forget(self)
                 raise
             finally:
-                vars(self)["_scaled"] = None
+                own.update(_scaled=None, _is_stepping=False)
 
         return step
 
@@ -95,11 +100,3 @@ class Wrapper(torch.optim.Optimizer):
             setattr(self._inner, name, value)
         else:
             super().__setattr__(name, value)
-
-
-def _unscale(optimizer: Wrapper, *_: Any) -> None:
-    """Unscale gradients before the user's hooks see them, as GradScaler would itself."""
-    if optimizer._scaled is None and vars(optimizer).get("grad_scale") is not None:
-        optimizer._scaled = ScaledStep(optimizer, optimizer.inner)
-        held = {id(p): p for group in optimizer.param_groups for p in group["params"]}
-        optimizer._scaled.unscale(list(held.values()))

@@ -176,6 +176,8 @@ class PartFlight(CompressedFlight):
     def check_unchanged(self) -> None:
         """Allow all writes: none is overwritten."""
 
+    accept_writes = check_unchanged
+
     @contextmanager
     def applying(self) -> Iterator[Buckets]:
         parameters = self._current()
