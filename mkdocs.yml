@@ -16,6 +16,7 @@ nav:
       - Your training loop: training-loop.md
       - Checkpoints and evaluation: checkpoints.md
       - Large models: large-models.md
+      - Machines that come and go: elastic.md
       - Watch a run: watching.md
       - Troubleshooting: troubleshooting.md
   - Methods:

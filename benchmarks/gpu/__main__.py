@@ -13,12 +13,14 @@ import json
 import os
 import sys
 import tempfile
+import threading
 import time
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any, NoReturn
 
 import torch
@@ -33,6 +35,8 @@ from benchmarks.common.measuring import among_ranks, command_line, medians, writ
 from benchmarks.parity.runs import METHODS, against_stacked
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
+from consensus_opt.integrations import STORE
+from consensus_opt.integrations.elastic import store
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
 TIME = 480.0
@@ -114,6 +118,31 @@ def dead_rank(worker: Worker) -> Findings:
     return {"seconds": time.perf_counter() - begun, "message": str(raised)}
 
 
+def elastic(worker: Worker) -> Findings:
+    """Let each rank be a machine of an elastic job; the last one dies with a round in flight."""
+    bound: SimpleQueue[store.Address] = SimpleQueue()
+    if worker.first:
+        arguments = store.Address.parse(":0"), store.Settings(worker.size, 5.0, True), bound.put
+        threading.Thread(target=store.serve, args=arguments, daemon=True).start()
+    port = worker.transport.gather(torch.tensor([bound.get().port if worker.first else 0]))[0]
+    torch.distributed.destroy_process_group()
+    os.environ.update({STORE: f":{int(port)}", "RANK": "0", "WORLD_SIZE": "1"})
+    model, method = Odd().to(worker.device), co.gossip_sgd("ring", 2, overlap=True)
+    optimizer = co.ConsensusOptimizer(SGD(model.parameters(), lr=0.01), method, model=model)
+    for step in optimizer.steps(16):
+        if step == 7 and worker.rank == worker.size - 1:
+            os._exit(0)
+        optimizer.zero_grad()
+        model(torch.randn(16, 33, device=worker.device)).square().mean().backward()
+        optimizer.step()
+    optimizer.synchronize()
+    found = {"machines": optimizer.transport.size, "rounds": optimizer.rounds}
+    assert found == {"machines": worker.size - 1, "rounds": 7}, found
+    assert optimizer.consensus_distance() < 1e-5
+    time.sleep(worker.first)  # the others may need its store for their last vote
+    return found
+
+
 def waits(worker: Worker) -> Findings:
     """Count how often a step lets the host wait for the GPU: without a round, and with one."""
     if worker.device.type == "cpu":
@@ -189,7 +218,7 @@ def cost(worker: Worker) -> Findings:
     return rounds_runs.measure(9, worker.device)
 
 
-_CHECKS = (methods, replicas, compiled, dead_rank, waits, overlap, cost)
+_CHECKS = (methods, replicas, compiled, dead_rank, elastic, waits, overlap, cost)
 CHECKS = {each.__name__: each for each in _CHECKS}
 """What ranks do together; rank 0 returns what it found."""
 ENGINES = {

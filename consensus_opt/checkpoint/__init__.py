@@ -22,6 +22,7 @@ import copy
 import os
 import warnings
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,12 @@ def save(
         RuntimeError: On every rank, if one could not write; chained to its own error on that rank.
     """
     _check(optimizer, "save")
+    return optimizer.workers.atomically(partial(_save, folder, model, optimizer, extra))
+
+
+def _save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, extra: Any) -> Path:
+    if optimizer.workers.is_left_out:
+        return _place(folder, optimizer.clock)
     transport, others = optimizer.connect(), _others(model, optimizer)
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
@@ -104,6 +111,12 @@ def load(
         RuntimeError: On every rank, if one could not read; chained to its own error on that rank.
     """
     _check(optimizer, "load")
+    return optimizer.workers.atomically(partial(_load, folder, model, optimizer, step))
+
+
+def _load(
+    folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None
+) -> Any:
     transport = optimizer.connect()
     state, (number, files) = _find(folder, step, transport), _file(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
@@ -154,11 +167,15 @@ def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer)
         ValueError: If replicas are sharded.
     """
     _check(optimizer, "save_mean")
-    path, transport = Path(path), optimizer.connect()
+    optimizer.workers.atomically(partial(_save_mean, Path(path), model, optimizer))
+
+
+def _save_mean(path: Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
+    transport = optimizer.connect()
     with optimizer.averaged():
         mean = optimizer.mean_model.state_dict_of(model)
         with raise_on_all_ranks(transport, f"write {path}"):
-            if transport.rank == 0:
+            if transport.rank == 0 and not optimizer.workers.is_left_out:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 write(path, mean)
 

@@ -1,4 +1,4 @@
-"""The ``consensus-opt`` command: checks a cluster, plans a run, examines an installation.
+"""The ``consensus-opt`` command: checks a cluster or an installation, plans a run, holds a store.
 
 What is refused is said in one line, with exit status 2.
 """
@@ -12,6 +12,7 @@ import click
 from consensus_opt import __version__
 from consensus_opt.cli import doctor, units
 from consensus_opt.cli.cluster_commands import show_check, show_plan
+from consensus_opt.errors import positive
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -38,6 +39,26 @@ def command() -> None:
 
 command.add_command(show_check)
 command.add_command(show_plan)
+
+
+@command.command("store")
+@click.argument("address", default="127.0.0.1:29511")
+@click.option(
+    "--machines", type=click.IntRange(1), default=1, show_default=True, help="To start a job with."
+)
+@click.option("--silence", default="5s", show_default=True, help="Until a machine counts as dead.")
+def hold_store(address: str, machines: int, silence: str) -> None:
+    """Hold the store in which the machines of one elastic job find each other.
+
+    It listens on ADDRESS alone, 127.0.0.1:29511 if none is given, and has no password.
+    """
+    from consensus_opt.integrations.elastic import store
+
+    store.serve(
+        store.Address.parse(address),
+        store.Settings(machines, positive(units.duration(silence), "--silence", "--silence 5s")),
+        lambda bound: click.echo(f"start each machine with CONSENSUS_OPT_STORE={bound}"),
+    )
 
 
 @command.command("doctor")

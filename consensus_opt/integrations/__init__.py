@@ -5,6 +5,7 @@ Here is what ``transport=None`` means: :func:`find_transport`.
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from typing import NamedTuple, NoReturn
@@ -13,8 +14,13 @@ import torch.distributed as dist
 from torch import nn
 
 from consensus_opt.integrations.environment import Place, place, warn_of_idle_tasks
+from consensus_opt.methods import Method
+from consensus_opt.rounds.inventory import Inventory
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports import SoloTransport, Transport
 
+STORE = "CONSENSUS_OPT_STORE"
+"""The environment variable that makes a job elastic: the address of its store."""
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"
 
 
@@ -32,6 +38,15 @@ class Candidate(NamedTuple):
         adapter = import_module(f"consensus_opt.integrations.{self.module}")
         transport: Transport = getattr(adapter, self.transport)(timeout=timeout)
         return transport
+
+
+def find_rounds(inventory: Inventory, method: Method) -> Rounds:
+    """Return the rounds of an elastic job where the environment names a store, else plain ones."""
+    if not (address := os.environ.get(STORE)):
+        return Rounds(inventory, method)
+    from consensus_opt.integrations.elastic.rounds import ElasticRounds
+
+    return ElasticRounds(inventory, method, address)
 
 
 def find_transport(

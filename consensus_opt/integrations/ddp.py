@@ -88,6 +88,12 @@ def between_workers(
     return HierarchicalTransport(TorchTransport(inside, timeout), TorchTransport(across, timeout))
 
 
+def averages_over_all(model: nn.Module) -> bool:
+    """Tell whether the model has a DDP that averages gradients over all ranks."""
+    sizes = [ddp.process_group.size() for ddp in _find(model) if ddp not in _RANKS]
+    return bool(sizes) and dist.get_world_size() in sizes
+
+
 def _find(model: nn.Module) -> dict[DDP, Any]:
     """Return each DDP in a model, with the module that ``replicate()`` made it for, or None."""
     composable = sys.modules.get("torch.distributed._composable.replicate")

@@ -71,12 +71,17 @@ def release(group: Any, pid: int) -> None:
 
 def abort(group: Any) -> None:
     """Close a group without waiting for its other ranks."""
-    if not _ABORTS_GLOO:  # gloo closes all connections when a receive times out
-        for peer in set(range(group.size())) - {group.rank()}:
-            with suppress(RuntimeError):
-                group.recv([torch.empty(1, device="cpu")], peer, 1).wait(timedelta(milliseconds=1))
+    if not _ABORTS_GLOO:
+        disconnect(group)
     if _ABORTS_GLOO or "nccl" in dist.get_backend_config(group):
         _TORCH._abort_process_group(group)  # destroy_process_group() warns, of hooks
+
+
+def disconnect(group: Any) -> None:
+    """Close the connections of a gloo group, which gloo does when a receive times out."""
+    for peer in set(range(group.size())) - {group.rank()}:
+        with suppress(RuntimeError):
+            group.recv([torch.empty(1, device="cpu")], peer, 1).wait(timedelta(milliseconds=1))
 
 
 def _assemble(store: Any, ranks: Sequence[int], timeout: float) -> None:

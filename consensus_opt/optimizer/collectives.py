@@ -6,6 +6,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 from torch import Tensor
 
@@ -13,13 +14,14 @@ from consensus_opt.optimizer import means
 from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.optimizer.join import answer_others, joined
 from consensus_opt.optimizer.mean_model import MeanModel
+from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.transport import Transport
 
 
 class Collectives(Wrapper):
-    """The mean model, means of numbers, exact distances, and ``join()``."""
+    """The loop, the mean model, means of numbers, exact distances, and ``join()``."""
 
     mean_model: MeanModel
     _rounds: Rounds
@@ -27,6 +29,34 @@ class Collectives(Wrapper):
     @abstractmethod
     def connect(self) -> Transport:
         """Find the other workers, where they are not known."""
+
+    def steps(
+        self, stop: int, *stateful: Any, by_time: bool | float = False, every: int | None = None
+    ) -> Iterator[int]:
+        """Yield the clock before each step, until it is ``stop``: the loop of the whole training.
+
+        ::
+
+            for step in optimizer.steps(total_steps, scheduler):
+
+        In an ordinary job this is ``range(optimizer.clock, stop)``. Where ``CONSENSUS_OPT_STORE``
+        is set, the machine starts or joins an elastic job here, and admits others between steps.
+
+        Args:
+            stop: The clock at which training ends.
+            *stateful: Schedulers, a ``GradScaler``, and whatever else has a ``state_dict()`` that a
+                machine needs when it joins.
+            by_time: True ends a period when the fastest worker has taken its steps, and a number
+                after about so many seconds at the latest. A slower worker skips steps; its clock,
+                and the schedulers that the loop advances in each step, count them all the same.
+            every: With ``by_time``, no worker skips the step before or after a multiple of this
+                number, as none does around a round: evaluate and save there.
+
+        Raises:
+            RankMismatchError: If the elastic job has another name, model or method.
+            PeerError: If that job has ended, or its store does not answer in time.
+        """
+        return steps(self._rounds, self, stop, stateful, by_time, every)
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
@@ -79,7 +109,7 @@ class Collectives(Wrapper):
         rate, the same on all ranks; a decision to stop early is one too.
         """
         self.connect()
-        return means.of_number(self._rounds, value)
+        return self._rounds.atomically(lambda: means.of_number(self._rounds, value))
 
     def ensemble(self, outputs: Tensor) -> Tensor:
         """Return the mean over the workers of what their own models say; a collective call.
@@ -95,12 +125,12 @@ class Collectives(Wrapper):
         """
         self.connect()
         self.mean_model.check_absent("ensemble()")
-        return means.of_outputs(self._rounds, outputs)
+        return self._rounds.atomically(lambda: means.of_outputs(self._rounds, outputs))
 
     def consensus_distance(self) -> float:
         """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
         self.connect()
-        return math.hypot(*self.mean_model.distances().values())
+        return math.hypot(*self._rounds.atomically(self.mean_model.distances).values())
 
     def consensus_distances(self) -> dict[str, float]:
         """Return Xi of each parameter by its name, exactly; a collective call.
@@ -116,7 +146,7 @@ class Collectives(Wrapper):
         for model in self.mean_model.models[:1]:
             names |= {id(p): name for name, p in model.named_parameters()}
         self.connect()
-        found = self.mean_model.distances()
+        found = self._rounds.atomically(self.mean_model.distances)
         return {name: found[key] for key, name in names.items() if key in found}
 
     @contextmanager

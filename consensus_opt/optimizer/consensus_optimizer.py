@@ -112,7 +112,7 @@ class ConsensusOptimizer(Collectives):
         check_kinds(optimizer, method, model, transport, shards, replica_size)
         if method.state == "quasi_global":
             check_momentum(optimizer.param_groups)
-        self._hold(optimizer, method, [] if model is None else [model], engine)
+        self._hold(optimizer, method, [] if model is None else [model], engine or Engine(optimizer))
         if total_steps is not None:
             self.total_steps = total_steps
         self._timeout, self._replica_size = seconds(timeout), replica_size
@@ -134,9 +134,12 @@ class ConsensusOptimizer(Collectives):
     def _hold(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
+        from consensus_opt.integrations import find_rounds  # adapters build on the core
+
         self._wrap(optimizer)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
-        self._rounds = Rounds(inventory, method)
+        is_copy = engine is None  # and so no member of an elastic job
+        self._rounds = Rounds(inventory, method) if is_copy else find_rounds(inventory, method)
         self._is_connected, self._pieces, self._overwritten = False, 1, Overwritten()
         vars(self).update(
             workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
@@ -187,8 +190,7 @@ class ConsensusOptimizer(Collectives):
         """
         self._connect(transport, shards)
         if self.transport.drain is not None:  # the caller's messages would meet those in flight
-            with self._rounds.context.guard.hold():
-                pass
+            self._rounds.drain()
         return self.transport
 
     def _connect(self, transport: Transport | None = None, shards: Transport | None = None) -> None:
@@ -208,9 +210,10 @@ class ConsensusOptimizer(Collectives):
             self._connect(self._find_transport())
 
     def _find_transport(self) -> Transport:
-        # Adapters build on the core; here, once, the core asks for one.
         from consensus_opt.integrations import find_transport
 
+        if own := self._rounds.find_transport(self._timeout, self._replica_size):
+            return own
         return find_transport(self._timeout, next(iter(self.models), None), self._replica_size)
 
     @property

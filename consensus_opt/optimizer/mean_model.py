@@ -8,7 +8,7 @@ alone elsewhere, so that a frozen base is never sent.
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from itertools import chain, compress
 from typing import Any
@@ -78,8 +78,13 @@ class MeanModel:
         """
         if buffers == "average" == self.in_place:
             return  # another mean would round anew
-        self._open(Call.AVERAGED, buffers)
-        self._enter(buffers, stack, warns)
+        own = stack.enter_context(ExitStack())
+
+        def put() -> None:
+            self._open(Call.AVERAGED, buffers)
+            self._enter(buffers, own, warns)
+
+        self._rounds.atomically(put, lambda: own.close)
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes, context = Modes(self.models), self._rounds.context
@@ -104,8 +109,18 @@ class MeanModel:
 
     def synchronize(self, buffers: Buffers) -> None:
         self.check_absent("synchronize()")
-        self._open(Call.SYNCHRONIZE, buffers)
-        self._replace(buffers)
+
+        def replace() -> None:
+            self._open(Call.SYNCHRONIZE, buffers)
+            self._replace(buffers)
+
+        self._rounds.atomically(replace, self._keep_own)
+
+    def _keep_own(self) -> Callable[[], None]:
+        """Copy what ``synchronize()`` overwrites, and return what restores it."""
+        if self._rounds.context.method.delay:
+            self._rounds.apply_flight()
+        return Snapshot(self.models, [*self._trained(), *self._untrained().values()]).restore
 
     def distances(self) -> dict[int, float]:
         """Return the exact consensus distance of each parameter, by its ``id``."""

@@ -8,6 +8,7 @@ from weakref import WeakMethod
 
 from torch import nn
 
+from consensus_opt.rounds.fixed_workers import Result
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
 
@@ -53,8 +54,12 @@ class Workers:
     def __getattr__(self, name: str) -> Any:
         context, state = self._rounds.context, self._rounds.state
         known = {"size": state.workers, "rank": state.worker, "pieces": context.shards.size}
-        known |= state._asdict()
+        known |= state._asdict() | {"is_left_out": self._rounds.is_left_out}
         return known[name] if name in known else getattr(context, name)
+
+    def atomically(self, call: Callable[[], Result]) -> Result:
+        """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
+        return self._rounds.atomically(call)
 
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""

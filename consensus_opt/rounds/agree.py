@@ -99,7 +99,8 @@ def _neighbourhood(context: Context, state: State) -> MixingMatrix | None:
     if matrices is None or context.join is not None or context.shards.size > 1:
         return None
     needs_all = method.timing.uses_lr or method.force != Force() or method.state == "average"
-    return None if needs_all else matrices[0]
+    is_by_time = context.diagnostics.pace.given is not None
+    return None if needs_all or is_by_time else matrices[0]
 
 
 def _compare_workers(context: Context, own: Header, parts: Participants, beside: str) -> Agreement:

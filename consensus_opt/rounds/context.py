@@ -46,6 +46,7 @@ class Context:
         join: What to do once a worker runs out of data, "continue" or "stop"; None: none may.
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         whole: Names of plain tensors that all pieces of the replica hold whole.
+        is_elastic: Whether workers come and go; a single one then has rounds too.
     """
 
     engine: Engine
@@ -59,6 +60,7 @@ class Context:
     join: str | None = None
     order: Mapping[str, int] = field(default_factory=dict)
     whole: Sequence[str] = ()
+    is_elastic: bool = False
     _cache: dict[object, Participants] = field(default_factory=dict, init=False)
 
     def trained(self, moved: Container[int]) -> list[Tensor]:

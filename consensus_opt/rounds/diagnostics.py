@@ -69,7 +69,8 @@ class Diagnostics:
         }
         if not peers:
             return
-        if rank == 0 and self.paces and (text := self._slow.find(self.paces)):
+        waits = self.pace.given is None
+        if rank == 0 and waits and self.paces and (text := self._slow.find(self.paces)):
             warnings.warn(text, stacklevel=2)
         samples = {own.sample, *(other.sample for other in peers.values())}
         if samples != {0}:  # a rank has moved

@@ -11,9 +11,13 @@ class Pace:
     """Measures this process's time per step, without what it waits for others.
 
     On a GPU, events measure it, and are read a round later, so that the host does not wait.
+
+    Attributes:
+        given: The seconds that a loop by time has measured itself; None outside of such a loop.
     """
 
     def __init__(self) -> None:
+        self.given: float | None = None
         self._begun: tuple[float, int, torch.device] | None = None
         self._events: list[tuple[torch.cuda.Event, int]] = []
 
@@ -25,8 +29,8 @@ class Pace:
 
     def take(self, clock: int) -> float:
         """Return the seconds per step since then; 0 where they are not known."""
-        if self._begun is None:
-            return 0.0
+        if self.given is not None or self._begun is None:
+            return self.given or 0.0
         if not self._events:
             return (time.perf_counter() - self._begun[0]) / max(1, clock - self._begun[1])
         self._events.append((_event(self._begun[2]), clock))

@@ -69,7 +69,7 @@ def is_due(context: Context, state: State) -> bool:
     timing = context.method.timing
     period = state.period.at(context.engine.lr()) if timing.uses_lr else state.period
     due = timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
-    return state.clock + 1 >= due and context.transport.size > 1
+    return state.clock + 1 >= due and (context.transport.size > 1 or context.is_elastic)
 
 
 def plan(context: Context, state: State, x: Buckets) -> Plan:

@@ -30,6 +30,7 @@ from consensus_opt.rounds.background import BackgroundFlight, flight_of
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import Agreement, Call, Description, describe
 from consensus_opt.rounds.inventory import Inventory, Named
@@ -45,7 +46,7 @@ from consensus_opt.transports.tensors import distinct
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 
-class Rounds:
+class Rounds(FixedWorkers):
     """The rounds of one worker, which is alone until :meth:`connect`.
 
     Attributes:
@@ -234,12 +235,16 @@ class Rounds:
         if due:
             self._run(self.state.clock, context.method.delay > 0 and context.join is None)
 
+    def skip_step(self) -> None:
+        """Count a step without a round, which faster workers take and this one does not."""
+        self._assign(clock=self.state.clock + 1)
+
     def _first_step(self) -> None:
         """Keep where the workers start from: until now a model may have been loaded."""
         context, method = self.context, self.context.method
         method.control.validate(context.total_steps)
         self._has_stepped, self._strays = True, strays.norms(context)
-        if method.keeps and context.transport.size > 1:
+        if method.keeps and (context.transport.size > 1 or context.is_elastic):
             x = context.participants(self.state.moved).x
             x.load()
             for name in method.keeps:
@@ -266,6 +271,11 @@ class Rounds:
             self._assign(loss=measured.with_step(self.state.loss, own))
 
     # ------------------------------------------------------------------ a round in flight
+
+    def drain(self) -> None:
+        """Wait for the messages of the background round."""
+        with self.context.guard.hold():
+            pass
 
     def apply_flight(self) -> None:
         """Apply the background round now, if there is one; a collective call."""
@@ -358,7 +368,8 @@ class Rounds:
         method.validate(transport.size)
         check_transport(transport, method.compress, hasattr(method.average, "topology"))
         self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
-        self._uses_gradients = method.uses_gradients and transport.size > 1
+        has_rounds = transport.size > 1 or self.context.is_elastic
+        self._uses_gradients = method.uses_gradients and has_rounds
         if restarted:
             self._reset_workers("the workers were restarted")
             self._assign(period=Period())

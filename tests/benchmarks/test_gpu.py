@@ -21,7 +21,7 @@ def test_checks_run_without_a_gpu_through_the_same_code(
     monkeypatch.setattr(gpu, "LIMIT", 200.0)
     file = tmp_path / "gpu.json"
     line = ["--device=cpu", f"--json={file}", "--checks", "methods", "dead_rank", "waits"]
-    assert gpu.main([*line, "--ranks=2"]) == 0
+    assert gpu.main([*line, "elastic", "--ranks=2"]) == 0
     found = json.loads(file.read_text())
     assert found["methods"]["largest difference, relative"]["ring gossip"] == 0
     assert "rank 1 does not answer" in found["dead_rank"]["message"]

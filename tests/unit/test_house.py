@@ -30,7 +30,7 @@ def test_there_are_only_these_rooms_beside_the_adapters() -> None:
 
 
 def test_each_room_uses_only_those_below_it() -> None:
-    """The one exception finds a transport for the user, when the optimizer is made."""
+    """The one exception finds rounds and a transport for the user, when the optimizer is made."""
     upward = []
     for path in HOUSE.rglob("*.py"):
         room = path.relative_to(HOUSE).parts[0].removesuffix(".py")
@@ -43,4 +43,4 @@ def test_each_room_uses_only_those_below_it() -> None:
                 used = node.module.split(".")[1]
                 below = used in ROOMS and ROOMS.index(used) >= ROOMS.index(room)
                 upward += [] if below else [(path.relative_to(HOUSE).as_posix(), node.module)]
-    assert upward == [("optimizer/consensus_optimizer.py", "consensus_opt.integrations")]
+    assert upward == 2 * [("optimizer/consensus_optimizer.py", "consensus_opt.integrations")]

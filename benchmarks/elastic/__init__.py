@@ -1,0 +1,1 @@
+"""Machines that come and go, and machines that differ: `python -m benchmarks.elastic`."""

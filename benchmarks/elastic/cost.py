@@ -1,0 +1,83 @@
+"""What an elastic job costs while nothing fails: time and memory, on two machines."""
+
+from __future__ import annotations
+
+import os
+import time
+from itertools import islice
+from statistics import median
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from benchmarks.elastic.faults import resources
+from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.training import PERIOD, Training, init_process_group
+from consensus_opt import ConsensusOptimizer, Method
+from consensus_opt.integrations import STORE
+from consensus_opt.integrations.elastic.store import Settings
+
+_TURNS, _BATCH = 80, 16
+_LAYERS, _WIDTH = 16, 2048
+
+
+def seconds(namespaces: list[str], method: Method) -> dict[str, float]:
+    """Time a few steps of each kind of job in turn, in the same processes; return medians."""
+    with Site(namespaces) as site:
+        site.start_store(2, Settings().silence)
+        for place in range(2):
+            site.start(_take_turns, method, place=place)
+        site.finish(600)
+        turns = [event["seconds"] for event in site.events("turn")]
+    return {
+        "ordinary step": median(ordinary for _, ordinary in turns) / PERIOD,
+        "time": median(elastic / ordinary for elastic, ordinary in turns),
+    }
+
+
+def _take_turns(machine: Machine, method: Method) -> None:
+    steps = _TURNS * PERIOD
+    elastic = Training(steps, machine.number, method, _BATCH)
+    del os.environ[STORE]
+    init_process_group(machine, 2)
+    both = elastic, Training(steps, machine.number, method, _BATCH)
+    loops = {each: each.optimizer.steps(steps, each.scheduler) for each in both}
+    for _ in range(_TURNS):
+        found = []
+        for training, loop in loops.items():
+            dist.barrier()
+            begun = time.perf_counter()
+            for _ in islice(loop, PERIOD):
+                training.step()
+            training.optimizer.connect()  # waits for a round in the background
+            found.append(time.perf_counter() - begun)
+        machine.say("turn", seconds=found)
+    dist.barrier()
+
+
+def copies(namespaces: list[str], method: Method) -> float:
+    """Return how much higher the peak of memory is, in copies of a model of 256 MB."""
+    peaks = []
+    for is_elastic in (True, False):
+        with Site(namespaces) as site:
+            if is_elastic:
+                site.start_store(2, Settings().silence)
+            for place in range(2):
+                site.start(_fill_memory, method, place=place)
+            site.finish(600)
+            peaks.append(max(event["peak"] for event in site.events("end")))
+    return (peaks[0] - peaks[1]) / (_LAYERS * _WIDTH**2 * 4 / 2**20)
+
+
+def _fill_memory(machine: Machine, method: Method) -> None:
+    if STORE not in os.environ:
+        init_process_group(machine, 2)
+    model = nn.ParameterList(torch.zeros(_WIDTH, _WIDTH) for _ in range(_LAYERS))
+    for parameter in model:
+        parameter.grad = torch.full_like(parameter, machine.number)
+    optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), method, model=model)
+    for _ in optimizer.steps(2 * PERIOD):
+        optimizer.step()
+    optimizer.mean_of(0)
+    machine.say("end", **resources())

@@ -1,0 +1,100 @@
+"""The script of each machine: the language model with local SGD, in an elastic or ordinary job."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.utils import parameters_to_vector
+
+from benchmarks.common.tasks import LANGUAGE_MODEL, loss
+from benchmarks.elastic.machines import Machine, Site
+from consensus_opt import ConsensusOptimizer, Method, local_sgd
+
+PERIOD, BATCH = 12, 8
+BANDWIDTH = 1e9 / 8
+
+
+class Training:
+    """Model, optimizer and schedule of one machine, which draws batches with its own seed."""
+
+    def __init__(
+        self,
+        steps: int,
+        seed: int,
+        method: Method | None = None,
+        batch: int = BATCH,
+        **options: Any,
+    ) -> None:
+        self.task = task = replace(LANGUAGE_MODEL, steps=steps, batch=batch)
+        torch.manual_seed(0)
+        self.model, self._generator = task.model(), torch.Generator().manual_seed(seed)
+        inner, method = task.optimizer(self.model.parameters()), method or local_sgd(PERIOD)
+        self.optimizer = ConsensusOptimizer(inner, method, model=self.model, **options)
+        self.scheduler = task.schedule(self.optimizer)
+        task.draw(1, self._generator)  # reads the text, for which nobody should wait later
+
+    def step(self, seconds: float = 0.0) -> None:
+        """Take a step whose gradients take at least so long, as if a GPU computed them."""
+        ready = time.monotonic() + seconds
+        x, y = self.task.draw(self.task.batch, self._generator)
+        self.optimizer.zero_grad()
+        loss(self.model(x), y).backward()
+        time.sleep(max(0.0, ready - time.monotonic()))
+        self.optimizer.step()
+        self.scheduler.step()
+
+    def bits(self) -> str:
+        """Return a hash of the parameters, and the learning rate."""
+        values = parameters_to_vector(self.model.parameters()).detach().numpy()
+        return f"{hashlib.sha1(values).hexdigest()} {self.optimizer.param_groups[0]['lr']}"
+
+    def report_loss(self, machine: Machine) -> None:
+        """Let one machine evaluate the mean model."""
+        with self.optimizer.averaged():
+            if self.optimizer.transport.rank == 0:
+                machine.say("loss", loss=self.task.held_out_loss(self.model))
+
+
+def init_process_group(machine: Machine, size: int) -> None:
+    """Connect the machines of an ordinary job."""
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
+    file = f"file://{machine.folder}/group"
+    dist.init_process_group("gloo", init_method=file, rank=machine.number, world_size=size)
+
+
+def ordinary(
+    namespaces: list[str],
+    steps: int,
+    seconds: list[float],
+    by_time: bool = False,
+    period: int = PERIOD,
+) -> dict[str, Any]:
+    """Train without a store, on machines whose steps take so many seconds."""
+    with Site(namespaces) as site:
+        for place in range(len(seconds)):
+            site.start(_train, steps, seconds, by_time, period, place=place)
+        site.finish(3600)
+        ends = sorted(site.events("end"), key=lambda event: event["machine"])
+        return {
+            "steps": [end["taken"] for end in ends],
+            "seconds": ends[0]["seconds"],
+            "loss": site.events("loss")[0]["loss"],
+        }
+
+
+def _train(machine: Machine, steps: int, seconds: list[float], by_time: bool, period: int) -> None:
+    init_process_group(machine, len(seconds))
+    training = Training(steps, machine.number, local_sgd(period))
+    taken, begun = 0, time.monotonic()
+    for _ in training.optimizer.steps(steps, training.scheduler, by_time=by_time):
+        training.step(seconds[machine.number])
+        taken += 1
+    machine.say("end", taken=taken, seconds=time.monotonic() - begun)
+    training.report_loss(machine)
+    dist.barrier()

@@ -1,0 +1,109 @@
+"""Sends the state of training to newcomers: JSON and the bytes of tensors, never a pickle."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.rounds.inventory import Inventory, Named
+from consensus_opt.transports.tensors import can_be_averaged, overwrite
+from consensus_opt.transports.transport import Transport
+
+_CONTAINERS = {kind.__name__: kind for kind in (Counter, dict, list, tuple, set, bytes)}
+_DTYPES = {str(each): each for each in vars(torch).values() if isinstance(each, torch.dtype)}
+
+
+def state_of(optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> dict[str, Any]:
+    """Return what a newcomer needs, without copying a tensor."""
+    tensors = _tensors(optimizer.workers.inventory)
+    return {
+        "tensors": tensors,
+        "trainable": {name for name, tensor in tensors.items() if tensor.requires_grad},
+        "order": dict(optimizer.workers.order),
+        "optimizer": optimizer.state_dict(),
+        "stateful": [each.state_dict() for each in stateful],
+    }
+
+
+@torch.no_grad()
+def load(state: dict[str, Any], optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> None:
+    """Go on from what :func:`state_of` returned on another machine."""
+    for each, own in zip(stateful, state["stateful"], strict=True):
+        each.load_state_dict(own)
+    optimizer.load_state_dict(state["optimizer"])
+    for name, tensor in _tensors(optimizer.workers.inventory).items():
+        values = state["tensors"].get(name)
+        if values is not None and values.shape == tensor.shape:  # other buffers are caches
+            overwrite(tensor, values)
+            tensor.requires_grad_(name in state["trainable"])
+    optimizer.train()  # a schedule-free optimizer was sent in its other mode
+
+
+def _tensors(inventory: Inventory) -> Named:
+    found = inventory.shared() | inventory.untrained() | inventory.buffers()
+    return {name: tensor for name, tensor in found.items() if can_be_averaged(tensor)}
+
+
+def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
+    """Return worker 0's state, on the CPU, where it is wanted; a collective call."""
+    tensors: list[Tensor] = []
+    text = json.dumps(encode(state, tensors) if transport.rank == 0 else None).encode()
+    length = torch.tensor([len(text)], device="cpu")
+    transport.broadcast(length)
+    outline = bytearray(text.ljust(int(length)))
+    transport.broadcast(torch.frombuffer(outline, dtype=torch.uint8))
+    sent = iter(tensors)
+
+    def transfer(dtype: str, shape: list[int]) -> Tensor:
+        values = torch.empty(shape, dtype=_DTYPES[dtype], device="cpu")
+        if transport.rank == 0:
+            values.copy_(next(sent))
+        if values.numel():
+            transport.broadcast(values.view(-1))
+        return values if is_wanted else values.new_empty(0)
+
+    return decode(json.loads(outline), transfer)
+
+
+def encode(value: Any, tensors: list[Tensor]) -> Any:
+    """Return the outline of a value for JSON, and append its tensors to the list."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value
+    if isinstance(value, np.ndarray):
+        return ["array", encode(torch.from_numpy(value.copy()), tensors)]
+    if isinstance(value, Tensor):
+        tensors.append(value.detach().to_dense())
+        return ["sparse" if value.is_sparse else "tensor", [str(value.dtype), list(value.shape)]]
+    for name, kind in _CONTAINERS.items():
+        if isinstance(value, kind):
+            items: Any = value.items() if isinstance(value, dict) else value
+            return [name, [encode(each, tensors) for each in items]]
+    raise TypeError(
+        f"a state_dict() holds a {type(value).__name__}, which cannot be sent to a machine that "
+        "joins; give steps() objects whose state is tensors, arrays, numbers, strings, and lists "
+        "and dicts of them"
+    )
+
+
+def decode(outline: Any, next_tensor: Callable[[str, list[int]], Tensor]) -> Any:
+    """Return the value of an outline, asking for its tensors in the order of :func:`encode`."""
+    if not isinstance(outline, list):
+        return outline
+    name, content = outline
+    if name in ("tensor", "sparse"):
+        tensor = next_tensor(*content)
+        return tensor.to_sparse(1) if name == "sparse" else tensor
+    if name == "array":
+        return decode(content, next_tensor).numpy()
+    kind: Any = _CONTAINERS[name]
+    items = [decode(each, next_tensor) for each in content]
+    return kind(dict(items) if issubclass(kind, dict) else items)

@@ -1,0 +1,177 @@
+"""Who is a member of the job: pure functions of what the store holds.
+
+Any machine may propose the next roster, and the store's ``compare_set`` lets one proposal win. A
+roster lists only machines that have asked for it and wait, so no member can miss one.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from typing import Any, Literal, NamedTuple
+
+Wish = Literal["join", "admit", "repair"]
+"""Why a machine asks for a roster: it is outside, it is between two steps, or a call failed."""
+
+
+class Progress(NamedTuple):
+    """How far a member is.
+
+    Attributes:
+        commits: Collective calls that all members have completed.
+        has_newcomers: Whether the last vote said that a machine waits to join.
+        in_flight: The step of the background round that is not committed yet; 0 if there is none.
+    """
+
+    commits: int = 0
+    has_newcomers: bool = False
+    in_flight: int = 0
+
+
+class Roster(NamedTuple):
+    """The members of the job, from one meeting to the next.
+
+    Attributes:
+        run: Random; the same in all rosters of one training.
+        fingerprint: Of the description that all members have.
+        number: Counts the rosters of the run, from 0.
+        key: Random; tells this roster from any other.
+        members: In the order of their ranks, each with the ticket of the request that is answered.
+        joining: The members that still need the state; None unless all met to admit some.
+        progress: Of the member that was furthest.
+    """
+
+    run: str
+    fingerprint: int
+    number: int
+    key: str
+    members: dict[str, int]
+    joining: list[str] | None = None
+    progress: Progress = Progress()
+
+
+class Record(NamedTuple):
+    """What a machine says of itself with each heartbeat.
+
+    Attributes:
+        fingerprint: Of its description.
+        clock: The step that it had loaded at its start.
+        beat: Counts heartbeats.
+        ticket: Counts its requests for a roster.
+        wish: That of its last request.
+        key: Of the last roster that it was in.
+        backup: The last roster that it saw, while the store has none.
+        progress: How far it is.
+        has_ended: Whether its loop has reached the last step.
+        has_left: Whether this is its last heartbeat.
+    """
+
+    fingerprint: int
+    clock: int
+    beat: int = 0
+    ticket: int = 0
+    wish: Wish = "join"
+    key: str = ""
+    backup: Roster | None = None
+    progress: Progress = Progress()
+    has_ended: bool = False
+    has_left: bool = False
+
+
+def read_roster(fields: Any) -> Roster | None:
+    """Return the roster that JSON has made a list of."""
+    return Roster(*fields)._replace(progress=Progress(*fields[-1])) if fields else None
+
+
+def read_record(fields: Any) -> Record:
+    """Return the record that JSON has made a list of."""
+    record = Record(*fields)
+    return record._replace(backup=read_roster(record.backup), progress=Progress(*record.progress))
+
+
+class View(NamedTuple):
+    """A roster, the records of all machines, and the names of those that have gone silent."""
+
+    roster: Roster
+    records: dict[str, Record]
+    silent: set[str]
+
+    def asking(self, *wishes: Wish) -> list[str]:
+        """Return the living machines with a request that the roster does not answer."""
+        return [
+            name
+            for name, record in self.records.items()
+            if record.ticket > self.roster.members.get(name, 0)
+            and (record.wish == "join" or record.key == self.roster.key)
+            and record.wish in wishes
+            and record.fingerprint == self.roster.fingerprint
+            and name not in self.silent
+        ]
+
+    def present(self) -> list[str]:
+        """Return the members that are alive, and do not take themselves for outsiders."""
+        absent = {*self.silent, *self.asking("join")}
+        return [name for name in self.roster.members if name in self.records.keys() - absent]
+
+    def holders(self) -> list[str]:
+        """Return the present members that have the state of training."""
+        is_handed_over = self.progress().commits > self.roster.progress.commits
+        return [n for n in self.present() if is_handed_over or n not in (self.roster.joining or ())]
+
+    def progress(self) -> Progress:
+        """Return that of the furthest member; a commit counts even if its witness has died."""
+        found = {n: r.progress for n, r in self.records.items() if r.key == self.roster.key}
+        waiting = sorted((found[name] for name in self.asking("admit", "repair")), reverse=True)
+        return max([*waiting, *found.values(), self.roster.progress], key=lambda p: p.commits)
+
+    def is_intact(self) -> bool:
+        """Tell whether a collective call of the members can complete."""
+        return len(self.present()) == len(self.roster.members) and not self.asking("repair")
+
+    def has_ended(self) -> bool:
+        """Tell whether a member has taken the last step, or all members have exited."""
+        found = [self.records[name] for name in self.roster.members if name in self.records]
+        return any(r.has_ended for r in found) or all(r.has_left for r in found)
+
+
+def first(living: dict[str, Record], machines: int) -> Roster | None:
+    """Return the roster of a new job, once enough machines wait and none knows a running job.
+
+    The commonest description is the job's, and rank 0 is the machine with the latest checkpoint.
+    """
+    waiting = {name: record for name, record in living.items() if record.ticket}
+    if len(waiting) < machines or any(record.key for record in living.values()):
+        return None
+    ((usual, _),) = Counter(record.fingerprint for record in waiting.values()).most_common(1)
+    ordered = sorted(waiting.items(), key=lambda each: -each[1].clock)
+    members = {name: record.ticket for name, record in ordered if record.fingerprint == usual}
+    return Roster(secrets.token_hex(8), usual, 0, secrets.token_hex(8), members)
+
+
+def restored(living: dict[str, Record], has_waited: bool) -> Roster | None:
+    """Return the roster for a restarted store: the latest, if at least half of it has come back.
+
+    Fewer may be machines that the others left out long ago.
+    """
+    backups = [record.backup for record in living.values() if record.backup]
+    if not backups:
+        return None
+    latest = max(backups, key=lambda roster: roster.number)
+    share = len(latest.members.keys() & living.keys()) / len(latest.members)
+    return latest if share >= (0.5 if has_waited else 1) else None
+
+
+def following(view: View, has_waited: bool) -> Roster | None:
+    """Return the next roster, once all living members ask for it or were waited for long enough."""
+    holders, asking = view.holders(), view.asking("admit", "repair")
+    staying = [name for name in holders if name in asking]
+    if not staying or not (has_waited or set(view.present()) <= set(asking)):
+        return None
+    joining = None if view.asking("repair") else view.asking("join")
+    return view.roster._replace(
+        number=view.roster.number + 1,
+        key=secrets.token_hex(8),
+        members={name: view.records[name].ticket for name in staying + (joining or [])},
+        joining=joining,
+        progress=view.progress(),
+    )

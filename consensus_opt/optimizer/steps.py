@@ -1,0 +1,118 @@
+"""The loop of ``optimizer.steps()``, in which a slow worker may skip steps.
+
+Rounds by time keep the common clock: every worker reaches each round at the same step, and a slow
+one gets there by leaving steps out. So methods, schedules and checkpoints need to know nothing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from statistics import median
+from typing import Any
+
+import torch
+
+from consensus_opt.errors import positive, whole
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+
+_EQUAL = 0.9
+"""Share of the steps from which a worker takes all: equal machines differ by that much."""
+
+
+def steps(
+    rounds: Rounds,
+    optimizer: Any,
+    stop: int,
+    stateful: Sequence[Any],
+    by_time: bool | float,
+    every: int | None,
+) -> Iterator[int]:
+    """Check the arguments of ``ConsensusOptimizer.steps``, and return its iterator."""
+    stop = whole(stop, "stop", "optimizer.steps(epochs * len(loader), scheduler)", minimum=0)
+    every = stop if every is None else whole(every, "every", "every=100")
+    for each in stateful:
+        if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
+            raise TypeError(
+                f"steps() was given a {type(each).__name__}, and takes objects with state_dict() "
+                "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
+            )
+    clocks = rounds.loop(optimizer, stop, stateful)
+    if by_time is False:
+        return clocks
+    seconds = None if by_time is True else positive(by_time, "by_time", "by_time=True, or seconds")
+    if getattr(timing := rounds.context.method.timing, "period", 4) < 4:
+        raise ValueError(
+            f"by_time lets slow workers skip steps between rounds, and the method has {timing}; "
+            "the period must be at least 4; write local_sgd(period=16) or diloco()"
+        )
+    return _ByTime(rounds, stateful, seconds, stop, every).loop(clocks)
+
+
+class _ByTime:
+    """Measures this worker's steps, and skips those for which a period has no time."""
+
+    def __init__(
+        self, rounds: Rounds, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
+    ) -> None:
+        self._rounds, self._seconds, self._stop, self._every = rounds, seconds, stop, every
+        # For each scheduler: steps in which the loop has advanced it, minus those in which not.
+        self._schedulers = {each: 0 for each in stateful if hasattr(each, "last_epoch")}
+        self._durations: deque[float] = deque(maxlen=15)
+        self._skipped: set[int] = set()
+        self._end = 0
+
+    def loop(self, clocks: Iterator[int]) -> Iterator[int]:
+        """Yield the steps that this worker takes."""
+        pace = self._rounds.context.diagnostics.pace
+        pace.given = 0.0
+        try:
+            for clock in clocks:
+                if clock >= self._end:
+                    self._plan(clock)
+                if clock in self._skipped:
+                    self._skip()
+                else:
+                    yield from self._take(clock)
+                    pace.given = median(self._durations or [0.0])
+        finally:
+            pace.given = None
+
+    def _take(self, clock: int) -> Iterator[int]:
+        before, begun = self._rounds.state, time.perf_counter()
+        epochs = {each: each.last_epoch for each in self._schedulers}
+        yield clock
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.current_stream().synchronize()
+        after = self._rounds.state
+        if (before.rounds, before.period.last_round) == (after.rounds, after.period.last_round):
+            self._durations.append(time.perf_counter() - begun)
+        for each, epoch in epochs.items() if after.clock > clock else ():
+            self._schedulers[each] += 1 if each.last_epoch > epoch else -1
+
+    def _skip(self) -> None:
+        self._rounds.skip_step()
+        for scheduler, balance in self._schedulers.items():
+            if balance > 0:
+                scheduler.step()
+
+    def _plan(self, clock: int) -> None:
+        """Choose the steps to skip before the next round, evenly among those that others skip."""
+        context, period = self._rounds.context, self._rounds.state.period
+        method, every = context.method, self._every
+        due = method.timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
+        self._end = end = min(due, self._stop)
+        common = {clock, period.last_round + method.delay - 1, end - 1 - method.overlap, end - 1}
+        free = [s for s in range(clock, end) if s not in common and 0 < s % every < every - 1]
+        count = min(round((end - clock) * (1 - self._share(end - clock))), len(free) - 1)
+        self._skipped = {free[i * len(free) // count] for i in range(count)}
+
+    def _share(self, steps: int) -> float:
+        """Return the share of a period's steps that fits; the same on all ranks of a worker."""
+        context = self._rounds.context
+        paces, share = context.diagnostics.paces, 1.0
+        if steps > 0 and (own := paces.get(context.transport.rank)):
+            share = (self._seconds / steps if self._seconds else min(paces.values())) / own
+        return float(gather_numbers(context.shards, [share if share < _EQUAL else 1.0]).min())

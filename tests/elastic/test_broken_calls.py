@@ -1,0 +1,95 @@
+"""A call in which connections break counts on all members or on none."""
+
+from __future__ import annotations
+
+import os
+import threading
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+import torch
+
+import consensus_opt as co
+from benchmarks.elastic.machines import Machine, Site
+from consensus_opt import checkpoint
+from consensus_opt.integrations import STORE
+from consensus_opt.integrations.elastic import store
+from tests.elastic.training import Training, bits, break_links, join_group
+
+REPEATED = {
+    "local SGD": co.local_sgd(2, state="average"),
+    "DiLoCo": co.diloco(2),
+    "gossip": co.gossip_sgd("one_peer_exponential", 2),
+    "EASGD": co.easgd(period=2),
+}
+"""Rounds in the foreground, with no memory of the other workers."""
+OTHERS = {
+    "streaming": co.streaming(compress="int8"),
+    "DPPF": co.dppf(2),
+    "overlap": co.gossip_sgd("ring", overlap=True),
+    "delay": co.diloco(2, delay=2, compress="int8"),
+    "control variates": co.local_sgd(2, state="control_variates", compress="bf16"),
+}
+
+
+def train(machine: Machine, method: co.Method) -> dict[str, Any]:
+    training, seen = Training(method, total_steps=24), []
+    optimizer = training.optimizer
+    for step in optimizer.steps(24, training.scheduler):
+        torch.manual_seed(3 * step + optimizer.transport.rank)
+        loss = training.step()
+        if step % 9 == 4:
+            seen += [training.state(), optimizer.mean_of(loss), optimizer.consensus_distance()]
+            seen.append(bits([optimizer.ensemble(torch.randn(3))]))
+        if step == 16:
+            optimizer.synchronize()
+            checkpoint.save(machine.folder, training.model, optimizer)
+    return {"rank": optimizer.transport.rank, "own": training.own(), "seen": seen}
+
+
+def both_ways(machine: Machine) -> None:
+    join_group(machine, 3)
+    for name, method in REPEATED.items():
+        machine.say(f"ordinary {name}", **train(machine, method))
+    addresses = [new_store() if machine.number == 0 else None for _ in REPEATED | OTHERS]
+    torch.distributed.broadcast_object_list(addresses)
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()
+    break_links(machine, apart=45)
+    for address, (name, method) in zip(addresses, (REPEATED | OTHERS).items(), strict=True):
+        os.environ[STORE] = str(address)
+        machine.say(name, **train(machine, method))
+    threading.Event().wait()  # the stores are in this process
+
+
+def new_store() -> store.Address:
+    bound: SimpleQueue[store.Address] = SimpleQueue()
+    arguments = store.Address.parse(":0"), store.Settings(3, 15.0, True), bound.put
+    threading.Thread(target=store.serve, args=arguments, daemon=True).start()
+    return bound.get()
+
+
+@pytest.fixture(scope="module")
+def found() -> dict[str, list[Any]]:
+    with Site() as site:
+        for _ in range(3):
+            site.start(both_ways)
+        for name in REPEATED | OTHERS:
+            site.wait(lambda name=name: len(site.events(name)) == 3, 300)
+        assert len(site.events("break")) > 30
+        kinds = [*REPEATED, *OTHERS, *(f"ordinary {name}" for name in REPEATED)]
+        return {k: sorted((e["rank"], e["own"], e["seen"]) for e in site.events(k)) for k in kinds}
+
+
+@pytest.mark.parametrize("name", REPEATED)
+def test_repeated_calls_give_the_bits_of_an_ordinary_job(found: Any, name: str) -> None:
+    assert found[name] == found[f"ordinary {name}"]
+
+
+@pytest.mark.parametrize("name", OTHERS)
+def test_all_members_apply_the_same_rounds(found: Any, name: str) -> None:
+    ranks, _, seen = zip(*found[name], strict=True)
+    assert ranks == (0, 1, 2)
+    assert seen[0] == seen[1] == seen[2]
+    assert seen[0][-4]["rounds"] > 3

@@ -1,0 +1,195 @@
+"""Machines die in chosen places, others join, and the store goes away."""
+
+from __future__ import annotations
+
+import os
+import re
+import runpy
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import consensus_opt as co
+from benchmarks.common.launchers import ROOT
+from benchmarks.elastic.machines import Machine, Site
+from consensus_opt import checkpoint
+from tests.elastic.training import Training, bits, break_links, until_told
+
+SILENCE = 1.5
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with Site() as site:
+        yield site
+
+
+def wait_for(site: Site, size: int, *machines: int) -> None:
+    """Wait until these machines have evaluated among so many."""
+    now = time.monotonic()
+    site.wait(
+        lambda: (
+            {*machines} <= {e["machine"] for e in site.events("state", now) if e["size"] == size}
+        )
+    )
+
+
+def let_die(site: Site, method: co.Method, place: str) -> None:
+    victim = site.processes[site.start(until_told, method, place)]
+    site.wait(lambda: victim.exitcode == -signal.SIGKILL)
+
+
+def check_states(site: Site) -> None:
+    """All had the state of machine 0, which has lost no step."""
+    (site.folder / "stop").touch()
+    site.finish()
+    first = {e["state"]["clock"]: e["state"] for e in site.events("state") if e["machine"] == 0}
+    assert [*first] == [*range(8, max(first) + 1, 8)]
+    for state in (event["state"] for event in site.events("state")):
+        assert state == first[state["clock"]]
+        assert {*state["adam"], state["epoch"]} == {state["clock"]}
+
+
+def test_machines_die_in_each_place_and_the_others_go_on(site: Site) -> None:
+    method, saves = co.local_sgd(4), site.folder / "saves"
+    saves.mkdir()
+    site.start_store(2, SILENCE)
+    wait_for(site, 2, site.start(until_told, method), site.start(until_told, method))
+    for place in ("round", "eval", "save", "joining"):
+        let_die(site, method, place)
+    wait_for(site, 2, 0, 1)
+    check_states(site)
+    assert site.log(0).count(" left; machines now: ") == 4
+    assert all(len(checkpoint.members(state)) in (2, 3) for state in saves.iterdir())
+
+
+METHODS = {
+    "streaming": co.streaming(),
+    "DPPF": co.dppf(4),
+    "DiLoCo, delay": co.diloco(4, delay=2, compress="int8"),
+    "gossip, overlap": co.gossip_sgd("ring", 2, overlap=True, compress="int8"),
+}
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_method_goes_on_from_one_machine_to_several_and_back(site: Site, name: str) -> None:
+    site.start_store(1, SILENCE)
+    wait_for(site, 1, site.start(until_told, METHODS[name]))
+    let_die(site, METHODS[name], "round")
+    wait_for(site, 3, *(site.start(until_told, METHODS[name]) for _ in range(2)))
+    check_states(site)
+
+
+def flaky_rank(machine: Machine, method: co.Method) -> None:
+    break_links(machine, apart=300)
+    until_told(machine, method, ranks=2)
+
+
+def test_the_ranks_of_a_machine_are_one_worker(site: Site) -> None:
+    def start() -> list[int]:
+        return [site.start(flaky_rank, co.local_sgd(4, delay=2, compress="int8")) for _ in range(2)]
+
+    site.start_store(2, SILENCE)
+    wait_for(site, 2, *start(), *start())
+    for process in site.processes[2:]:
+        process.kill()
+    wait_for(site, 2, *start())
+    check_states(site)
+
+
+def watch_newcomer(machine: Machine) -> None:
+    training = Training(co.dppf(4), machine.number)
+    optimizer = training.optimizer
+    for _ in optimizer.steps(10**6, training.scheduler):
+        if optimizer.transport.size == 3:
+            moments = bits(each["exp_avg"] for each in optimizer.state.values())
+            weights = training.model[0].weight.flatten().tolist()
+            machine.say("met", rank=optimizer.transport.rank, weights=weights, moments=moments)
+            break
+        training.step()
+        machine.say("step")
+        time.sleep(0.02)
+
+
+def test_a_newcomer_gets_the_mean_model_and_the_others_keep_their_own(site: Site) -> None:
+    site.start_store(2, SILENCE)
+    for _ in range(2):
+        site.start(watch_newcomer)
+    site.wait(lambda: site.events("step"))
+    site.start(watch_newcomer)
+    site.finish()
+    one, two, new = sorted(site.events("met"), key=lambda event: event["rank"])
+    assert one["weights"] != pytest.approx(two["weights"], abs=1e-4)
+    mean = [(a + b) / 2 for a, b in zip(one["weights"], two["weights"], strict=True)]
+    assert new["weights"] == pytest.approx(mean, abs=1e-7)
+    assert new["moments"] == one["moments"] != two["moments"]
+
+
+def try_to_train(machine: Machine, period: int, stop: int, options: dict[str, Any]) -> None:
+    training, saves = Training(co.local_sgd(period), **options), machine.folder / "saves"
+    if checkpoint.latest(saves):
+        checkpoint.load(saves, training.model, training.optimizer)
+    try:
+        for step in training.optimizer.steps(stop, training.scheduler):
+            machine.say("step", step=step, own=training.own())
+            training.step()
+            time.sleep(0.02)
+    except (co.PeerError, co.RankMismatchError) as error:
+        if training.optimizer.clock:
+            checkpoint.save(saves, training.model, training.optimizer)
+        machine.say("error", text=str(error), step=training.optimizer.clock, own=training.own())
+
+
+def error_of(site: Site, *arguments: Any) -> str:
+    now = time.monotonic()
+    site.start(try_to_train, *arguments)
+    return site.wait(lambda: site.events("error", now))[0]["text"]
+
+
+def test_strangers_are_turned_away_and_nobody_notices(site: Site) -> None:
+    site.start_store(1, SILENCE)
+    wait_for(site, 1, site.start(until_told, co.local_sgd(4)))
+    assert "Every(period=8)' instead of" in error_of(site, 8, 10**6, {})
+    assert "parameter #0.weight: shape (9, 4)" in error_of(site, 4, 10**6, {"width": 9})
+    site.address = f"{site.address}/other"
+    assert "'job: other' instead of" in error_of(site, 4, 10**6, {})
+    check_states(site)
+    assert site.log(0).count("machines now") == 1
+
+
+def test_who_comes_after_the_end_is_turned_away(site: Site) -> None:
+    site.start_store(1, SILENCE)
+    site.start(try_to_train, 4, 4, {})
+    site.finish()
+    assert "has ended" in error_of(site, 4, 4, {})
+
+
+def test_without_a_store_a_machine_ends_and_saves_and_the_next_job_resumes(site: Site) -> None:
+    site.start_store(1, 0.5)
+    site.start(try_to_train, 4, 10**6, {"timeout": 4})
+    site.wait(lambda: site.events("step"))
+    site.store.kill()
+    (error,) = site.wait(lambda: site.events("error"))
+    assert "no answer from the store" in error["text"]
+    site.start_store(1, 0.5)
+    site.start(try_to_train, 4, 10**6, {})
+    resumed = site.wait(lambda: site.events("step", error["time"]))[0]
+    assert (resumed["step"], resumed["own"]) == (error["step"], error["own"])
+
+
+def run_example(_: Machine) -> None:
+    os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+    sys.argv[1:] = "--steps=100", "--pause=0"
+    runpy.run_path(str(ROOT / "examples" / "elastic.py"))
+
+
+def test_the_example_learns(site: Site) -> None:
+    site.start_store(2, 15.0)
+    for _ in range(2):
+        site.start(run_example)
+    site.finish()
+    assert float(re.findall(r"step 100: 2 workers, accuracy (.+)%", site.log(0))[0]) > 85
