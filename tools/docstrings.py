@@ -18,7 +18,15 @@ class Docstrings(griffe.Extension):
         if obj.docstring is not None:
             text = _ROLE.sub(lambda role: _link(obj, *role.groups()), obj.docstring.value)
             text = re.sub(r"^ *::\n", "", text, flags=re.M)
+            text = re.sub(r"\s\(contract C\d+\)", "", text)
             obj.docstring.value = re.sub(r"::$", ":", text, flags=re.M)
+
+    def on_function(self, *, func: griffe.Function, **_: Any) -> None:
+        """Show the value of a default that is a named constant, such as ``TIMEOUT``."""
+        for parameter in func.parameters:
+            name = str(parameter.default)
+            if name.isupper() and name in func.module.members:
+                parameter.default = func.module[name].value
 
 
 def _link(obj: griffe.Object, short: str, name: str) -> str:
