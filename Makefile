@@ -21,10 +21,11 @@ unexport PYTHONDONTWRITEBYTECODE
 run: $(STAMPS)/report ## train digits with right and wrong labels by three methods, and compare them (4 to 7 minutes)
 	@$(IN_ENV) python -m benchmarks.valley --first-look --jobs $$(getconf _NPROCESSORS_ONLN) $(ARGS)
 
-test: $(STAMPS)/test lint ## lint, then every test, with every engine (ARGS="-k ring" for some)
+test: $(STAMPS)/test ## lint and every test, with every engine (ARGS="-k ring" for some)
 	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
 		echo "The tests of the engines that are left out will not run." >&2; }
-	@$(IN_ENV) $(PYTEST) $(ARGS)
+	@tools/lint.sh >$(STAMPS)/lint.log 2>&1 & $(IN_ENV) $(PYTEST) $(ARGS); tests=$$?; \
+		wait $$!; lint=$$?; cat $(STAMPS)/lint.log; exit $$((tests ? tests : lint))
 
 check: $(STAMPS)/test lint ## lint, and the tests that start no other processes: a contributor's loop
 	@$(IN_ENV) $(PYTEST) tests/unit tests/docs $(ARGS)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from benchmarks.common.launchers import ROOT, execute, free_port
 from tests.support.harness import run_ranks
-from tests.support.preload import FRESH
+from tests.support.preload import FRESH_RANK_0
 
 EXAMPLES = ROOT / "examples"
 TEXT = str(ROOT / "CONTRIBUTING.md")
@@ -42,7 +42,7 @@ def test_the_start_files_train_an_example(
     port = free_port()
     line = [f"examples/launch/{launcher}.sh", f"examples/{script}.py", *arguments]
     workers = "4" if launcher == "deepspeed" else "2"  # there, two ranks share a model
-    run = execute(line, 480, {"WORKERS": workers, "PORT": str(port), **FRESH}, port)
+    run = execute(line, 480, {"WORKERS": workers, "PORT": str(port), **FRESH_RANK_0}, port)
     assert run.status == 0, run.output[-4000:]
     if script == "digits":
         assert accuracies(run.output)[0] > 0.9, run.output

@@ -22,7 +22,7 @@ from consensus_opt.integrations import worker_checkpoints
 from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results
 from tests.support.harness import error_of
 from tests.support.launchers import launch
-from tests.support.preload import FRESH
+from tests.support.preload import FRESH_RANK_0
 from tests.support.problems import mlp, same
 from tests.support.vit import HALF, PERIOD, STEPS
 
@@ -206,7 +206,7 @@ def test_accelerate_launch_starts_workers_on_cpus(tmp_path: Path) -> None:
     line = [sys.executable, "-m", "accelerate.commands.launch", "--cpu", "--num_processes=2"]
     line += ["--num_machines=1", f"--mpirun_hostfile={hosts}", "--main_process_ip=127.0.0.1"]
     line += [f"--main_process_port={launchers.free_port()}", str(script)]
-    run = launchers.execute(line, 120, {"PYTHONPATH": str(launchers.ROOT), **FRESH})
+    run = launchers.execute(line, 120, FRESH_RANK_0)
     assert run.status == 0, run.output
     told = sorted(re.findall(r"worker (\d) (\d) (\S+) (\S+)$", run.output, re.MULTILINE))
     assert [words[:2] for words in told] == [("0", "2"), ("1", "2")], run.output

@@ -27,6 +27,8 @@ _context.set_forkserver_preload(
         "torch.distributed.checkpoint",
         "torch.distributed.fsdp",
         "torch.profiler",
+        "torch._dynamo.backends.common",
+        "consensus_opt.integrations.ddp",
         "consensus_opt.integrations.torch_distributed",
         "tests.support.harness",
         "tests.support.problems",

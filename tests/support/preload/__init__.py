@@ -6,6 +6,7 @@ the exit status are passed on. Even and odd ranks use different servers, so that
 hash seed and addresses as new processes do.
 
 This holds for all jobs of ``launchers.execute``, but for those with ``FRESH`` in their environment.
+With ``FRESH_RANK_0`` the launcher and rank 0 start and end as a user's processes do.
 ``pytest --no-preload`` turns it off.
 """
 
@@ -20,6 +21,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 FRESH = {"CONSENSUS_OPT_PRELOAD": ""}
+FRESH_RANK_0 = {"CONSENSUS_OPT_FRESH_RANK": "0"}
 _HERE = Path(__file__).parent
 
 
@@ -39,7 +41,6 @@ def start() -> ExitStack:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,  # a pipe, like most of the streams that will take its place
                 pass_fds=[listener.fileno()],
-                start_new_session=True,
             )
         stack.enter_context(server)
     return stack

@@ -5,6 +5,8 @@
 The server ends when its standard input closes.
 """
 
+import atexit
+import ctypes
 import gc
 import importlib
 import os
@@ -15,6 +17,7 @@ import socket
 import sys
 import threading
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from select import select
 from types import ModuleType
@@ -29,6 +32,7 @@ MODULES = (
     "torch._inductor.scheduler",
     "torch.distributed.checkpoint",
     "torch.distributed.launcher",
+    "torch._dynamo.backends.common",
     "networkx",
     "pytest",
     "sklearn.datasets",
@@ -38,14 +42,35 @@ MODULES = (
 )
 
 
+@cache
+def preload() -> None:
+    gc.disable()
+    kept: dict[str, ModuleType] = {}
+    atexit.register(lambda: [sys.modules.pop(name, None) for name in kept])  # runs last
+    for name in MODULES:
+        importlib.import_module(name)
+    kept |= {k: v for k, v in sys.modules.items() if k not in ("sys", "builtins", "__main__")}
+    skip_teardown(kept)
+    gc.freeze()
+    gc.enable()
+
+
+def skip_teardown(modules: dict[str, ModuleType]) -> None:
+    """Let forks end without freeing what is loaded by now, which would copy most of its memory.
+
+    A program's own modules and libraries end as always: their exit handlers run before these.
+    """
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):
+        libc.on_exit(libc._exit, None)
+        libc.__cxa_atexit(libc.fflush, None, None)
+
+
 def accept(listener: socket.socket) -> socket.socket:
     """Return each client in a process of its own."""
     while sys.stdin not in select([listener, sys.stdin], [], [])[0]:
-        gc.disable()
-        for name in MODULES:
-            importlib.import_module(name)
-        gc.freeze()
-        gc.enable()
+        preload()
         client, _ = listener.accept()
         if os.fork() == 0:
             listener.close()
@@ -115,4 +140,5 @@ def run(command: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    os.setpgrp()
     run(take_over(accept(socket.socket(fileno=int(sys.argv[1])))))

@@ -4,6 +4,7 @@ The process stays as the one that the launcher knows. It passes signals on to th
 with the program's status or signal.
 """
 
+import gc
 import os
 import pickle
 import signal
@@ -26,6 +27,8 @@ def conditions() -> tuple[object, ...]:
 def hand_over(command: list[str]) -> None:
     """Let a server run the command, and end as it does; return if the server declines."""
     rank = next((os.environ[name] for name in _RANKS if name in os.environ), "0")
+    if rank == os.environ.get("CONSENSUS_OPT_FRESH_RANK"):
+        return
     with socket.socket(socket.AF_UNIX) as server, server.makefile("rb") as answers:
         server.connect(os.path.join(os.environ[SERVERS], str(int(rank) % 2)))
         socket.send_fds(server, [b"."], [0, 1, 2])
@@ -47,6 +50,8 @@ def hand_over(command: list[str]) -> None:
         signal.raise_signal(-status)
     os._exit(status)
 
+
+gc.set_threshold(50_000)  # at 700, collections take a fifth of the time of importing torch
 
 if os.environ.get(SERVERS) and "CONSENSUS_OPT_RUN" in os.environ:
     words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
