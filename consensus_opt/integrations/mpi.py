@@ -26,6 +26,7 @@ from consensus_opt.integrations.mpi_process import (
     MPI,
     check_running,
     check_thread,
+    drained_at_end,
     is_gpu_aware,
 )
 from consensus_opt.transports import Pending
@@ -86,6 +87,7 @@ class MPITransport(EngineTransport):
         duplicate.Set_errhandler(MPI.ERRORS_RETURN)
         self._talk_over(duplicate)
         self._owns = True
+        drained_at_end().add(self)
 
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()

@@ -3,17 +3,17 @@
 A rank that ends waits in ``MPI_Finalize`` for all others, which may be waiting for it. So:
 
 - An uncaught exception aborts the job.
-- ``sys.exit`` with an error lets the others finish, for example a checkpoint, and tells them. A
+- An exit with an error lets the others finish, for example a checkpoint, and tells them. A
   call of a transport that needs this rank then raises, and the job ends with this rank's status.
   The others may also wait in MPI calls of their own, so the wait has a time limit.
-- Any other end is MPI's affair, also ``raise SystemExit``, whose status Python does not show.
+- Any other end is MPI's affair.
 """
 
 from __future__ import annotations
 
 import atexit
-import builtins
-import dis
+import ctypes
+import gc
 import math
 import os
 import signal
@@ -27,7 +27,6 @@ from typing import Any, NoReturn
 import numpy as np
 
 from consensus_opt.errors import TIMEOUT, PeerError
-from consensus_opt.rounds.callers import find_caller
 
 _EXITED = 32766  # an unusual tag, because it is used on COMM_WORLD
 _SEND_SECONDS, _SPARE_SECONDS = 2.0, 10
@@ -69,9 +68,8 @@ class Exits:
                     raise TimeoutError(f"rank {rank} of the job has exited with status {status}")
 
     def install(self) -> None:
-        """Wrap ``sys.excepthook``, ``sys.exit`` and the builtin ``exit``."""
-        print_error, plain_exit = sys.excepthook, sys.exit
-        calls: list[tuple[Any, Any]] = []
+        """Act on an uncaught exception, and on an exit with an error."""
+        print_error, exits = sys.excepthook, _watch_exits()
 
         def abort(*error: Any) -> None:
             print_error(*error)
@@ -82,20 +80,13 @@ class Exits:
                 is_caused = statuses and isinstance(error[1], PeerError)
                 self._mpi.COMM_WORLD.Abort(statuses[0] if is_caused else 1)
 
-        def noted_exit(status: Any = None) -> NoReturn:
-            calls[:] = [(status, find_caller(lambda frame: frame.f_back is None))]
-            plain_exit(status)
-
         @atexit.register
         def end() -> None:
-            for status, program in calls:
-                caught = dis.opname[program.f_code.co_code[program.f_lasti]].startswith("RETURN")
-                if status not in (None, 0) and not caught and self._has_peers():
-                    self._announce(status if isinstance(status, int) else 1)
-                    self._limit_wait()
+            if exits and exits[-1] not in (None, 0) and self._has_peers():
+                self._announce(exits[-1] if isinstance(exits[-1], int) else 1)
+                self._limit_wait()
 
-        sys.excepthook, sys.exit = abort, noted_exit
-        vars(builtins).update(exit=noted_exit, quit=noted_exit)
+        sys.excepthook = abort
 
     def _has_peers(self) -> bool:
         mpi = self._mpi
@@ -122,3 +113,29 @@ class Exits:
             )
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.alarm(seconds)
+
+
+def _watch_exits() -> list[Any]:
+    """Return a list that gets the status of the ``SystemExit`` which ends the program.
+
+    Python has no hook for that. But it reads the exception's ``code``, and is the only reader
+    without a frame. So a property with the same behaviour takes that attribute's place.
+    """
+    (attributes,), plain_exit = gc.get_referents(vars(SystemExit)), sys.exit
+    code, statuses = attributes["code"], []
+
+    def read(error: SystemExit) -> Any:
+        if sys._getframe().f_back is None:
+            statuses.append(code.__get__(error))
+        return code.__get__(error)
+
+    def exit_with_object(status: Any = None) -> NoReturn:
+        try:
+            plain_exit(status)
+        except SystemExit:  # before Python 3.12 there is no object until something catches it
+            raise
+
+    attributes["code"] = property(read, code.__set__, code.__delete__)
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(SystemExit))
+    sys.exit = exit_with_object
+    return statuses

@@ -130,12 +130,12 @@ def status_on_rank_1() -> None:
 def status_after_the_other_has_ended() -> None:
     if RANK == 0:
         time.sleep(1)
-        sys.exit(85)
+        exit(85)  # the builtin
 
 
 @FAILURES.add
 def system_exit_on_rank_1() -> None:
-    transport = MPITransport(timeout=3)
+    transport = MPITransport(timeout=3600)
     if RANK == 1:
         raise SystemExit(85)
     transport.mean(torch.ones(8))
@@ -145,7 +145,7 @@ def system_exit_on_rank_1() -> None:
 def status_before_the_users_barrier() -> None:
     MPITransport(timeout=3)
     if RANK == 1:
-        sys.exit(85)
+        raise SystemExit(85)
     barrier = WORLD.Ibarrier()
     while not barrier.Test():
         time.sleep(0.1)

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from consensus_opt.transports import all_reduce_bytes
-from tests.support import parity, uneven
+from tests.support import parity, streamed, uneven
 from tests.support.harness import error_of, run_ranks, side_by_side
 from tests.support.launchers import launch, launch_loosely
 from tests.support.problems import same
@@ -25,6 +25,7 @@ EVERYWHERE = ("operations", "trajectories", "two_optimizers", "hook")
 ON_FOUR = (
     *EVERYWHERE,
     "small_buckets",
+    "streams",
     "staged",
     "four_megabytes_both_ways",
     "communicators",
@@ -95,6 +96,10 @@ def test_two_optimizers_in_turns_do_what_each_does_alone(
 ) -> None:
     for pairs in jobs(request, n)["two_optimizers"]:
         assert all(same(in_turns, alone) for in_turns, alone in pairs)
+
+
+def test_streaming_translates_adamw_and_resumes(four: Results) -> None:
+    streamed.assert_linear(four["streams"])
 
 
 def test_bytes_are_counted_by_formula(four: Results) -> None:
@@ -233,7 +238,7 @@ ENDS = {
     "wrong_option_on_rank_1": (1, "wrong option"),
     "status_on_rank_1": (85, "rank 1 of the job has exited with status 85"),
     "status_after_the_other_has_ended": (85, "rank 0 exits"),
-    "system_exit_on_rank_1": (1, "rank 1 does not answer rank 0"),
+    "system_exit_on_rank_1": (85, "rank 1 of the job has exited with status 85"),
 }
 """Jobs of two ranks, with their status and a part of their output."""
 

@@ -26,7 +26,7 @@ from consensus_opt.integrations.mpi import MPITransport
 from consensus_opt.topology import topology
 from tests.engines.mpi import transport as mpi_transport
 from tests.engines.mpi.rank import RANK, SIZE, TIMEOUT, WORLD, error_of, sgd
-from tests.support import parity, uneven
+from tests.support import parity, streamed, uneven
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat, mlp, random_rows, train
 
@@ -38,9 +38,17 @@ def main(names: list[str]) -> None:
     torch.set_num_threads(1)
     checks = {**mpi_transport.CHECKS, **CHECKS}
     report(RANK, {name: attempt(checks[name]) for name in names})
+    streamed.in_flight(MPITransport)  # the job ends well all the same, in either way
+    if RANK % 2:
+        MPI.Finalize()
 
 
 # ---------------------------------------------------------------------------- training
+
+
+@CHECKS.add
+def streams() -> list[Tensor]:
+    return streamed.whole_and_resumed(ConsensusOptimizer, RANK)
 
 
 @CHECKS.add

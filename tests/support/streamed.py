@@ -1,0 +1,88 @@
+"""``streaming()`` with AdamW under any engine, against an oracle that need not know its parts.
+
+Rounds keep the mean of the workers, and AdamW's update is linear in the weights. So with the same
+gradients, that mean is the mean of optimizers that never meet.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt import ConsensusOptimizer, streaming
+
+RATES = [0.0, 0.02, 0.04, 0.035, 0.03, 0.025, 0.02, 0.015, 0.01, 0.005]
+"""Two steps of warm-up, and a linear decay."""
+ADAM = {"lr": max(RATES), "betas": (0.9, 0.8), "weight_decay": 0.5}
+
+
+def assert_streamed(end: Tensor, start: Tensor, gradients: Sequence[Tensor]) -> None:
+    """``end`` and the gradients of each step have a row for each worker."""
+    alone, n = start.expand_as(end).clone(), len(end)
+    optimizer = torch.optim.AdamW([alone], betas=(0.9, 0.8 ** (1 / n)), weight_decay=0.5 / n**0.5)
+    for step, rows in enumerate(gradients):
+        alone.grad = rows
+        optimizer.param_groups[0]["lr"] = min(RATES[step] * n**0.5, max(RATES[: step + 1]))
+        optimizer.step()
+    torch.testing.assert_close(end.mean(0), alone.mean(0), rtol=0, atol=2e-4)  # sent in fp16
+    assert 0 < end.std(0).norm() < 0.8 * alone.std(0).norm()
+
+
+def adamw(parameters: Iterable[Tensor]) -> tuple[Any, Any]:
+    optimizer = torch.optim.AdamW(parameters, **ADAM)
+    factors = [*(rate / max(RATES) for rate in RATES), 0.0]
+    return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factors[step])
+
+
+def linear() -> nn.Linear:
+    """The gradient of its output is its input."""
+    model = nn.Linear(32, 1, bias=False)
+    nn.init.ones_(model.weight)
+    return model
+
+
+def gradient(worker: int, step: int) -> Tensor:
+    """Whole numbers, which bf16 holds exactly."""
+    generator = torch.Generator().manual_seed(100 * worker + step)
+    return torch.randint(-4, 5, (1, 32), generator=generator).float()
+
+
+def assert_linear(workers: Sequence[Sequence[Tensor]]) -> None:
+    """Each worker's weights of ``linear()`` after a whole run, and after a resumed one."""
+    whole, resumed = map(torch.stack, zip(*workers, strict=True))
+    assert torch.equal(resumed, whole)
+    steps = [[gradient(m, step) for m in range(len(workers))] for step in range(len(RATES))]
+    assert_streamed(whole, torch.ones(32), list(map(torch.stack, steps)))
+
+
+def whole_and_resumed(wrap: Callable[..., Any], rank: int) -> list[Tensor]:
+    ends, saved = [], []
+    for first in (0, 5):
+        model = linear()
+        inner, scheduler = adamw(model.parameters())
+        parts = model, (optimizer := wrap(inner, method=streaming())), scheduler
+        for part, state in zip(parts, saved, strict=False):
+            part.load_state_dict(state)
+        for step in range(first, len(RATES)):
+            model.weight.grad = gradient(rank, step)
+            optimizer.step()
+            scheduler.step()
+            if step == 4:
+                saved = copy.deepcopy([part.state_dict() for part in parts])
+        ends.append(model.weight.detach())
+    return ends
+
+
+def in_flight(transport: Any) -> Any:
+    """Return an optimizer whose round of many buckets has just begun."""
+    optimizer = ConsensusOptimizer(
+        torch.optim.AdamW(nn.Linear(99, 99).parameters()),
+        streaming(),
+        transport=transport(bucket_bytes=1024),
+    )
+    optimizer.step()
+    return optimizer
