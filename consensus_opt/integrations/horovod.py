@@ -18,6 +18,7 @@ from torch import Tensor
 
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations.horovod_engine import HorovodEngine
+from consensus_opt.integrations.horovod_join import join
 from consensus_opt.integrations.horovod_state import broadcast_parameters, follow
 from consensus_opt.integrations.horovod_transport import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.methods import Method
@@ -25,7 +26,13 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.rounds.callers import find_caller
 
-__all__ = ["DistributedOptimizer", "HorovodPeerError", "HorovodTransport", "broadcast_parameters"]
+__all__ = [
+    "DistributedOptimizer",
+    "HorovodPeerError",
+    "HorovodTransport",
+    "broadcast_parameters",
+    "join",
+]
 
 
 def __getattr__(name: str) -> Any:
@@ -47,6 +54,7 @@ class DistributedOptimizer(ConsensusOptimizer):
     - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
       ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter sends the clock too, and
       changes no parameter.
+    - A rank in ``hvd.join()`` answers rounds with the model that it has.
     - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
       latest clock, and begins the topology's cycle and the control anew over the workers that there
       are; starting from equal models is left to ``TorchState``. A failed peer raises an error that

@@ -40,10 +40,14 @@ class HorovodEngine(Engine):
         elastic = os.environ.get("HOROVOD_ELASTIC") == "1"
         return SoloTransport() if elastic else self._connect()
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the transport was made after the last ``hvd.init()``."""
+        return self._initialization is None or self._initialization is initialization()
+
     def new_transport(self) -> Transport | None:
         """Return a transport where ``hvd.init()`` was called again since."""
-        is_current = self._initialization is None or self._initialization is initialization()
-        return None if is_current else self._connect()
+        return None if self.is_current else self._connect()
 
     def _connect(self) -> Transport:
         self._initialization, ranks = initialization(), self._process_set

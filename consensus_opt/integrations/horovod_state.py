@@ -18,7 +18,7 @@ from torch import Tensor
 from consensus_opt.integrations.horovod_transport import hvd
 from consensus_opt.optimizer import ConsensusOptimizer
 
-_OPTIMIZERS: WeakSet[ConsensusOptimizer] = WeakSet()
+OPTIMIZERS: WeakSet[ConsensusOptimizer] = WeakSet()
 _elastic = hvd.elastic.state
 
 
@@ -27,13 +27,13 @@ def follow(optimizer: ConsensusOptimizer) -> None:
     engine = optimizer.workers.engine
     optimizer.register_step_post_hook(lambda *_: engine.watch(True))
     optimizer.register_load_state_dict_post_hook(lambda _: engine.watch(False))
-    _OPTIMIZERS.add(optimizer)
+    OPTIMIZERS.add(optimizer)
     _register_handlers()
 
 
 def broadcast_parameters(params: Any, root_rank: int) -> None:
     """Horovod's function; where the root has loaded weights alone, methods drop their memory."""
-    own = [each for each in _OPTIMIZERS if each.mean_model.in_place is None]
+    own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
     written = _addresses(p for each in own for p in each.workers.engine.written())
     hvd.broadcast_parameters(params, root_rank)
     items = sorted(params.items()) if isinstance(params, dict) else params
@@ -73,11 +73,11 @@ class _ModelHandler(_elastic.ModelStateHandler):  # type: ignore[misc, name-defi
 
 class _OptimizerHandler(_elastic.OptimizerStateHandler):  # type: ignore[misc, name-defined]
     def restore(self) -> None:
-        _end_evaluation(_OPTIMIZERS & {self.value})
+        _end_evaluation(OPTIMIZERS & {self.value})
         super().restore()
 
     def sync(self) -> None:
-        _end_evaluation(_OPTIMIZERS & {self.value})
+        _end_evaluation(OPTIMIZERS & {self.value})
         super().sync()
 
 
@@ -97,7 +97,7 @@ def _end_evaluation(optimizers: Iterable[ConsensusOptimizer]) -> None:
 
 def _optimizers_of(tensors: Iterable[Tensor]) -> list[ConsensusOptimizer]:
     addresses = _addresses(tensors)
-    return [each for each in _OPTIMIZERS if addresses & _addresses(_tensors(each))]
+    return [each for each in OPTIMIZERS if addresses & _addresses(_tensors(each))]
 
 
 def _tensors(optimizer: ConsensusOptimizer) -> set[Tensor]:

@@ -50,6 +50,10 @@ class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[mis
     """A peer is gone or late; ``hvd.elastic.run`` takes it as its sign to restore and reset."""
 
 
+class _JoinedError(Exception):
+    """A rank waits in ``hvd.join()``, so Horovod has refused a gather on all others."""
+
+
 class HorovodTransport(EngineTransport):
     """Workers are the ranks of a Horovod process set.
 
@@ -70,6 +74,8 @@ class HorovodTransport(EngineTransport):
 
     local_headers = False
     takes_threads = True
+    port = 0
+    """Of the roll call; it is the same on all ranks, and no other living transport has it."""
 
     def __init__(
         self, process_set: Any = None, timeout: float = TIMEOUT, bucket_bytes: int = 8 << 20
@@ -81,6 +87,7 @@ class HorovodTransport(EngineTransport):
         self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
         self._nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._prefix, self._names = "consensus_opt", set[str]()
+        self._gathers = count()
         self._roll_call: RollCall | None = None
         if self.size > 1:
             self._roll_call = self._open_roll_call()
@@ -116,9 +123,15 @@ class HorovodTransport(EngineTransport):
 
     def gather(self, values: Tensor) -> Tensor:
         own = values.detach().cpu().contiguous()
-        kind = f"gather {own.numel()}"
-        started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
-        started.wait()
+        # A new name each time: with one that it knows, Horovod crashes a rank in hvd.join().
+        kind = f"gather #{next(self._gathers)} of {own.numel()}"
+        while True:
+            started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
+            try:
+                started.wait()
+                break
+            except _JoinedError:
+                meet_in_join(self.port)
         rows: Tensor = started.result.view(own.dtype).view(self.size, *own.shape)
         return rows
 
@@ -150,6 +163,11 @@ class HorovodTransport(EngineTransport):
         try:
             yield
         except (hvd.HorovodInternalError, TimeoutError) as error:
+            if (
+                "Allgather is not supported with Join" in str(error)
+                and hvd.join is not mpi_ops.join
+            ):
+                raise _JoinedError from error
             told = failure(self, None, self._roll_call, error)
             if isinstance(told, PeerError):
                 told = HorovodPeerError(str(told), told.ranks)
@@ -163,7 +181,7 @@ class HorovodTransport(EngineTransport):
             store = _store("127.0.0.1", 0, keeper=True)
             address = f"{_host_name()}:{store.port}"
         host, port = gather_texts(self, address)[0].rsplit(":", 1)
-        self._prefix = f"consensus_opt {port}"  # a living transport's port is its own
+        self.port, self._prefix = int(port), f"consensus_opt {port}"
         if self.rank != 0:
             with suppress(RuntimeError):
                 store = _store(host, int(port), keeper=False)
@@ -182,6 +200,13 @@ class _Operation:
 
     def wait(self) -> None:
         self.result = self._transport.finish(self._handle, self._name)
+
+
+def meet_in_join(port: int = -1, device: int = -1) -> tuple[int, int]:
+    """Join; return the last rank, and the port of a transport that some rank still needs, or -1."""
+    last = mpi_ops.join(device)
+    ports = hvd.allgather(torch.tensor([port], device="cpu"), name="consensus_opt join")
+    return last, int(ports.max())
 
 
 def initialization() -> object:

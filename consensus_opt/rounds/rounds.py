@@ -326,7 +326,10 @@ class Rounds(FixedWorkers):
         """Answer without data the others' next handshake, and round; return what they called."""
         if not self._has_stepped:
             self._first_step()
-        return self._run(self.state.clock, background=False, call=Call.ENDED)
+        call = self._run(self.state.clock, background=False, call=Call.ENDED)
+        if call is Call.STEP and self.context.method.overlap and self.context.join is None:
+            self._assign(clock=self.state.clock - 1)  # the others have not taken that step yet
+        return call
 
     @torch.no_grad()
     def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> None:

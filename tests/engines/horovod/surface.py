@@ -10,8 +10,9 @@ import torch
 from torch.testing import assert_close
 
 import consensus_opt.integrations.horovod as hvd
-from consensus_opt import diloco, easgd, gossip_sgd, local_sgd, slowmo
+from consensus_opt import diloco, easgd, gossip_sgd, local_sgd, slowmo, streaming
 from tests.engines.horovod.rank import MEAN, TIMEOUT, both_ways, process_set, sgd, usual, wrap
+from tests.support import streamed
 from tests.support.launchers import Checks
 from tests.support.problems import flat, loss_of, mlp, same, train
 
@@ -20,6 +21,7 @@ WITH_MEMORY = (
     diloco(2),
     slowmo(2),
     easgd(2),
+    streaming(),
     local_sgd(2, overlap=True),
     local_sgd(3, delay=2),
     gossip_sgd("ring", compress="int8"),
@@ -139,3 +141,37 @@ def training_goes_on_from_a_mean_model_that_was_committed() -> None:
             train(model, optimizer, range(3, 6), hvd.rank())
             optimizer.synchronize_models()
             assert optimizer.clock == 6
+
+
+@CHECKS.add
+def streaming_translates_adamw_and_resumes() -> None:
+    streamed.assert_linear(hvd.allgather_object(streamed.whole_and_resumed(wrap, hvd.rank())))
+
+
+def joined(method: Any, batches: int, join: Any) -> tuple[torch.Tensor, int]:
+    """Two epochs, with an all-reduce of the script's own after each step."""
+    model, inner = usual()
+    optimizer = wrap(inner, method)
+    for _ in range(2):
+        for step in range(batches):
+            train(model, optimizer, [step], hvd.rank())
+            hvd.allreduce(torch.ones(1), name="metric")
+        join()
+    optimizer.synchronize_models()
+    return flat(model), optimizer.clock
+
+
+@CHECKS.add
+def ranks_in_hvd_join_answer_rounds() -> None:
+    batches = 3 if hvd.rank() == 1 else hvd.rank() // 2 + 1
+    for method in (local_sgd(4), gossip_sgd("ring")):
+        model, inner = usual()
+        optimizer = wrap(inner, method)
+        for _ in range(2):
+            with optimizer.join():
+                train(model, optimizer, range(batches), hvd.rank())
+        optimizer.synchronize_models()
+        assert_close(joined(method, batches, bare.join), (flat(model), 6))
+    for method in (streaming(), local_sgd(2, delay=1, compress="int8")):
+        assert_close(joined(method, 2, hvd.join), joined(method, 2, lambda: None))
+        assert joined(method, batches, hvd.join)[1] == 6

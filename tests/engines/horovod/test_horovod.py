@@ -34,6 +34,7 @@ HABITS = (
     "state_only_on_some_ranks",
     "resumed_on_rank_0",
 )
+JOIN = "ranks_in_hvd_join_answer_rounds"
 SURFACE = (
     "a_script_gives_what_it_gives_under_bare_horovod",
     "named_parameters_match_parameters_in_any_order",
@@ -41,6 +42,8 @@ SURFACE = (
     "weights_that_are_loaded_alone_stay_without_gradients",
     "memory_stays_unless_weights_are_loaded_alone",
     "training_goes_on_from_a_mean_model_that_was_committed",
+    "streaming_translates_adamw_and_resumes",
+    JOIN,
 )
 PARTING = ("uneven_data", "parted", "late_peer")
 NUMBERS = (14, 15, 16, 18, 19, 20, 22, 23, 24, 26, 27, 28, 30, 31, 32)
@@ -49,7 +52,7 @@ JOBS = {
     (GLOO, 4): (*ENGINE, *SETS, *HABITS, *ROWS, *PARTING),
     (GLOO, 2): (*ENGINE, *SURFACE, "r020", "r026"),
     (GLOO, 1): ("r034",),
-    (MPI, 4): (*ENGINE, *SETS, "state_only_on_some_ranks", "r014", "r020", "r022", *PARTING),
+    (MPI, 4): (*ENGINE, *SETS, "state_only_on_some_ranks", "r014", "r020", "r022", JOIN, *PARTING),
 }
 EVERYWHERE = [pytest.param(*job, id=f"{job[0]}-{job[1]}") for job in JOBS if job[1] > 1]
 FOUR = [pytest.param(GLOO, 4, id=GLOO), pytest.param(MPI, 4, id=MPI)]
@@ -351,6 +354,10 @@ def test_R032_a_subclass_may_override_step() -> None:
     follows_by_hand(results)
     for result in results:
         assert (result["uncounted"], result["calls"]) == (0, 6)
+
+
+def test_several_ranks_in_hvd_join_answer_rounds_over_mpi() -> None:
+    found(JOIN, MPI)
 
 
 def test_R034_one_process_has_the_same_interface_under_the_launcher() -> None:

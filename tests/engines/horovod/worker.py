@@ -16,6 +16,7 @@ import consensus_opt.integrations.horovod as hvd
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd
 from tests.engines.horovod import cases, habits, surface, transport
 from tests.engines.horovod.rank import TIMEOUT, sgd
+from tests.support import streamed
 from tests.support.launchers import attempt, report
 from tests.support.problems import mlp, train
 
@@ -25,6 +26,7 @@ def main(names: Iterable[str]) -> None:
     checks = {**transport.CHECKS, **habits.CHECKS, **cases.CHECKS, **surface.CHECKS}
     hvd.init(process_sets="dynamic")
     report(hvd.rank(), {name: attempt(checks[name]) for name in names})
+    streamed.in_flight(hvd.HorovodTransport)  # the job ends well all the same
     hvd.barrier()
     hvd.shutdown()
 
