@@ -27,6 +27,7 @@ from consensus_opt.integrations import deepspeed_config as configuration
 from consensus_opt.integrations import deepspeed_surface as surface
 from consensus_opt.integrations.deepspeed_checkpoints import keep_checkpoints
 from consensus_opt.integrations.deepspeed_export import mean_weights
+from consensus_opt.integrations.deepspeed_gathered import share_writes
 from consensus_opt.integrations.deepspeed_optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed_replica import Replica, lent
 
@@ -58,7 +59,7 @@ def initialize(
 
     The arguments are those of ``deepspeed.initialize``; the configuration has one block more::
 
-        "consensus": {"method": "dppf", "alpha": 0.1, "lam": 0.5, "period": 4, "total_steps": 9000}
+        "consensus": {"method": "streaming", "period": 4}
 
     ``"method"`` names a recipe, whose arguments are further keys; so are ``"replica_size"``, the
     number of ranks that hold one model (see ``deepspeed_config.replica_size``), ``"total_steps"``,
@@ -104,6 +105,7 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
     consensus = EngineOptimizer(engine, method, transport, shards, **options)
     setattr(engine, _ATTRIBUTE, consensus)
     keep_checkpoints(engine, consensus, replica_links)
+    share_writes(engine, consensus)
     surface.count_steps(engine, consensus)
     surface.count_whole_job(engine, transport.size)
     surface.scale_loss(engine)

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from consensus_opt.checkpoint.files import read, write
 from consensus_opt.integrations import deepspeed_layout as layout
+from consensus_opt.integrations.deepspeed_links import link_worker
 from consensus_opt.integrations.deepspeed_optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed_replica import lent
 from consensus_opt.optimizer import KEY
@@ -65,9 +66,11 @@ class _Checkpoints:
         options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
         with lent(engine, _checkpoint_tag_validation=lambda tag: None):
             self._save(str(root), own_tag, *options)  # ends with a barrier of all ranks
+        if engine.zero_optimization_stage() in (1, 2) and self._leads_machine and not in_background:
+            layout.add_prefixes(target)
         if target != folder and self._leads_machine:
             layout.replace_by_draft(folder)
-        self._publish(root, tag, save_latest and not in_background)
+        self._publish(root, tag, save_latest and not in_background, not in_background)
         return True
 
     def _check(self, save_dir: str | Path, client_state: dict[str, Any]) -> None:
@@ -87,12 +90,14 @@ class _Checkpoints:
         used = any(_of_all_ranks(self._leads_machine and layout.holds_checkpoint(folder)))
         return layout.draft(folder) if used else folder
 
-    def _publish(self, root: Path, tag: str, is_latest: bool) -> None:
+    def _publish(self, root: Path, tag: str, is_latest: bool, is_complete: bool) -> None:
         dist.barrier()
         if is_latest and self._leads_machine:
             layout.write_text(root / "latest", tag)
         if self._links and root / tag != root and not Path(tag).is_absolute():
-            layout.link_worker(root, tag, self._worker, is_latest)
+            link_worker(root, tag, self._worker, self._consensus.transport.size, is_complete)
+            if is_latest:
+                layout.write_text(root / f"replica_{self._worker}" / "latest", tag)
         dist.barrier()
 
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -100,20 +105,17 @@ class _Checkpoints:
 
         A checkpoint of DeepSpeed alone is loaded by all workers.
         """
-        from deepspeed.runtime import engine as module
-
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
         given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
         tag = self._own_tag(Path(load_dir), tag)
-        # For the weights alone, stage 3 would read the tag in "latest" whatever it is given.
-        export = functools.partial(module.get_fp32_state_dict_from_zero_checkpoint, tag=tag)
-        with lent(module, get_fp32_state_dict_from_zero_checkpoint=export):
-            path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
+        path, client_state = self._load_files(load_dir, tag, *args, **kwargs)
         if path is None:
             return path, client_state
         embedded = client_state.pop(KEY, None)
         if not given.get("load_module_only"):
-            if embedded is None:
+            if self._engine.load_universal_checkpoint():
+                self._start_from_universal()
+            elif embedded is None:
                 self._load_state(Path(path).parent)
             else:
                 self._load_first_release(embedded)
@@ -122,7 +124,20 @@ class _Checkpoints:
                 self._engine.optimizer.refresh_fp32_params()
             self._consensus.reset_memory()
         self._consensus.loaded_weights.clear()
+        self._consensus.workers.engine.optimizer.written.mark()
         return path, client_state
+
+    def _load_files(self, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any) -> Any:
+        from deepspeed.runtime import engine as module
+
+        folder = Path(load_dir, str(tag))
+        with layout.without_prefixes(folder) as plain:
+            tag = tag if plain == folder else str(plain)
+            # For the weights alone, stage 3 would read the tag in "latest" whatever it is given.
+            export = functools.partial(module.get_fp32_state_dict_from_zero_checkpoint, tag=tag)
+            with lent(module, get_fp32_state_dict_from_zero_checkpoint=export):
+                path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
+            return os.readlink(path) if path and plain != folder else path, client_state
 
     def _own_tag(self, root: Path, tag: Any) -> Any:
         """Return the tag that leads DeepSpeed to this worker's files."""
@@ -144,6 +159,19 @@ class _Checkpoints:
         """Load the state of consensus; without ZeRO a smaller replica may have saved it."""
         files = (layout.state_file(folder, rank) for rank in (self._rank, 0))
         self._consensus.load_state_dict(next((read(each) for each in files if each.is_file()), {}))
+
+    def _start_from_universal(self) -> None:
+        """Go on at the engine's step: the conversion keeps no state of consensus."""
+        self._consensus.reset_memory()
+        state = self._consensus.state_dict()
+        state[KEY]["clock"] = self._engine.global_steps
+        self._consensus.load_state_dict(state)
+        warnings.warn(
+            "a universal checkpoint holds one model, from which all workers start; of a run with "
+            "consensus it is worker 0's. For the mean, call consensus_of(engine).synchronize() "
+            "before engine.save_checkpoint()",
+            stacklevel=3,
+        )
 
     def _load_first_release(self, state: dict[str, Any]) -> None:
         """Release 0.1.0 kept the state in ``client_state``, and counted one worker's samples."""

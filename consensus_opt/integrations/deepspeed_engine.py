@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,6 +12,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.deprecation import moved
+from consensus_opt.integrations import deepspeed_replica
+from consensus_opt.integrations.deepspeed_writes import WrittenWeights
 from consensus_opt.rounds.engine import Engine
 
 
@@ -25,6 +29,8 @@ class Masters:
         optimizer_step: The step of the engine's optimizer, while a script calls it in place of
             ``engine.step()``.
         applied: Whether the last step changed parameters.
+        around_update: Returns the block in which the engine's optimizer steps, and no scheduler.
+        written: What a script has written to the model, and not to the masters.
     """
 
     def __init__(self, engine: Any, wants_norm: bool = False) -> None:
@@ -36,6 +42,8 @@ class Masters:
         self._step = engine.step
         self._beside: dict[str, Any] = {}  # one dict, for a scheduler writes to it and reads it
         self.lr = self.current_lr()
+        self.around_update: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.written = WrittenWeights(engine.optimizer, Engine(self).parameters)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -66,6 +74,8 @@ class Masters:
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
         self.gradient_norm = None if norm_of is None else norm_of()
         self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
+        if self.applied:
+            self.written.mark()
         return loss
 
     def zero_grad(self) -> None:
@@ -116,6 +126,7 @@ class Masters:
             groups = zip(optimizer.fp16_groups, optimizer.param_groups, strict=True)
             for weights, group in groups:
                 _copy(group["params"], weights)
+        self.written.mark()
 
     def _norm_before(self) -> Callable[[], float]:
         """Return what tells the norm of this step's gradients after the step.
@@ -172,6 +183,12 @@ class DeepSpeedEngine(Engine):
         if self._masters.steps_next:
             self._masters.lr, self._masters.gradient_norm = self._masters.current_lr(), None
         return self._masters.steps_next and super().begin_step()
+
+    def around_update(
+        self, change: Callable[[Any], AbstractContextManager[None]]
+    ) -> AbstractContextManager[None]:
+        block = partial(change, self._masters.engine.basic_optimizer)
+        return deepspeed_replica.lent(self._masters, around_update=block)
 
     def refresh(self) -> None:
         self._masters.refresh()

@@ -37,14 +37,19 @@ def _has_mean(value: object) -> bool:
 
 def _weights(folder: Path) -> Any:
     """Return the state dict of one worker's model."""
-    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
-
     layout.check_present(folder)
     if any(folder.glob("*expert_*_model_states.pt")):
         raise ValueError(
             f"{folder} holds a model with experts, whose files only an engine can load; for the "
             "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
         )
+    with layout.without_prefixes(folder) as plain:
+        return _read(plain)
+
+
+def _read(folder: Path) -> Any:
+    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+
     whole, weights = folder / "mp_rank_00_model_states.pt", {}
     if whole.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
         weights = torch.load(whole, map_location="cpu", weights_only=False)["module"]

@@ -4,23 +4,28 @@
 
     DIR/latest            the tag, written when all workers have saved
     DIR/TAG/              worker 0, where DeepSpeed and its tools look for the model
-    DIR/TAG/replica_M/    each other worker, with the same file names
+    DIR/TAG/replica_M/    each other worker
     DIR/TAG/replicas      their number
 
-Release 0.1.0 wrote ``DIR/replica_M/TAG``. Those checkpoints load, and links keep those paths valid.
+Release 0.1.0 wrote ``DIR/replica_M/TAG``. Those checkpoints load, and ``deepspeed_links`` goes on.
+writing those paths.
+
 One rank of each machine runs the functions that write, so several may run at once on a shared disk.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
+import tempfile
 import uuid
-from contextlib import suppress
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 COUNT = "replicas"
+PREFIX = "replica."
 _SAVED = re.compile(
     r".*mp_rank_\d+_(model|optim)_states\.pt|consensus_rank_\d+\.pt|replica(s|_\d+)|workers"
 )
@@ -38,15 +43,25 @@ def state_file(folder: Path, rank: int) -> Path:
 
 def latest(root: Path, worker: int = 0) -> str | None:
     """Return the tag of the last complete checkpoint; None if there is none."""
-    tag = _read(root / "latest")
-    if tag is not None and (root / tag / COUNT).is_file():
+    file, views = root / "latest", (root / f"replica_{m}" / "latest" for m in (0, worker))
+    other = next((each for each in views if each.is_file()), file)
+    tag, others_tag = _read(file), _read(other)
+    if tag is None or tag == others_tag:
+        return others_tag
+    if (root / tag / COUNT).is_file() and not (other.parent / tag).exists():
         return tag
-    # Release 0.1.0 did not update a DIR/latest that DeepSpeed alone had written before.
-    for folder in (root / "replica_0", root / f"replica_{worker}"):
-        earlier = _read(folder / "latest")
-        if earlier is not None and not (folder / earlier).is_symlink():
-            return earlier
-    return tag
+    return _read(_newer(file, other))
+
+
+def _newer(file: Path, other: Path) -> Path:
+    """Choose between DeepSpeed's file and that of release 0.1.0: neither updates the other's."""
+    older, newer = sorted([file, other], key=lambda each: each.stat().st_mtime_ns)
+    warnings.warn(
+        f"{newer} and {older} belong to different checkpoints, and the first is used because it "
+        "was modified last; to load the other one, move the first away",
+        stacklevel=1,
+    )
+    return newer
 
 
 def worker_folders(root: Path, tag: str) -> list[Path]:
@@ -61,7 +76,38 @@ def worker_folders(root: Path, tag: str) -> list[Path]:
     names = (each.name[8:] for each in root.glob("replica_*") if (each / tag).is_dir())
     found = max((int(name) + 1 for name in names if name.isdecimal()), default=0)
     saved = int(_read(root / "replica_0" / tag / "workers") or found)
-    return [root / f"replica_{m}" / tag for m in range(saved)] or [root / tag]
+    folders = [root / f"replica_{m}" / tag for m in range(saved)]
+    plain, own = (
+        next(f.glob("*_model_states.pt"), None) for f in (root / tag, root / "replica_0" / tag)
+    )
+    return (
+        [root / tag] if not folders or (plain and own and _newer(plain, own) == plain) else folders
+    )
+
+
+def add_prefixes(folder: Path) -> None:
+    """Rename the other workers' files: ``ds_to_universal`` would take them for worker 0's."""
+    for file in list(folder.glob("replica_*/*mp_rank_*_states.pt")):
+        if not file.name.startswith(PREFIX):
+            with suppress(FileNotFoundError):
+                file.rename(file.with_name(PREFIX + file.name))
+
+
+@contextmanager
+def without_prefixes(folder: Path) -> Iterator[Path]:
+    """Yield a folder in which a worker's files have DeepSpeed's names."""
+    if not any(folder.glob(f"{PREFIX}*")):
+        yield folder
+        return
+    with tempfile.TemporaryDirectory() as links:
+        for file in folder.resolve().iterdir():
+            Path(links, file.name.removeprefix(PREFIX)).symlink_to(file)
+        yield Path(links)
+
+
+def saved_files(folder: Path) -> list[Path]:
+    """Return the files of one worker's checkpoint, without those of the user."""
+    return [each for each in folder.glob("*.pt") if _SAVED.fullmatch(each.name)]
 
 
 def check_present(folder: Path) -> None:
@@ -117,27 +163,6 @@ def clean(folder: Path) -> None:
                 each.rename(kept)
     for kind in ("draft", "ready", "old"):
         shutil.rmtree(draft(folder, kind), ignore_errors=True)
-
-
-def link_worker(root: Path, tag: str, worker: int, is_latest: bool) -> None:
-    """Make ``DIR/replica_M`` a DeepSpeed checkpoint of one worker, without a second copy."""
-    view, target = root / f"replica_{worker}", worker_folder(root / tag, worker)
-    link = view / tag
-    link.parent.mkdir(parents=True, exist_ok=True)
-    for each in list(view.iterdir()):
-        if each.is_symlink() and not each.exists():  # its tag was deleted
-            each.unlink()
-    if link.is_dir() and not link.is_symlink():  # release 0.1.0 saved under the same tag
-        for each in list(link.iterdir()):
-            if not _SAVED.fullmatch(each.name):
-                shutil.move(each, target / each.name)
-        shutil.rmtree(link)
-    with suppress(OSError):  # it is there, or the file system has no links
-        link.symlink_to(os.path.relpath(target, link.parent))
-    for script in root.glob("zero_to_*.py") if worker == 0 else ():
-        shutil.copy(script, view)
-    if is_latest:
-        write_text(view / "latest", tag if link.exists() else os.path.relpath(target, view))
 
 
 def write_text(file: Path, text: str) -> None:

@@ -29,7 +29,6 @@ class LoadedWeights:
         self._weights: list[int] | None = None  # checksums from before the first load
         self._masters: list[int] = []
         self._masters_follow = self._has_state = False
-        self._gathers = engine.zero_optimization_stage() == 3 and consensus.transport.size > 1
         for module in engine.module.modules():
             if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
                 module.register_load_state_dict_pre_hook(_Hook(self.note))
@@ -38,6 +37,11 @@ class LoadedWeights:
         consensus.register_step_pre_hook(self._before_step)
         consensus.register_state_dict_pre_hook(self._before_save)
         consensus.register_load_state_dict_post_hook(lambda _: setattr(self, "_has_state", True))
+
+    @property
+    def is_noted(self) -> bool:
+        """Whether weights were loaded since the last step."""
+        return self._weights is not None
 
     def clear(self) -> None:
         """Take the present weights for those that the method's memory belongs to."""
@@ -64,6 +68,7 @@ class LoadedWeights:
 
     def _refresh_masters(self) -> None:
         self._copy_to_masters()
+        self._seam.optimizer.written.mark()
         if self._weights is None and not self._has_state:  # written without load_state_dict
             self._consensus.reset_memory()
 
@@ -83,12 +88,6 @@ class LoadedWeights:
             self._copy_to_masters()
         if self._changed() and not self._has_state:
             self._consensus.reset_memory()
-            if self._gathers:
-                warnings.warn(
-                    "weights were loaded under ZeRO stage 3, where GatheredParameters sends them "
-                    "only inside a worker: load on all ranks, outside of 'if rank == 0'",
-                    stacklevel=1,
-                )
         self.clear()
 
     def _changed(self) -> bool:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from consensus_opt.integrations.deepspeed_engine import DeepSpeedEngine, Masters
 from consensus_opt.integrations.deepspeed_loads import LoadedWeights
+from consensus_opt.integrations.deepspeed_writes import WrittenWeights
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.batch_norm import Buffers
@@ -52,22 +54,38 @@ class EngineOptimizer(ConsensusOptimizer):
             **options,
         )
         self.loaded_weights = LoadedWeights(engine, self)
+        self._evaluated = ExitStack()
+        masters.written.mark()
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
-        self._prepare_masters()
-        with super().averaged(buffers):
+        with self._model_in_masters(), super().averaged(buffers):
             yield
 
     def eval(self, buffers: Buffers = "average") -> None:
-        self._prepare_masters()
-        super().eval(buffers)
+        with ExitStack() as stack:
+            stack.enter_context(self._model_in_masters())
+            super().eval(buffers)
+            self._evaluated.enter_context(stack.pop_all())
+
+    def train(self) -> None:
+        with self._evaluated:
+            super().train()
 
     def synchronize(self, buffers: Buffers = "average") -> None:
-        self._prepare_masters()
-        super().synchronize(buffers)
+        with self._model_in_masters(keep=True):
+            super().synchronize(buffers)
 
-    def _prepare_masters(self) -> None:
+    def consensus_distance(self) -> float:
+        with self._model_in_masters():
+            return super().consensus_distance()
+
+    def consensus_distances(self) -> dict[str, float]:
+        with self._model_in_masters():
+            return super().consensus_distances()
+
+    def _model_in_masters(self, keep: bool = False) -> AbstractContextManager[Any]:
+        """Return a block in which the masters hold what a script has loaded or written."""
         inner: Any = self.inner
         offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())
         if any(each.name.endswith("_params") for each in offloaded):
@@ -76,6 +94,14 @@ class EngineOptimizer(ConsensusOptimizer):
                 "call engine.reload_states() first"
             )
         self.loaded_weights.before_mean()
+        if self.mean_model.in_place is not None:
+            return ExitStack()
+        written: WrittenWeights = inner.written
+        dtypes = {weight.dtype for weight in inner.engine.parameters() if weight.requires_grad}
+        writes = written.find(min(dtypes or [torch.float32], key=lambda dtype: dtype.itemsize))
+        if self.method.delay:  # the mean would apply the round to masters that are then undone
+            self._rounds.apply_flight()
+        return written.in_masters(writes, keep)
 
     @property
     def step_applied(self) -> bool:

@@ -51,6 +51,7 @@ class Replica:
             else process_groups.make([dist.get_rank()], _WAIT)[0],
             "model_parallel_rank": 0,
             "model_parallel_world_size": 1,
+            "slice_parallel_world_size": 1,  # for universal checkpoints
         }
         for group in {self._group, self._across, answers["model_parallel_group"]}:
             weakref.finalize(self, process_groups.release, group, os.getpid()).atexit = False

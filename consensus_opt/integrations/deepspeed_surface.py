@@ -53,12 +53,17 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
 
     optimizer, destroy = engine.optimizer, engine.destroy
     local_step = optimizer.step
+    masters: Any = consensus.inner
+
+    def update(*args: Any, **kwargs: Any) -> Any:
+        with masters.around_update():
+            return local_step(*args, **kwargs)
 
     @functools.wraps(local_step)
     def step(_: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(groups.mpu, Replica):  # engine.step() is the caller, and counts this step
-            return local_step(*args, **kwargs)
-        with lent(consensus.inner, optimizer_step=engine.mpu.in_charge()(local_step)):
+            return update(*args, **kwargs)
+        with lent(masters, optimizer_step=engine.mpu.in_charge()(update)):
             return consensus.step(*args, **kwargs)
 
     @functools.wraps(destroy)

@@ -26,6 +26,7 @@ from tests.engines.deepspeed.rank import (
     train,
     weights,
 )
+from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -36,7 +37,7 @@ CHECKS = Checks()
 def saves(folder: Path) -> dict[str, Any]:
     """Save after 3 of 6 steps, with a round due after 4: resumed, the same bits as without."""
     results = {}
-    for stage, dtype in RESUMED:
+    for stage, dtype in freeing(RESUMED):
         block = {"method": "gossip_sgd", "topology": "one_peer_exponential", "period": 2}
         engine = train(make(stage, dtype, consensus=block), range(3))
         place, state = str(folder / f"{stage}-{dtype}"), {"epoch": 7, "best": [0.5]}
@@ -69,7 +70,7 @@ def saves(folder: Path) -> dict[str, Any]:
 def loads(folder: Path) -> dict[str, Any]:
     """Load what other ranks saved."""
     results = {}
-    for stage, dtype in RESUMED:
+    for stage, dtype in freeing(RESUMED):
         engine = make(stage, dtype, seed=1)
         engine.load_checkpoint(str(folder / f"{stage}-{dtype}"))
         loaded, clock = masters(engine), consensus_of(engine).clock

@@ -9,16 +9,24 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import deepspeed
+import pytest
 import torch
 import torch.distributed as dist
+from deepspeed.checkpoint import ds_to_universal
+from deepspeed.utils import safe_get_full_fp32_param
 from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint as export
 
 from consensus_opt.integrations.deepspeed import consensus_of, mean_state_dict
+from tests.engines.deepspeed.jobs import STREAMED
 from tests.engines.deepspeed.loads import DILOCO
-from tests.engines.deepspeed.rank import error, make, rank, train, weights
+from tests.engines.deepspeed.rank import config, error, make, rank, train, weights
 from tests.engines.deepspeed.released import write as released
 from tests.engines.deepspeed.scripts import LOCAL, flat, start
+from tests.support import streamed
+from tests.support.engines import freeing
 from tests.support.launchers import Checks
+from tests.support.problems import mlp
 
 CHECKS = Checks()
 
@@ -27,7 +35,7 @@ CHECKS = Checks()
 def exports(folder: Path) -> dict[int, Any]:
     """Two workers of two ranks save between rounds."""
     found = {}
-    for stage in (0, 2, 3):
+    for stage in freeing((0, 2, 3)):
         place, zero = folder / f"exports {stage}", {"gather_16bit_weights_on_model_save": True}
         engine = train(make(stage, consensus=LOCAL | {"replica_size": 2}, zero=zero), range(2))
         engine.save_checkpoint(place)
@@ -75,7 +83,7 @@ def moved_tag(folder: Path) -> dict[str, Any]:
 def local_disks(folder: Path) -> dict[Any, Any]:
     """Two machines of two ranks, each with a disk of its own, save twice under one tag."""
     found = {}
-    for stage, size in ((0, 1), (2, 2), (3, 1)):
+    for stage, size in freeing(((0, 1), (2, 2), (3, 1))):
         disks = [folder / f"machine {m}" / str(stage) for m in range(2)]
         disk, other = disks[rank() // 2], disks[1 - rank() // 2]
         with patch.dict(os.environ, LOCAL_RANK=str(rank() % 2)):
@@ -114,3 +122,64 @@ def first_release(folder: Path) -> dict[str, Any]:
             engine.load_checkpoint(place)
             found[name]["steps"].append(engine.global_steps)
     return found
+
+
+@CHECKS.add
+def universal(folder: Path) -> dict[int, Any]:
+    """Two workers of two ranks save, and four of one rank load the converted checkpoint."""
+    found, adam = {}, {"type": "Adam", "params": {"torch_adam": True}}
+    for stage in freeing((2, 3)):
+        place = folder / f"universal {stage}"
+        made = config(stage, "fp32", LOCAL | {"replica_size": 2}, optimizer=adam)
+        engine = train(deepspeed.initialize(model=mlp(), config=made)[0], range(2))
+        engine.save_checkpoint(place, "zero")
+        line = ["", f"--input_folder={place}/zero", f"--output_folder={place}/converted"]
+        line += ["--num_extract_workers=1", "--num_merge_workers=1", "--inject_missing_state"]
+        if rank() == 0:
+            with patch("sys.argv", line):
+                ds_to_universal.main(ds_to_universal.parse_arguments())
+        dist.barrier()
+        made = config(stage, "fp32", LOCAL, optimizer=adam, checkpoint={"load_universal": True})
+        other = deepspeed.initialize(model=mlp(1), config=made)[0]
+        with pytest.warns(match="worker 0"):
+            other.load_checkpoint(place)
+        found[stage] = weights(engine), weights(other), consensus_of(train(other, [2])).clock
+    return found
+
+
+def streamed_twice(place: Path, stage: int, dtype: str, size: int, torch_adam: bool = True) -> Any:
+    """The masters after a whole run and after a resumed one; the JSON has all settings."""
+    decay = {"warmup_num_steps": 2, "warmup_type": "linear", "total_num_steps": 10}
+    made = config(
+        stage,
+        dtype,
+        {"method": "streaming", "replica_size": size},
+        optimizer={"type": "AdamW", "params": streamed.ADAM | {"torch_adam": torch_adam}},
+        scheduler={"type": "WarmupDecayLR", "params": decay | {"warmup_max_lr": 0.04}},
+    )
+    ends = []
+    for _ in range(2):
+        engine = deepspeed.initialize(model=streamed.linear(), config=made)[0]
+        weight = engine.module.weight
+        if engine.load_checkpoint(place)[0] is None:
+            engine.lr_scheduler.step()  # DeepSpeed's schedulers use their first rate twice
+            if (stage, dtype) == (0, "bf16"):  # undo the step by which it makes Adam's state
+                engine.basic_optimizer.state.clear()
+                engine.basic_optimizer.param_groups[0]["params"][0].data.fill_(1)
+        for step in range(engine.global_steps, len(streamed.RATES)):
+            engine.backward(engine(streamed.gradient(rank() // size, step).to(weight.dtype)).sum())
+            engine.step()
+            if step == 4:
+                engine.save_checkpoint(place)
+        master = (
+            safe_get_full_fp32_param(weight)
+            if stage
+            else engine.optimizer.param_groups[0]["params"][0]
+        )
+        ends.append(master.detach().clone().view(1, -1))
+    return ends
+
+
+@CHECKS.add
+def streams(folder: Path) -> dict[Any, Any]:
+    return {case: streamed_twice(folder / f"streams {case}", *case) for case in freeing(STREAMED)}

@@ -11,6 +11,8 @@ from torch import Tensor
 from tests.support.launchers import launch_loosely
 
 RESUMED = ["0-fp32", "0-bf16", "1-bf16", "2-fp16", "3-fp32", "3-bf16"]
+STREAMED = [(0, "fp32", 2), (0, "bf16", 1), (1, "bf16", 2), (2, "fp32", 1), (3, "bf16", 2)]
+"""Stage, dtype and replica size."""
 Reports = list[dict[str, Any]]
 
 

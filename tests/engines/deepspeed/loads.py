@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import deepspeed
+import pytest
 import torch
 
 from consensus_opt.integrations.deepspeed import consensus_of
-from tests.engines.deepspeed.rank import loss_of, train, weights
+from tests.engines.deepspeed.rank import loss_of, rank, train, weights
 from tests.engines.deepspeed.scripts import start
+from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -37,7 +39,8 @@ def load(engine: Any, way: str, place: Path, state: dict[str, Any]) -> None:
     else:
         with deepspeed.zero.GatheredParameters(list(engine.parameters()), modifier_rank=0):
             if way == "module":
-                engine.module.load_state_dict(state)
+                if rank() == 0 or engine.zero_optimization_stage() < 3:
+                    engine.module.load_state_dict(state)
             elif way == "engine":
                 engine.load_state_dict({f"module.{name}": value for name, value in state.items()})
             else:
@@ -51,7 +54,7 @@ def weights_alone(folder: Path) -> dict[str, float]:
     cases = [(name, 0, "fp32", 1) for name in MEMORIES]
     cases += [("diloco", 0, "bf16", 1), ("diloco", 2, "fp32", 2), ("diloco", 3, "fp32", 2)]
     moved = {}
-    for name, stage, dtype, size in cases:
+    for name, stage, dtype, size in freeing(cases):
         engine = start(MEMORIES[name] | {"replica_size": size}, stage, dtype)
         place, first = folder / f"{name} {stage} {dtype}", weights(engine)
         engine.save_checkpoint(place, "first", save_latest=False)
@@ -77,7 +80,7 @@ def loaded_apart(folder: Path) -> Any:
 def swapped(folder: Path) -> dict[int, Any]:
     """Other weights are loaded and evaluated, and then the worker's own again."""
     found = {}
-    for stage in (0, 2):
+    for stage in freeing((0, 2)):
         engine = train(start(DILOCO, stage), range(3))
         own = copy.deepcopy(engine.module.state_dict())
         for layer, other in zip(engine.module, mlp(5), strict=True):
@@ -88,4 +91,33 @@ def swapped(folder: Path) -> dict[int, Any]:
         engine.module.load_state_dict(own)
         undisturbed = weights(train(start(DILOCO, stage), range(4)))
         found[stage] = evaluated, torch.equal(weights(train(engine, [3])), undisturbed)
+    return found
+
+
+@CHECKS.add
+def written_apart(folder: Path) -> dict[int, Any]:
+    """Between rounds, each worker evaluates weights of its own that it writes through ``.data``."""
+    found = {}
+    for stage, block in freeing(((1, MEMORIES["overlapped"]), (3, DILOCO))):
+        engine, undisturbed = (train(start(block, stage, "bf16"), range(3)) for _ in range(2))
+        own = weights(engine)
+        with deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0):
+            pass
+        assert torch.equal(weights(engine), own), "a block that only reads"
+        with deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0):
+            before = engine.module[0].weight.data.clone()
+            engine.module[0].weight.data.fill_(rank())
+        consensus_of(engine).consensus_distance()
+        consensus_of(engine).eval()
+        evaluated = weights(engine)[:48].unique().tolist()
+        consensus_of(engine).train()
+        with deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0):
+            engine.module[0].weight.data.copy_(before)
+        ends = [weights(train(each, range(3, 6))) for each in (engine, undisturbed)]
+        found[stage] = evaluated, torch.equal(*ends)
+    gathered = deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0)
+    with pytest.warns(match="stays in one worker"), consensus_of(engine).join(), gathered:
+        engine.module.load_state_dict(mlp(5).state_dict())
+    with pytest.warns(match="weights that were just loaded resets the outer optimizer"):
+        engine.save_checkpoint(folder / "ema")
     return found

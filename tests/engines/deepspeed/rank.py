@@ -17,6 +17,7 @@ from deepspeed.accelerator import get_accelerator
 from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
+from tests.support.engines import freeing
 from tests.support.launchers import report
 from tests.support.problems import batch, mlp
 
@@ -37,9 +38,8 @@ def run(checks: Mapping[str, Callable[..., Any]], folder: str, *names: str) -> N
     results: dict[str, Any] = {}
     gc.freeze()  # DeepSpeed collects garbage for each engine, and would search all imports
     try:
-        for name in names:
+        for name in freeing(names):
             results[name] = checks[name](Path(folder))
-            free_engines()
             report(rank(), results)
     except BaseException:
         # The other ranks cannot go on either.
@@ -48,14 +48,6 @@ def run(checks: Mapping[str, Callable[..., Any]], folder: str, *names: str) -> N
         raise
     dist.barrier()
     dist.destroy_process_group()
-
-
-def free_engines() -> None:
-    """ZeRO's hooks keep an engine alive, and each of its process groups has a thread that polls."""
-    for engine in [each for each in gc.get_objects() if type(each) is deepspeed.DeepSpeedEngine]:
-        engine.destroy()
-    engine = None
-    gc.collect()
 
 
 def rank() -> int:

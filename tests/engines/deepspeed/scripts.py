@@ -11,6 +11,7 @@ import os
 import warnings
 from argparse import Namespace
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -29,12 +30,12 @@ from tests.engines.deepspeed.rank import (
     MEAN,
     config,
     error,
-    free_engines,
     loss_of,
     rank,
     train,
     weights,
 )
+from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -62,13 +63,12 @@ def flat(state: dict[str, Tensor]) -> Tensor:
 def compared(script: Callable[..., Any], folder: Path, stages: Any, sizes: Any) -> dict[Any, Any]:
     """By stage and replica size: what the script finds without the block, and with it."""
     results = {}
-    for stage in stages:
+    for stage in freeing(stages):
         place = folder / script.__name__ / str(stage)
         bare = script(None, stage, place / "bare")
-        for size in sizes:
+        for size in freeing(sizes):
             ours = script(MEAN | {"replica_size": size}, stage, place / str(size))
             results[stage, size] = bare, ours
-        free_engines()
     return results
 
 
@@ -141,7 +141,24 @@ def unusual(block: Block, stage: int, place: Path) -> dict[str, Any]:
         engine.set_gradient_accumulation_boundary(step == 5)
         train(engine, [step])
     engine.empty_partition_cache()
+    found |= written(engine, consensus_of(engine).averaged if block else nullcontext)
     return found | {"own boundary": weights(engine), "steps": engine.global_steps}
+
+
+def written(engine: Any, averaged: Any) -> dict[str, Tensor]:
+    """Write through ``.data``, evaluate, and step; at stage 3 one rank writes for all."""
+    found = {}
+    for writer in (0, 3):
+        with deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=writer):
+            if rank() == writer or engine.zero_optimization_stage() < 3:
+                engine.module[0].weight.data.mul_(0.5)
+        if writer:  # without this call, ZeRO's next step drops the write
+            getattr(engine.optimizer, "refresh_fp32_params", lambda: None)()
+        with averaged():
+            found[f"evaluated {writer}"] = weights(engine)
+        found[f"written {writer}"] = weights(engine)
+        found[f"stepped {writer}"] = weights(train(engine, [6]))
+    return found
 
 
 class Experts(nn.Module):

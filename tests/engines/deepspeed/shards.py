@@ -22,6 +22,7 @@ from tests.engines.deepspeed.rank import (
     trainable,
     weights,
 )
+from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -88,7 +89,7 @@ def trajectory(stage: int, dtype: str, block: str, **more: Any) -> dict[str, Any
 @CHECKS.add
 def pieces(folder: Path) -> dict[str, Any]:
     kinds = [(s, d) for s in range(4) for d in ("fp32", "bf16")] + [(2, "fp16"), (3, "fp16")]
-    return {f"{s}-{d}": trajectory(s, d, "mean") for s, d in kinds}
+    return {f"{s}-{d}": trajectory(s, d, "mean") for s, d in freeing(kinds)}
 
 
 @CHECKS.add
@@ -96,7 +97,7 @@ def piece_methods(folder: Path) -> dict[str, Any]:
     return {
         f"{block} {stage}": trajectory(stage, "fp32", block)
         for block in list(BLOCKS)[1:]
-        for stage in (0, 1, 3)
+        for stage in freeing((0, 1, 3))
     }
 
 
@@ -106,7 +107,7 @@ def pieces_clip(folder: Path) -> dict[str, Any]:
         str(stage): trajectory(
             stage, "fp32", "mean", gradient_clipping=0.1, gradient_accumulation_steps=2
         )
-        for stage in (1, 2, 3)
+        for stage in freeing((1, 2, 3))
     }
 
 
@@ -114,7 +115,7 @@ def pieces_clip(folder: Path) -> dict[str, Any]:
 def pieces_overflow(folder: Path) -> dict[str, Any]:
     """Rank 1's loss is infinite in step 2: its replica skips, and the round happens."""
     results = {}
-    for stage in range(1, 4):
+    for stage in freeing(range(1, 4)):
         block = {"method": "local_sgd", "period": 1, "replica_size": 2}
         engine, seen = overflow(stage, block, 4)
         results[str(stage)] = {**seen, "whole": whole(engine), "agree": rounded(engine)}
@@ -125,7 +126,7 @@ def pieces_overflow(folder: Path) -> dict[str, Any]:
 def pieces_uneven(folder: Path) -> dict[str, Any]:
     """The second replica has two batches, the first one four."""
     results = {}
-    for stage in (0, 1, 3):
+    for stage in freeing((0, 1, 3)):
         engine = make(stage)
         consensus = consensus_of(engine)
         with consensus.join():
@@ -143,7 +144,7 @@ def pieces_uneven(folder: Path) -> dict[str, Any]:
 def pieces_saved(folder: Path) -> dict[str, Any]:
     """Save after 3 of 6 steps, with a round due after 4: resumed, the same bits as without."""
     results = {}
-    for stage, dtype in ((0, "fp32"), (1, "fp32"), (2, "bf16"), (3, "bf16")):
+    for stage, dtype in freeing(((0, "fp32"), (1, "fp32"), (2, "bf16"), (3, "bf16"))):
         engine = train(make(stage, dtype, "dppf"), range(3))
         place = str(folder / f"pieces-{stage}")
         engine.save_checkpoint(place)
@@ -183,7 +184,7 @@ class Partly(nn.Module):
 @CHECKS.add
 def pieces_partly_trained(folder: Path) -> dict[str, Any]:
     results = {}
-    for stage, dtype in ((1, "fp32"), (2, "bf16"), (3, "bf16"), (3, "fp32")):
+    for stage, dtype in freeing(((1, "fp32"), (2, "bf16"), (3, "bf16"), (3, "fp32"))):
         torch.manual_seed(rank())
         model = Partly()
         named = dict(model.named_parameters())

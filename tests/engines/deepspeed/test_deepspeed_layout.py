@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from itertools import count
 from pathlib import Path
 
 import pytest
 
 from consensus_opt.integrations import deepspeed_layout as layout
+from consensus_opt.integrations.deepspeed_links import link_worker
 
 MODEL = "mp_rank_00_model_states.pt"
 
@@ -47,7 +50,55 @@ def test_the_latest_tag_is_found_through_all_layouts_that_a_run_has_had(tmp_path
     layout.write_text(tmp_path / "latest", "plain")
     assert layout.latest(tmp_path) == "plain"
     layout.write_text(tmp_path / "replica_0" / "latest", "first release")
-    assert layout.latest(tmp_path) == "first release"
+    for seconds, expected in ((0, "first release"), (2**32, "plain")):
+        os.utime(tmp_path / "latest", (seconds, seconds))
+        with pytest.warns(match="modified last"):
+            assert layout.latest(tmp_path) == expected
     save(tmp_path / "now", 2, "")
     layout.write_text(tmp_path / "latest", "now")
     assert layout.latest(tmp_path) == "now"
+
+
+def test_of_one_tag_in_two_layouts_the_later_is_loaded(tmp_path: Path) -> None:
+    folders = [tmp_path / "last", tmp_path / "replica_0" / "last"]
+    for earlier, later in (folders, folders[::-1]):
+        for folder in folders:
+            layout.write_text(folder / MODEL, "")
+        os.utime(earlier / MODEL, (0, 0))
+        with pytest.warns(match="modified last"):
+            assert layout.worker_folders(tmp_path, "last") == [later]
+
+
+def save_linked(root: Path, tag: str) -> None:
+    save(root / tag, 2, tag)
+    layout.add_prefixes(root / tag)
+    for worker in range(2):
+        link_worker(root, tag, worker, 2)
+
+
+@pytest.mark.parametrize("removed", ["replica_*/old", "old"])
+def test_a_tag_that_is_removed_by_either_path_frees_its_space(tmp_path: Path, removed: str) -> None:
+    save_linked(tmp_path, "old")
+    for folder in list(tmp_path.glob(removed)):
+        shutil.rmtree(folder)
+    save_linked(tmp_path, "new")
+    assert not list(tmp_path.rglob("old"))
+    assert (tmp_path / "replica_1" / "new" / MODEL).read_text() == "new"
+
+
+def test_renamed_folders_and_files_of_others_outlive_their_tag(tmp_path: Path) -> None:
+    save_linked(tmp_path, "old")
+    for folder in list(tmp_path.glob("replica_*/old")):
+        folder.rename(folder.with_name("best"))
+    for name in (others := (MODEL, "replica_1/notes.txt")):
+        layout.write_text(tmp_path / "old" / name, "not ours")
+    save_linked(tmp_path, "new")
+    assert all((tmp_path / "old" / name).exists() for name in others)
+    assert [(f / MODEL).read_text() for f in layout.worker_folders(tmp_path, "best")] == ["old"] * 2
+
+
+def test_tags_outlive_the_removal_of_all_links(tmp_path: Path) -> None:
+    save_linked(tmp_path, "old")
+    shutil.rmtree(tmp_path / "replica_0")
+    save_linked(tmp_path, "new")
+    assert (tmp_path / "old" / MODEL).exists()

@@ -10,14 +10,16 @@ import torch
 from torch.nn.utils import parameters_to_vector
 from torch.testing import assert_close
 
-from tests.engines.deepspeed.jobs import Reports, launch
+from tests.engines.deepspeed.jobs import STREAMED, Reports, launch
 from tests.support.problems import mlp
+from tests.support.streamed import assert_linear
 
 pytestmark = pytest.mark.deepspeed
 
 CHECKS = [
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
-    *("weights_alone", "loaded_apart", "swapped", "both_ways"),
+    *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
+    "both_ways",
 ]
 SCRIPTS = [
     *product(["usual", "unusual"], range(4), [1, 2]),
@@ -126,3 +128,19 @@ def test_weights_that_are_loaded_for_an_evaluation_leave_no_trace(
         evaluated, undisturbed = report["swapped"][stage]
         assert_close(evaluated, parameters_to_vector(mlp(5).parameters()))
         assert undisturbed
+
+
+def test_weights_written_through_data_are_averaged_and_leave_no_trace(four: Reports) -> None:
+    for report in four:
+        assert report["written_apart"] == {1: ([1.5], True), 3: ([1.5], True)}
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_a_universal_checkpoint_gives_worker_0_to_other_replicas(four: Reports, stage: int) -> None:
+    for report in four:
+        assert_close(report["universal"][stage][1:], (four[0]["universal"][stage][0], 3))
+
+
+@pytest.mark.parametrize("case", STREAMED, ids=str)
+def test_streaming_translates_adamw_and_resumes(four: Reports, case: Any) -> None:
+    assert_linear([report["streams"][case] for report in four[:: case[2]]])

@@ -34,6 +34,7 @@ from tests.engines.deepspeed.rank import (
     train,
     weights,
 )
+from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -69,7 +70,7 @@ def trajectory(stage: int, dtype: str, **more: Any) -> dict[str, Any]:
 
 @CHECKS.add
 def trajectories(folder: Path) -> dict[str, Any]:
-    return {f"{s}-{d}": trajectory(s, d) for s in range(4) for d in DTYPES}
+    return {f"{s}-{d}": trajectory(s, d) for s in range(4) for d in freeing(DTYPES)}
 
 
 @CHECKS.add
@@ -85,14 +86,15 @@ def methods(folder: Path) -> dict[str, Any]:
             train(make(stage, dtype, consensus={**block, "total_steps": STEPS}), range(STEPS))
         )
         for name, block in blocks.items()
-        for stage, dtype in ((0, "fp32"), (2, "bf16"), (3, "bf16"))
+        for stage, dtype in freeing(((0, "fp32"), (2, "bf16"), (3, "bf16")))
     }
 
 
 @CHECKS.add
 def gradient_targets(folder: Path) -> dict[str, Any]:
     kinds = {
-        f"{stage}-{dtype}": targets(stage, dtype, 0.0) for stage, dtype in [*RESUMED, (0, "fp16")]
+        f"{stage}-{dtype}": targets(stage, dtype, 0.0)
+        for stage, dtype in freeing([*RESUMED, (0, "fp16")])
     }
     return kinds | {"clipped": [targets(stage, "fp32", 0.01)[0] for stage in (0, 2)]}
 
@@ -185,7 +187,7 @@ def r150(folder: Path) -> dict[str, Any]:
 def r154(folder: Path) -> dict[str, Any]:
     """Rank 1's loss is infinite in step 2, at each stage."""
     results = {}
-    for stage in range(4):
+    for stage in freeing(range(4)):
         engine, seen = overflow(stage, MEAN, 5)
         results[str(stage)] = {
             **seen,
@@ -235,7 +237,7 @@ class Partly(nn.Module):
 @CHECKS.add
 def partly_trained(folder: Path) -> dict[str, Any]:
     results = {}
-    for stage, dtype in ((0, "bf16"), (1, "fp32"), (2, "bf16"), (3, "bf16")):
+    for stage, dtype in freeing(((0, "bf16"), (1, "fp32"), (2, "bf16"), (3, "bf16"))):
         torch.manual_seed(rank())
         model = Partly()
         first, *others = model.rest.parameters()
@@ -289,7 +291,7 @@ def two_engines(folder: Path) -> dict[str, Any]:
 def alone(folder: Path) -> dict[str, Any]:
     """A world of one is the inner optimizer."""
     results = {}
-    for stage, dtype in ((0, "fp32"), (0, "bf16"), (3, "bf16")):
+    for stage, dtype in freeing(((0, "fp32"), (0, "bf16"), (3, "bf16"))):
         engine = train(make(stage, dtype, consensus={"method": "dppf"}), range(STEPS))
         model = mlp()
         plain = {k: v for k, v in config(stage, dtype).items() if k != "consensus"}

@@ -1,0 +1,23 @@
+"""Frees DeepSpeed's engines in long jobs: each of their process groups has a thread that polls."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
+
+Case = TypeVar("Case")
+
+
+def freeing(cases: Iterable[Case]) -> Iterator[Case]:
+    """Yield each case after destroying all engines, which ZeRO's hooks would keep alive."""
+    for case in cases:
+        kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
+        for engine in [each for each in gc.get_objects() if type(each) is kind]:
+            engine.destroy()
+        engine = None
+        if stage_3 := sys.modules.get("deepspeed.runtime.zero.parameter_offload"):
+            stage_3.FWD_MODULE_STACK.clear()  # it keeps each model for ever
+        gc.collect()
+        yield case
