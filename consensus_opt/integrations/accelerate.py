@@ -65,6 +65,7 @@ class Accelerator(accelerate.Accelerator):
     method: Method | None
     consensus: dict[str, Any]
     _replicas: Replicas
+    _write_workers = staticmethod(worker_checkpoints.save)
 
     def __init__(
         self,
@@ -190,7 +191,7 @@ class Accelerator(accelerate.Accelerator):
         with self._own_models("save_state()"):
             with ExitStack() if deepspeed_config(self) else self.averaged():
                 folder = super().save_state(output_dir, *args, **kwargs)
-            self.save_workers(folder)
+            self._save_all_workers(folder)
         self.wait_for_everyone()
         return folder
 
@@ -205,11 +206,15 @@ class Accelerator(accelerate.Accelerator):
             self.load_workers(folders[0], reader=reader)
 
     def save_workers(self, folder: Any) -> None:
-        """Save each worker's own models, optimizers and scaler; collective."""
+        """Save this worker's own models, optimizers and scaler; collective after ``eval()``."""
         if self._optimizers and not deepspeed_config(self):
             with self._own_models("save_state()"):
-                transport = self.consensus_optimizers[0].connect()
-                worker_checkpoints.save(folder, transport, self._parts())
+                self._write_workers(folder, self.consensus_optimizers[0].connect(), self._parts())
+
+    def _save_all_workers(self, folder: Any) -> None:
+        """Save smaller files beside a checkpoint of the mean model; collective."""
+        with lent(self, _write_workers=worker_checkpoints.save_all):
+            self.save_workers(folder)  # which a subclass may have extended
 
     def load_workers(self, folder: Any, **options: Any) -> bool:
         """Load this worker's file, and return whether there is one."""

@@ -107,7 +107,7 @@ class ConsensusTrainer(Trainer):
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
-        self.accelerator.save_workers(output_dir)
+        self.accelerator._save_all_workers(output_dir)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         with allowing_numpy():

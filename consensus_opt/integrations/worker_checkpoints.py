@@ -42,7 +42,12 @@ def is_writer(transport: Transport) -> bool:
 
 
 def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
-    """Write each worker's file, complete or not at all; collective."""
+    """Write this worker's file, complete or not at all. It sends no message."""
+    _write(folder, transport, {key: part.state_dict() for key, part in parts.items()})
+
+
+def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
+    """Write each worker's file, without the frozen tensors that all have alike; collective."""
     optimizers = [part for part in parts.values() if isinstance(part, ConsensusOptimizer)]
     state = {
         key: own_state(part, optimizers, transport)
@@ -51,12 +56,16 @@ def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -
         for key, part in parts.items()
     }
     with raise_on_all_ranks(transport, f"write {folder}"):
-        if is_writer(transport):
-            Path(folder).mkdir(parents=True, exist_ok=True)
-            write(Path(folder, name(transport)), state)
-            for file in Path(folder).glob("worker-*-of-*.pt"):
-                if not file.match(f"*-of-{transport.size}.pt"):  # of the checkpoint just replaced
-                    file.unlink(missing_ok=True)
+        _write(folder, transport, state)
+        for file in Path(folder).glob("worker-*-of-*.pt"):
+            if not file.match(f"*-of-{transport.size}.pt"):  # of the checkpoint just replaced
+                file.unlink(missing_ok=True)
+
+
+def _write(folder: str | Path, transport: Transport, state: dict[str, Any]) -> None:
+    if is_writer(transport):
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        write(Path(folder, name(transport)), state)
 
 
 def load(

@@ -10,21 +10,27 @@ import json
 import sys
 import warnings
 from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import accelerate
+import lightning.pytorch as pl
+import pytest
 import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 from transformers import Trainer
 
-from consensus_opt import local_sgd
+from consensus_opt import local_sgd, streaming
 from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.deepspeed import mean_state_dict
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from tests.frameworks.loops import LOOPS, SAVED, Net, arguments, data, sgd
+from tests.support.engines import freeing
 from tests.support.launchers import Checks, attempt, report
+from tests.support.streamed import adamw
 from tests.support.vit import PERIOD, Images, loss_on, vit
 
 CHECKS = Checks()
@@ -174,6 +180,67 @@ def zero_other_blocks(folder: Path) -> dict[str, Any]:
     }
 
 
+def streams(name: str, folder: Path) -> dict[str, Any]:
+    def loop(*given: Any) -> Any:
+        model = Net()
+        model.optimizers = adamw
+        return LOOPS[name](model, *given, method=streaming(2), consensus=PAIRS)
+
+    return {"whole": loop(folder), "again": loop(folder / "again", str(folder / SAVED))}
+
+
+@CHECKS.add
+def one_worker_saves(folder: Path) -> list[str]:
+    accelerator, model = Accelerator(cpu=True, method=local_sgd(PERIOD)), Net()
+    accelerator.prepare(model, sgd(model)[0])
+    if dist.get_rank() == 1:
+        accelerator.save_workers(folder)
+    dist.barrier()
+    return [file.name for file in folder.iterdir()]
+
+
+def zero_lora(stage: int, folder: Path) -> dict[str, Any]:
+    """Adapters in bf16, by ``streaming`` with Trainer's own AdamW."""
+    from peft import LoraConfig, get_peft_model
+
+    def train(place: Path, resume: str | None = None) -> Any:
+        file = config(folder, stage, {"method": "streaming", **PAIRS}, bf16={"enabled": "auto"})
+        given = arguments(place, deepspeed=file, bf16=True, gradient_accumulation_steps=1)
+        torch.manual_seed(0)
+        model = get_peft_model(Layered(), LoraConfig(r=2, target_modules=["layer"]))
+        seen, adapter = {True: [], False: []}, model.layer.lora_B["default"]
+        adapter.register_forward_hook(lambda m, *_: seen[m.training].append(m.weight.data.clone()))
+        Trainer(model, given, None, data(), data(1)).train(resume)
+        return {"trained": seen[True], "evaluated": seen[False]}
+
+    found = {"whole": train(folder), "again": train(folder / "again", str(folder / SAVED))}
+    exported = load_file(folder / SAVED / "adapter_model.safetensors")
+    return found | {"exported": exported["base_model.model.layer.lora_B.weight"]}
+
+
+class Layered(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = torch.nn.Linear(5, 8)
+
+    def forward(self, x: torch.Tensor, return_loss: bool = True) -> dict[str, torch.Tensor]:
+        return {"loss": self.layer(x).float().square().mean()}
+
+
+@CHECKS.add
+def zero_lightning(folder: Path) -> None:
+    """The strategy refuses to fit on CPUs, so only its call of ``initialize`` is run."""
+    values = {"train_micro_batch_size_per_gpu": 2, "consensus": BLOCK}
+    strategy = pl.strategies.DeepSpeedStrategy(
+        config=values, parallel_devices=[torch.device("cpu", 0)]
+    )
+    model = Net()
+    with pytest.warns(match="was not read.*under Lightning use ConsensusStrategy"):
+        strategy._setup_model_and_optimizer(model, sgd(model)[0])
+
+
+CHECKS.update({f"streams_{name}": partial(streams, name) for name in LOOPS})
+CHECKS.update({f"zero_lora_{stage}": partial(zero_lora, stage) for stage in (2, 3)})
 CHECKS.update({name: partial(replicas, name) for name in LOOPS})
 CHECKS.update(
     (f"{check.__name__}_{stage}_{whose}", partial(check, stage, whose == "ours"))
@@ -184,10 +251,12 @@ CHECKS.update(
 
 
 def main(folder: str, *names: str) -> None:
+    for name in ("peft", "deepspeed") if find_spec("deepspeed") else ():
+        import_module(name)
     gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
     dist.init_process_group("gloo")
     warnings.filterwarnings("error", category=UserWarning, module="consensus_opt")
-    found = {name: attempt(partial(CHECKS[name], Path(folder, name))) for name in names}
+    found = {name: attempt(partial(CHECKS[name], Path(folder, name))) for name in freeing(names)}
     report(dist.get_rank(), found)
 
 

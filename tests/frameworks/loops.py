@@ -72,7 +72,10 @@ def data(batches: int = HALF * ACCUMULATE) -> Any:
 
 
 def sgd(model: nn.Module, number: Callable[[float], Any] = float) -> tuple[Any, Any]:
+    """A model with the attribute ``optimizers`` chooses others."""
     trained = [p for p in model.parameters() if p.requires_grad]
+    if hasattr(model, "optimizers"):
+        return model.optimizers(trained)
     optimizer = torch.optim.SGD(trained, LR, MOMENTUM)
     return optimizer, LambdaLR(optimizer, lambda step: number(1.0))
 
@@ -107,7 +110,7 @@ def accelerate(
     accelerator: Any = None,
     **ours: Any,
 ) -> Any:
-    accelerator = accelerator or Accelerator(cpu=True, **ours)
+    accelerator = accelerator or Accelerator(cpu=True, step_scheduler_with_optimizer=False, **ours)
     accelerator.gradient_accumulation_steps, seen = ACCUMULATE, model.head.seen
     optimizer, scheduler, model, loader = accelerator.prepare(
         *sgd(model, number), model, DataLoader(data(), BATCH)
@@ -121,7 +124,8 @@ def accelerate(
             with accelerator.accumulate(model):
                 accelerator.backward(model(**batch)["loss"])
                 optimizer.step()
-                scheduler.step()
+                if accelerator.sync_gradients:
+                    scheduler.step()
                 optimizer.zero_grad()
         optimizer.eval()
         model.eval()
@@ -142,7 +146,8 @@ class Module(pl.LightningModule):
     validation_step = training_step
 
     def configure_optimizers(self) -> Any:
-        return dict(zip(("optimizer", "lr_scheduler"), sgd(self, self.number), strict=True))
+        optimizer, scheduler = sgd(self.net, self.number)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 class Checkpoints(pl.callbacks.ModelCheckpoint):

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tests.support.streamed import assert_streamed
 from tests.support.vit import HALF, PERIOD, STEPS
 
 LR, MOMENTUM, ACCUMULATE = 0.05, 0.5, 2
@@ -35,6 +36,16 @@ def assert_local_sgd(ranks: list[Any], replica_size: int) -> None:
             means.append(weights.data.mean(0))
     for seen in ranks:
         torch.testing.assert_close(seen["evaluated"][:2], means)
+
+
+def assert_streaming(ranks: list[Any], replica_size: int) -> None:
+    """The weights before the last step follow from the gradients of the steps before."""
+    weights = torch.stack([torch.stack(seen["weights"]) for seen in ranks]).requires_grad_()
+    for own, seen in zip(weights, ranks, strict=True):
+        sum(map(loss_of, own, seen["inputs"])).backward()
+    gradients = weights.grad.view(-1, replica_size, STEPS, ACCUMULATE, *weights.shape[2:])
+    steps = gradients.mean((1, 3)).unbind(1)[:-1]
+    assert_streamed(weights.data[::replica_size, -1], weights.data[0, 0], steps)
 
 
 def assert_resumed(again: Any, whole: Any, atol: float = 0.0) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results
+from tests.frameworks.oracle import assert_local_sgd, assert_resumed, assert_streaming, results
 from tests.support.launchers import launch
 from tests.support.vit import HALF, STEPS
 
@@ -16,15 +16,18 @@ FRAMEWORKS = ["trainer", "accelerate", "lightning"]
 WAYS = ["0_theirs", "1_ours", "2_theirs", "3_theirs", "3_ours"]
 """ZeRO's stage, and whose class is used: theirs with the block, or ours with ``method=``."""
 ZERO = [f"zero_{name}_{way}" for name in FRAMEWORKS[:2] for way in WAYS]
+LORA = ["zero_lora_2", "zero_lora_3"]
 RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspeed) for n in ZERO)]
 
 
 @pytest.fixture(scope="module")
 def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
-    checks = [*FRAMEWORKS, "one_trainer"]
-    checks += [*ZERO, "zero_pretrained", "zero_other_blocks"] if find_spec("deepspeed") else []
+    checks = [*FRAMEWORKS, "one_trainer", "one_worker_saves", *(f"streams_{n}" for n in FRAMEWORKS)]
+    if find_spec("deepspeed"):
+        checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
     folder = str(tmp_path_factory.mktemp("four"))
-    reports = launch("torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], timeout=280)
+    env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
+    reports = launch("torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], 480, env)
     return {name: [report[name] for report in reports] for name in checks}
 
 
@@ -69,3 +72,34 @@ def test_without_the_block_trainer_is_left_alone_and_ours_needs_one_method(four:
         assert "block is not read" in rank["unread"]
         assert "TypeError: there is no method" in rank["no method"]
         assert "describe the method in only one of the two places" in rank["two methods"]
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_streaming_translates_adamw_and_resumes(four: Any, name: str) -> None:
+    ranks = results(four, f"streams_{name}")
+    assert_streaming([rank["whole"] for rank in ranks], replica_size=2)
+    for rank in ranks:
+        assert_resumed(rank["again"], rank["whole"])
+
+
+def test_save_workers_needs_no_other_rank(four: Any) -> None:
+    assert results(four, "one_worker_saves")[0] == ["worker-1-of-4.pt"]
+
+
+@pytest.mark.deepspeed
+@pytest.mark.parametrize("name", LORA)
+def test_adapters_in_bf16_export_their_mean_and_resume(four: Any, name: str) -> None:
+    ranks = results(four, name)
+    own = torch.stack([rank["whole"]["trained"][HALF] for rank in ranks])
+    assert own.dtype == torch.bfloat16
+    assert (own[0] - own[2]).abs().max() > 0.01
+    for rank in ranks:
+        assert torch.equal(rank["exported"], rank["whole"]["evaluated"][0])
+        torch.testing.assert_close(rank["exported"], own.mean(0), rtol=0, atol=2e-3)
+        rest = rank["whole"]["trained"][HALF:]
+        torch.testing.assert_close(rank["again"]["trained"], rest, rtol=0, atol=0)
+
+
+@pytest.mark.deepspeed
+def test_lightnings_deepspeed_strategy_warns_of_the_block(four: Any) -> None:
+    results(four, "zero_lightning")
