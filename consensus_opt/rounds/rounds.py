@@ -93,7 +93,8 @@ class Rounds(FixedWorkers):
             if background and self.context.method.delay > 1:
                 snapshot = start.kept.copy_of("snapshot", x)
             flight = self._launch(start, x, sends, background, snapshot)
-            if self.context.method.parts is None:  # else a layer that is frozen now still differs
+            parts = self.context.method.parts  # a layer just frozen needs rounds of all of them
+            if parts is None or (start.exchanges + 1) % (8 * parts.number) == 0:
                 self._assign(moved=frozenset())
             if not background:
                 self._apply(flight)

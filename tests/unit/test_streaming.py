@@ -166,6 +166,7 @@ def test_a_layer_that_is_frozen_later_comes_together_and_then_stays() -> None:
         optimizer.step()
         seen.append(frozen.clone())
     assert frozen.std(0).norm() < 0.05 * seen[0].std(0).norm()
+    assert all(same(each, frozen.data) for each in seen[16:])
 
 
 def test_bad_arguments_say_what_to_write() -> None:
@@ -175,3 +176,21 @@ def test_bad_arguments_say_what_to_write() -> None:
         streaming(pull=2)
     with pytest.raises(ValueError, match=r"parts is.*default average, force.*write streaming"):
         replace(dppf(overlap=True), parts=Parts())
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_settings_are_translated_under_a_scaler_and_in_a_compiled_step(fused: bool) -> None:
+    scaled, compiled, eager = (start(exact(), partial(ADAMW, fused=fused)) for _ in range(3))
+    scaler = torch.amp.GradScaler("cpu")
+    step = compiled.step if fused else torch.compile(compiled.step, backend="eager")
+    for _ in range(4):
+        for each in (scaled, compiled, eager):
+            each.zero_grad()
+            loss = (torch.cat(each.param_groups[0]["params"], 1) - TARGETS).square().sum()
+            (scaler.scale(loss) if each is scaled else loss).backward()
+        scaler.step(scaled)
+        scaler.update()
+        step()
+        eager.step()
+    torch.testing.assert_close([values(scaled), values(compiled)], 2 * [values(eager)])
+    assert GIVEN.items() <= compiled.param_groups[0].items()
