@@ -18,8 +18,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL:
 .PHONY: run test check lint format bench gpu docs site dist engines clean help
 
-run: $(STAMPS)/report ## train digits with right and wrong labels by three methods, and compare them (4 to 7 minutes)
-	@$(IN_ENV) python -m benchmarks.valley --first-look --jobs $$(getconf _NPROCESSORS_ONLN) $(ARGS)
+run: $(STAMPS)/report ## train a small GPT behind a slow link, with DDP and with streaming() (under 3 minutes)
+	@$(IN_ENV) python -m benchmarks.race.demo $(ARGS)
 
 test: $(STAMPS)/test ## lint and every test, with every engine (ARGS="-k ring" for some)
 	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
@@ -66,6 +66,7 @@ help: ## this list
 
 $(STAMPS)/report: $(INSTALLER)
 	@tools/install.sh report
+	@source tools/lib.sh && PATH=$$PATH:/usr/sbin need tc iproute2 || true
 	@mkdir -p $(@D) && touch $@
 
 $(STAMPS)/lint: $(INSTALLER)

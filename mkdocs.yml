@@ -26,6 +26,7 @@ nav:
       - Gossip and consensus control: methods/gossip.md
       - DPPF: methods/dppf.md
   - Results:
+      - Speed and loss: speed.md
       - DPPF, measured: valley.md
   - Reference:
       - Optimizer, checkpoints and tools: reference/optimizer.md

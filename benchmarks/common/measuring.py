@@ -62,6 +62,20 @@ def be_a_rank(file: Path, measure: Callable[[], Any]) -> None:
     dist.destroy_process_group()
 
 
+def on_two_ranks(function: Callable[..., None], *arguments: Any) -> None:
+    """Call a function in two new processes of one gloo group, which print to this terminal."""
+    with tempfile.TemporaryDirectory() as folder:
+        torch.multiprocessing.spawn(_one_of_two, (f"file://{folder}/store", function, arguments), 2)
+
+
+def _one_of_two(rank: int, address: str, function: Callable[..., None], arguments: Any) -> None:
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", address, rank=rank, world_size=2)
+    function(*arguments)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
 def write_json(file: Path | None, content: Any) -> None:
     """Write results to the file that was asked for, if one was."""
     if file:

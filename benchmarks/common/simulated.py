@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -26,8 +26,6 @@ class Trainer(Simulation):
     """
 
     rho = 0.0
-    after_step: Callable[[Tensor, Tensor], None] | None = None
-    """Gets the parameters and the losses from before the step."""
     known: Batch | None = None
     """Gradients and losses of the next step, where they came from a pass with others."""
 
@@ -38,10 +36,7 @@ class Trainer(Simulation):
     def fit(self, batches: Iterable[Batch]) -> None:
         """Take a step for each batch, of which the workers get equal parts."""
         for batch in batches:
-            before = self.flat.detach().clone() if self.after_step else None
-            losses = self.step(*(each.unflatten(0, (self.n, -1)) for each in batch))
-            if self.after_step:
-                self.after_step(before, losses)
+            self.step(*(each.unflatten(0, (self.n, -1)) for each in batch))
             self.schedule.step()
 
     def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

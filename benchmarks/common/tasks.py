@@ -37,17 +37,18 @@ class Task:
     lr: float
     steps: int
     batch: int
+    warm_up: float = 0.05
 
     def optimizer(self, parameters: Iterator[Tensor]) -> Optimizer:
         """Return the optimizer at the task's learning rate."""
         return self.inner(parameters, lr=self.lr)
 
     def schedule(self, optimizer: Optimizer) -> LambdaLR:
-        """Warm up for a twentieth of the steps, and follow a cosine down to 2 %."""
+        """Warm up for the share `warm_up` of the steps, and follow a cosine down to 2 %."""
 
         def factor(step: int) -> float:
             cosine = 0.51 + 0.49 * math.cos(math.pi * step / self.steps)
-            return min(20 * (step + 1) / self.steps, cosine)
+            return min((step + 1) / (self.warm_up * self.steps), cosine)
 
         return LambdaLR(optimizer, factor)
 
@@ -138,7 +139,7 @@ DISTILGPT2 = Task(
     held_out=lambda: _windows(_tokens(True), 64, Generator().manual_seed(0)),
     inner=partial(AdamW, fused=True),
     lr=2e-4,
-    steps=24,
+    steps=16,
     batch=4,
 )
 TASKS = {"language_model": LANGUAGE_MODEL, "resnet": RESNET, "distilgpt2": DISTILGPT2}

@@ -86,11 +86,25 @@ def remove_stale() -> None:
             _remove(name)
 
 
-def _limit(namespace: str, device: str, bandwidth: float) -> None:
-    """Limit a link; after a pause, what it carries in 2 ms may pass at once, and no more."""
+def bandwidth_for(size: int, seconds: float) -> float:
+    """Return the bytes a second at which TCP carries `size` bytes in this time, with headers."""
+    return size / seconds * 1514 / 1448
+
+
+def bytes_sent() -> int:
+    """Return what the namespace of this rank has sent over its link so far."""
+    return int(Path("/sys/class/net", _LINK, "statistics/tx_bytes").read_text())
+
+
+def token_bucket(bandwidth: float) -> list[str]:
+    """Return a limit for `tc`; after a pause, what a link carries in 2 ms may pass at once."""
     rate, burst = f"{round(8 * bandwidth)}bit", f"{round(min(max(5e3, bandwidth / 500), 131e3))}b"
-    token_bucket = ["tbf", "rate", rate, "burst", burst, "latency", "50ms"]
-    _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", *token_bucket)
+    queue = f"{round(max(1e6, 0.05 * bandwidth))}b"  # 50 ms of a slow link would drop packets
+    return ["tbf", "rate", rate, "burst", burst, "limit", queue]
+
+
+def _limit(namespace: str, device: str, bandwidth: float) -> None:
+    _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", *token_bucket(bandwidth))
 
 
 def _remove(*names: str) -> None:
@@ -124,9 +138,14 @@ def _run(*words: str) -> str:
 
 
 def among(
-    n: int, bandwidth: float, module: str, arguments: Sequence[str], timeout: float = 900
+    n: int,
+    bandwidth: float,
+    module: str,
+    arguments: Sequence[str],
+    timeout: float = 900,
+    ranks: int = 1,
 ) -> Any:
-    """Run a module in n namespaces and return what its rank 0 wrote to the file `--rank-of`.
+    """Run a module `ranks` times in each of n namespaces; return what rank 0 wrote to `--rank-of`.
 
     Raises:
         RuntimeError: A rank failed, or they were not done in time; with what it printed.
@@ -134,12 +153,13 @@ def among(
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         file = Path(folder, "measured.json")
         program, processes = [sys.executable, "-m", module, *arguments, f"--rank-of={file}"], []
-        logs = [stack.enter_context(Path(folder, f"{m}").open("w+")) for m in range(n)]
-        for m, worker in enumerate(stack.enter_context(cluster(n, bandwidth))):
+        logs = [stack.enter_context(Path(folder, f"{m}").open("w+")) for m in range(n * ranks)]
+        machines = stack.enter_context(cluster(n, bandwidth))
+        for m in range(n * ranks):
             process = subprocess.Popen(
-                ["ip", "netns", "exec", worker, *program],
+                ["ip", "netns", "exec", machines[m // ranks], *program],
                 cwd=ROOT,
-                env=_environment(m, n),
+                env=_environment(m, n * ranks),
                 stdin=subprocess.DEVNULL,
                 stdout=logs[m],
                 stderr=subprocess.STDOUT,

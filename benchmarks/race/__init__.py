@@ -1,1 +1,1 @@
-"""Study: seconds to the same accuracy behind slow and fast networks."""
+"""Study: the time to the loss that DDP reaches, behind slow and fast networks."""

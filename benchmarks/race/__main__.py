@@ -1,15 +1,6 @@
-"""Whole trainings, raced: the same model to the same accuracy, behind networks that differ.
+"""The time to DDP's loss: steps to that loss, times seconds a step. See docs/speed.md.
 
-    python -m benchmarks.race --json benchmarks/results/race.json --kept
-
-Four workers train as if each were a machine with one RTX 3090 that trains ResNet-50 on 144 images
-a step: 118 ms by timm's list (1,218 images a second with AMP). An all-reduce of its gradients sends
-153 MB from each machine, which takes 490 ms at 2.5 Gbit/s, 123 ms at 10 and 12 ms at 100. What is
-trained is a small network on digits, with links that are slower in proportion. As root, each worker
-has a network namespace of its own (see :mod:`benchmarks.network`).
-
-All have the same start, batches, optimizer and learning rates. Runs that the JSON file already
-holds are not repeated, so that a measurement can be stopped and gone on with.
+Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed.
 """
 
 from __future__ import annotations
@@ -17,71 +8,50 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
-from functools import partial
-from importlib.util import find_spec
 from itertools import product
-from pathlib import Path
-from typing import Any
 
 from benchmarks import network
-from benchmarks.common import data, report, store
-from benchmarks.common.measuring import be_a_rank
-from benchmarks.race.report import panel, tables
-from benchmarks.race.runs import CONTENDERS, STEP_SECONDS, build, race
-from benchmarks.train.options import natural, positive_int
-
-WORKERS = 4
-NETWORKS = {"2.5 Gbit/s": 4.0, "10 Gbit/s": 1.0, "100 Gbit/s": 0.1}
-"""Time of an all-reduce of the gradients, in steps."""
-HERE = [name for name in CONTENDERS if name != "decent-dp" or find_spec("decent_dp")]
+from benchmarks.common import store
+from benchmarks.common.measuring import on_two_ranks
+from benchmarks.common.tasks import TASKS
+from benchmarks.race import losses, report, seconds
+from benchmarks.race.contenders import CONTENDERS, DDP
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Make the runs that are missing, then show all; or be one of the workers."""
+    """Make the runs that are missing, then print the tables."""
     options = parse(arguments)
-    if options.rank_of:
-        job = partial(race, options.methods, options.seed, options.rank_of.parent)
-        be_a_rank(options.rank_of, job)
-        return 0
-    if not options.kept and "decent-dp" not in HERE:
-        print("decent-dp is left out; pip install decent-dp brings it")
-    done = {(run["seed"], run["network"], run["name"]) for run in store.read(options.json)}
-    calls = []
-    for seed, link in product(range(options.seeds), options.networks):
-        if missing := [name for name in options.methods if (seed, link, name) not in done]:
-            calls.append((link, seed, missing, options.workers))
-    runs = store.extend(options, measure, calls, "{network}, seed {seed}: {name}")
-    report.show(*tables(runs))
-    report.figure(options.json.with_suffix(".png"), [partial(panel, runs=runs)], columns=1)
+    names = [name for name in CONTENDERS if name in (DDP, *options.methods)]
+    if not options.kept and options.only != "seconds":
+        on_two_ranks(losses.make, options.json, options.tasks, names)
+    if not options.kept and options.only != "steps":
+        time_steps(options, names)
+    for title, tables in report.tables(store.read(options.json)).items():
+        print(f"## {title}", *tables, sep="\n\n", end="\n\n")
     return 0
 
 
-def measure(link: str, seed: int, names: Sequence[str], workers: int) -> list[dict[str, Any]]:
-    """Race behind links over which an all-reduce takes as many steps as it does in the cluster."""
-    arguments = [f"--seed={seed}", "--methods", *names]
-    runs = network.among(workers, bandwidth(link, workers), "benchmarks.race", arguments)
-    return [{"network": link, **run} for run in runs]
-
-
-def bandwidth(link: str, workers: int) -> float:
-    """Return the bytes a second of a worker's link."""
-    size = 4 * sum(parameter.numel() for parameter in build(data.load("digits")).parameters())
-    return 2 * (workers - 1) / workers * size / (NETWORKS[link] * STEP_SECONDS)
+def time_steps(options: argparse.Namespace, names: Sequence[str]) -> None:
+    """Add the times of steps that the file lacks."""
+    runs, calls = store.read(options.json), []
+    for (task, ranks), link in product(seconds.CLUSTERS, seconds.LINKS):
+        missing = [name for name in names if not report.step_time(runs, task, name, link, ranks)]
+        if missing and task in options.tasks:
+            calls.append((task, ranks, link, missing))
+    line = "{task}, 2 x {ranks} ranks, link {link}, {name}: {seconds} s a step"
+    store.extend(options, seconds.measure, calls, line)
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the options; a wrong one ends the program with what is allowed."""
     parser = store.command_line("race", __doc__, jobs=False)
     add = parser.add_argument
-    add("--seeds", type=positive_int, default=3, help="runs of each, four minutes a seed")
-    add("--methods", nargs="+", choices=HERE, default=HERE, metavar="METHOD", help="who races")
-    add("--networks", nargs="+", choices=NETWORKS, default=list(NETWORKS), help="behind what")
-    add("--workers", type=positive_int, default=WORKERS, help="machines; a file for each number")
-    add("--seed", type=natural, help=argparse.SUPPRESS)
-    add("--rank-of", type=Path, help=argparse.SUPPRESS)
+    add("--tasks", nargs="+", choices=TASKS, default=list(TASKS), help="what is trained")
+    add("--methods", nargs="+", choices=CONTENDERS, default=CONTENDERS, metavar="NAME", help="who")
+    add("--only", choices=("steps", "seconds"), help="one of the two factors; seconds need root")
     options = store.parse(parser, arguments)
-    if not (options.kept or options.rank_of) and (reason := network.obstacle()):
-        parser.error(f"{reason}; or show the runs that are kept: --kept")
+    if not options.kept and options.only != "steps" and (reason := network.obstacle()):
+        parser.error(f"{reason}; or write --only steps, or show the kept runs with --kept")
     return options
 
 

@@ -1,94 +1,136 @@
-"""Runs of `benchmarks.race` as a table and as a picture."""
+"""Tables and picture of the race: time to DDP's loss is steps times seconds a step."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from math import inf, isinf
-from statistics import fmean, median
+from collections.abc import Sequence
+from functools import partial
+from math import isinf
+from pathlib import Path
+from statistics import median
 from typing import Any
 
-from rich.table import Table
-
 from benchmarks.common import report
-from benchmarks.common.report import COLOURS, Run, by_name
-from benchmarks.race.runs import ALONE, CONTENDERS, LOOK_EVERY, STEP_SECONDS
+from benchmarks.common.store import Run
+from benchmarks.race.contenders import CONTENDERS, DDP, OURS
+from benchmarks.race.losses import LONGER, SHORTER, best_rate, by_seed, gaps, select, steps_needed
+from benchmarks.race.seconds import CLUSTERS, LINKS
 
-ACCURACY = 0.95
-SHOWN = {
-    "DDP": ("DDP", COLOURS[0]),
-    "torch PostLocalSGDOptimizer": ("torch's PostLocalSGDOptimizer", "#a6a6a6"),
-    "local SGD, delay 4": ("local_sgd(4, delay=4)", COLOURS[1]),
-    "DPPF, delay 4, bf16": ('dppf(4, delay=4, compress="bf16")', COLOURS[2]),
-}
-"""Methods that are drawn, with their labels and colours."""
-CAPTION = "medians over the seeds; at the end: mean accuracy after the last step"
-
-
-def seconds_to(run: Run, accuracy: float = ACCURACY) -> float:
-    """Return when a run first was that accurate; infinity where it never was."""
-    return next((seconds for seconds, reached in run["curve"] if reached >= accuracy), inf)
+KEPT = Path(__file__).parents[1] / "results" / "race.json"
+TITLES = {"language_model": "language model", "resnet": "ResNet", "distilgpt2": "distilgpt2"}
+COLOURS = dict(
+    zip(CONTENDERS, ("#4c4c4c", "#a6a6a6", "#e69f00", "#cc79a7", "#009e73", "#0072b2"), strict=True)
+)
+_LINKS = [f"link {link:g}" for link in LINKS]
 
 
-def tables(runs: Sequence[Run]) -> list[Table]:
-    """Return the time to the accuracy, and that of a step, by method and network."""
-    title = f"Seconds to {ACCURACY:.0%} accuracy (times as fast as DDP), by network"
-    found = [table(runs, title, to_accuracy)]
-    if any(run["name"] == ALONE for run in runs):
-        found.append(table(runs, f"Time of a step ({ALONE}: 1), by network", of_a_step))
-    return found
+def step_time(
+    runs: Sequence[Run], task: str, name: str, link: float, ranks: int = 1
+) -> float | None:
+    """Return a step over a step without a network: the median of the turns."""
+    turns = select(runs, task=task, name=name, link=link, ranks=ranks)
+    return median(run["seconds"] / run["alone"] for run in turns) if turns else None
 
 
-def table(runs: Sequence[Run], title: str, cell: Callable[[Sequence[Run], str, str], str]) -> Table:
-    """One row for each method, with a cell for each network: medians over the seeds."""
-    networks = list(dict.fromkeys(run["network"] for run in runs))
-    found, rows = by_name(runs), []
-    for name in filter(found.get, CONTENDERS):
-        own = found[name]
-        cells = [cell(runs, name, network) for network in networks]
-        last = fmean(run["curve"][-1][1] for run in own)
-        rows.append([name, *cells, f"{last:.1%}", str(len({run["seed"] for run in own}))])
-    return report.table(title, ["method", *networks, "at the end", "seeds"], rows, CAPTION)
+def time_to_loss(
+    runs: Sequence[Run], task: str, name: str, link: float, ranks: int = 1
+) -> float | None:
+    """Return the time to DDP's loss over DDP's time; a bound where `steps_needed` gives one."""
+    steps = steps_needed(runs, task, name)
+    own, ddp = (step_time(runs, task, each, link, ranks) for each in (name, DDP))
+    return min(steps, LONGER) * own / ddp if steps and own and ddp else None
 
 
-def to_accuracy(runs: Sequence[Run], name: str, network: str) -> str:
-    """Return the seconds, and how many times DDP's speed that is."""
-    own, ddp = typical(runs, name, network), typical(runs, "DDP", network)
-    return "-" if isinf(own) else f"{own:.1f} ({ddp / own:.1f}x)"
+def tables(runs: Sequence[Run]) -> dict[str, list[str]]:
+    """Return the tables of docs/speed.md under their titles, as far as there are runs."""
+    trained = [task for task in TITLES if by_seed(runs, task, DDP)]
+    timed = [(task, ranks) for task, ranks in CLUSTERS if select(runs, task=task, ranks=ranks)]
+    found = {
+        "Time to DDP's loss, over DDP's (link N: an all-reduce takes N steps)": [
+            _times(runs, task, ranks) for task, ranks in timed if task in trained
+        ],
+        "Steps to DDP's loss, over DDP's": [_steps(runs, task) for task in trained],
+        "The recipe with DDP's settings": [
+            _untuned(runs, task) for task in trained if select(runs, task=task, workers=8)
+        ],
+        "A step, over a step without a network": [_seconds(runs, *cluster) for cluster in timed],
+    }
+    return {title: each for title, each in found.items() if each}
 
 
-def of_a_step(runs: Sequence[Run], name: str, network: str) -> str:
-    """Return how long a step takes, in steps of workers that never communicate."""
-    here = [run for run in runs if run["network"] == network]
-    last = {(run["name"], run["seed"]): run["curve"][-1][0] for run in here}
-    seeds = [seed for own, seed in last if own == name and (ALONE, seed) in last]
-    ratios = [last[name, seed] / last[ALONE, seed] for seed in seeds]
-    return f"{median(ratios):.2f}" if ratios else "-"
+def _title(task: str, ranks: int) -> str:
+    return TITLES[task] + f", {ranks} ranks a machine" * (ranks > 1)
 
 
-def typical(runs: Sequence[Run], name: str, network: str) -> float:
-    """Return the median seconds of a method behind a network; infinity without runs."""
-    own = [run for run in runs if (run["name"], run["network"]) == (name, network)]
-    return median(map(seconds_to, own)) if own else inf
+def _times(runs: Sequence[Run], task: str, ranks: int) -> str:
+    rows = []
+    for name in CONTENDERS:
+        steps = steps_needed(runs, task, name)
+        times = (time_to_loss(runs, task, name, link, ranks) for link in LINKS)
+        rows.append([name, *(_cell(time, steps) for time in times)])
+    return report.markdown([_title(task, ranks), *_LINKS], rows)
 
 
-def panel(axes: Any, runs: Sequence[Run]) -> None:
-    """Draw a group of bars for each network: the seconds that each method takes."""
-    networks = list(dict.fromkeys(run["network"] for run in runs))
-    names = [name for name in SHOWN if any(run["name"] == name for run in runs)]
-    width = 0.8 / max(1, len(names))
-    for place, name in enumerate(names):
-        label, colour = SHOWN[name]
-        shift = width * (place - (len(names) - 1) / 2)
-        bars = {at: typical(runs, name, network) for at, network in enumerate(networks)}
-        bars = {at: seconds for at, seconds in bars.items() if not isinf(seconds)}
-        x = [at + shift for at in bars]
-        axes.bar(x, list(bars.values()), 0.9 * width, color=colour, label=label)
-        for at, seconds in bars.items() if place else ():
-            text = f"{typical(runs, 'DDP', networks[at]) / seconds:.1f}x"
-            axes.annotate(text, (at + shift, seconds), ha="center", va="bottom", fontsize=8)
-    looks = [sum(reached < ACCURACY for _, reached in run["curve"]) + 1 for run in runs]
-    axes.axhline(median(looks) * LOOK_EVERY * STEP_SECONDS, color="k", linestyle=":", linewidth=1)
-    axes.set_xticks(range(len(networks)), networks)
-    axes.set(xlabel="network between 4 machines", ylabel=f"seconds to {ACCURACY:.0%} accuracy")
-    report.style(axes, "Time to the same accuracy (dotted: computing alone)")
+def _steps(runs: Sequence[Run], task: str) -> str:
+    rows = [
+        [name, f"{best_rate(runs, task, name):g}", *_price(runs, task, name)]
+        for name in CONTENDERS
+        if by_seed(runs, task, name)
+    ]
+    return report.markdown([TITLES[task], "rate", "held-out loss", "above DDP's", "steps"], rows)
+
+
+def _untuned(runs: Sequence[Run], task: str) -> str:
+    rows = [[f"{n} workers", *_price(runs, task, OURS, workers=n)] for n in (2, 8)]
+    return report.markdown([TITLES[task], "held-out loss", "above DDP's", "steps"], rows)
+
+
+def _price(runs: Sequence[Run], task: str, name: str, **other: Any) -> list[str]:
+    steps = steps_needed(runs, task, name, **other)
+    return [
+        report.spread([*by_seed(runs, task, name, **other).values()], 3),
+        "" if name == DDP else report.spread(gaps(runs, task, name, **other), 3),
+        _cell(steps and min(steps, LONGER), steps),
+    ]
+
+
+def _seconds(runs: Sequence[Run], task: str, ranks: int) -> str:
+    found = report.by_name(select(runs, task=task, ranks=ranks))
+    sent = {name: median(run["bytes"] for run in own) for name, own in found.items()}
+    rows = [
+        [
+            name,
+            *(_cell(step_time(runs, task, name, link, ranks)) for link in LINKS),
+            _cell(sent[name] / sent[DDP]),
+        ]
+        for name in filter(found.get, CONTENDERS)
+    ]
+    return report.markdown([_title(task, ranks), *_LINKS, "bytes, over DDP's"], rows)
+
+
+def _cell(value: float | None, steps: float | None = 1) -> str:
+    if value is None:
+        return "not run"
+    return f"{'more than ' * isinf(steps)}{'at most ' * (steps == SHORTER)}{value:.2f}"
+
+
+def draw(runs: Sequence[Run], path: Path) -> None:
+    """Save the times to DDP's loss as bars, with a panel for each small task."""
+    report.figure(path, [partial(_panel, runs, task) for task in ("language_model", "resnet")])
+
+
+def _panel(runs: Sequence[Run], task: str, axes: Any) -> None:
+    width = 0.9 / len(CONTENDERS)
+    for place, name in enumerate(CONTENDERS):
+        shift = width * (place + 0.5) - 0.45
+        times = {at + shift: time_to_loss(runs, task, name, link) for at, link in enumerate(LINKS)}
+        if times := {at: time for at, time in times.items() if time}:
+            bars = axes.bar(
+                [*times], [*times.values()], 0.9 * width, color=COLOURS[name], label=name
+            )
+            form = ">\n" * isinf(steps_needed(runs, task, name)) + "%.2f"
+            axes.bar_label(bars, fmt=form, fontsize=6.5, weight="bold" if name == OURS else None)
+    axes.set_xticks(range(len(LINKS)), [f"{link:g} step{'s' * (link != 1)}" for link in LINKS])
+    labels = {"xlabel": "time of an all-reduce between 2 machines", "ylabel": "time, over DDP's"}
+    title = f"Time to DDP's loss: {TITLES[task]} (lower is better)"
+    report.style(axes, title, "upper right", ylim=(0, 1.9), **labels)
     axes.grid(False)
