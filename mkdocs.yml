@@ -5,6 +5,7 @@ strict: true
 
 nav:
   - Home: index.md
+  - Two machines: two-machines.md
   - Slurm and mpirun: clusters.md
   - Change a script:
       - PyTorch scripts: guides/README.md

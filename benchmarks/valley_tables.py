@@ -82,9 +82,9 @@ class Tables:
                         for each, own in zip(every, best, strict=True)
                     ]
                     early = [spread(each, "best_epoch") for each in every]
-                    rows.append([model, f"{lr:g}", *last, *early])
+                    rows.append([f"{model}, {lr:g}", *last, *early])
         names = ("sync", "local", "DPPF")
-        return markdown(["model", "rate", *names, *(f"{name}, early" for name in names)], rows)
+        return markdown(["model, rate", *names, *(f"{name}, early" for name in names)], rows)
 
     def settings(self) -> str:
         """Other numbers of workers, periods and data, at one learning rate."""

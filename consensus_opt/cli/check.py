@@ -64,16 +64,19 @@ class Findings(NamedTuple):
             lines += [f"Between machines: {speed} each way, latency {scaled(latency, 's')}."]
         return "\n".join([*lines, *(f"Warning: {fault}" for fault in self._faults())])
 
+    def has_equal_blocks(self) -> bool:
+        """Tell whether the machines have equally many consecutive ranks."""
+        ranks = [each.rank for machine in self.machines for each in machine]
+        return len({*map(len, self.machines)}) == 1 and ranks == sorted(ranks)
+
     def _faults(self) -> Iterator[str]:
         ranks = [each for machine in self.machines for each in machine]
         if len({each.versions for each in ranks}) > 1:
             yield "the versions differ; install the same on all machines."
-        if len({*map(len, self.machines)}) > 1:
-            yield "replica_size needs equally many ranks on each machine."
-        if ranks != sorted(ranks):
+        if not self.has_equal_blocks():
             yield (
-                "replica_size needs consecutive ranks on a machine; write mpirun --map-by slot, or "
-                "srun --distribution=block."
+                "replica_size needs equally many ranks on each machine, with consecutive numbers "
+                "(mpirun --map-by slot, srun --distribution=block)."
             )
         gpus = [each.gpu for each in ranks if each.gpu]
         if len({*gpus}) < len(gpus):

@@ -4,29 +4,51 @@ from __future__ import annotations
 
 import click
 
-from consensus_opt.cli import check, meeting, planner, units
+from consensus_opt.cli import advice, check, meeting, planner, units
+from consensus_opt.cli.estimates import Cluster, ways
 
 _ENGINES = click.Choice(["torch", "deepspeed", "horovod", "mpi"])
 
 
 @click.command("plan")
-@click.option("-n", "--workers", type=click.IntRange(2), required=True)
-@click.option("--params", default="25.6M", show_default=True, help="Of the model, in fp32.")
-@click.option("--bandwidth", required=True, help="Of a worker's link: 10Gbit")
+@click.option("--machines", type=click.IntRange(1), help="That the network connects.")
+@click.option("--gpus", type=click.IntRange(1), help="In each machine.  [default: 1]")
+@click.option("--engine", type=_ENGINES, help="Of your script.  [default: torch]")
+@click.option("--params", default="25.6M", show_default=True, help="Trainable parameters.")
+@click.option("--bandwidth", required=True, help="Of a machine's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="Of a message.")
-@click.option("--step-time", required=True, help="Of a step without communication: 250ms")
-def show_plan(workers: int, params: str, bandwidth: str, latency: str, step_time: str) -> None:
-    """Say what averaging gradients costs, and which line of code removes it."""
-    link = units.bandwidth(bandwidth), units.duration(latency)
-    communication = planner.all_reduce_seconds(workers, 4 * units.count(params), *link)
-    click.echo(planner.plan(communication, units.duration(step_time)))
+@click.option("--step-time", required=True, help="Of an optimizer step on one machine: 250ms")
+@click.option("-n", "--workers", type=click.IntRange(2), help="Plan plain local SGD instead.")
+def show_plan(
+    machines: int | None, gpus: int | None, engine: str | None, workers: int | None, **texts: str
+) -> None:
+    """Estimate the time to DDP's loss, and print what to write."""
+    link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
+    params, step = units.count(texts["params"]), units.duration(texts["step_time"])
+    if machines and not workers:
+        cluster = Cluster(machines, gpus or 1, *link, engine or "torch")
+        click.echo(advice.advise(cluster, params, step))
+    elif workers and not (machines or gpus or engine):
+        cluster = Cluster(workers, 1, *link)
+        click.echo(planner.plan(cluster.all_reduce(4 * params), step))
+        click.echo(
+            f"\nWith --machines {workers} for --workers, plan counts the loss too, and says:"
+        )
+        click.echo(advice.verdict(ways(cluster, params, step)))
+    else:
+        raise click.UsageError(
+            "Give either --machines, as in --machines 2 --gpus 8, or --workers without --machines, "
+            "--gpus and --engine."
+        )
 
 
 @click.command("check")
+@click.option("--params", help="Trainable parameters, for the plan: 124M")
+@click.option("--step-time", help="Of an optimizer step on one machine, for the plan: 250ms")
 @click.option("--engine", type=_ENGINES, help="Of your script.  [default: by the launcher]")
 @click.option("--timeout", default="30s", show_default=True, help="For the other ranks to answer.")
-def show_check(engine: str | None, timeout: str) -> None:
-    """Check that a job's ranks meet, and measure their link.
+def show_check(params: str | None, step_time: str | None, engine: str | None, timeout: str) -> None:
+    """Check that a job's ranks meet, measure their link, and plan.
 
     Start it with the launcher and the options of your training:
 
@@ -38,6 +60,25 @@ def show_check(engine: str | None, timeout: str) -> None:
 
     The exit status is 1 if the ranks do not meet.
     """  # noqa: D301
-    found = check.examine(engine or meeting.engine_of_launcher(), units.duration(timeout))
-    if found is not None:
-        click.echo(found.describe())
+    if bool(params) != bool(step_time):
+        raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
+    model = (units.count(params), units.duration(step_time)) if params and step_time else None
+    engine = engine or meeting.engine_of_launcher()
+    if (found := check.examine(engine, units.duration(timeout))) is not None:
+        click.echo(f"{found.describe()}\n\n{_plan(found, engine, model)}")
+
+
+def _plan(found: check.Findings, engine: str, model: tuple[int, float] | None) -> str:
+    if found.link is None:
+        return advice.ONE_MACHINE
+    if not found.has_equal_blocks():
+        return "There is no plan for this layout of ranks: see the warning."
+    cluster = Cluster(len(found.machines), len(found.machines[0]), *found.link, engine)
+    if model is not None:
+        return advice.advise(cluster, *model)
+    return (
+        "For a plan, put your model's figures into the last line:\n\n"
+        f"    consensus-opt plan --machines {cluster.machines} --gpus {cluster.gpus} "
+        f"--engine {engine} \\\n        --bandwidth {8e-6 * cluster.bandwidth:.1f}Mbit "
+        f"--latency {1e6 * cluster.latency:.1f}us \\\n        --params 124M --step-time 500ms"
+    )

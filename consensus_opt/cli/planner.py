@@ -1,7 +1,7 @@
-"""What averaging gradients costs on a network, and the line of code that removes it.
+"""What averaging gradients costs on a network, and what local SGD saves: ``plan --workers``.
 
 A ring all-reduce of b bytes over n workers takes ``2 (n - 1) (latency + b / n / bandwidth)``. So
-does a round, which comes less often, and travels while the workers compute.
+does a round, which comes less often, and runs while the workers compute.
 
 Source: Patarasuk & Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations",
 2009.
@@ -18,8 +18,8 @@ _WORTH_IT = 0.05
 
 _KNOWN = """\
 What is known about accuracy, from trainings that waited for their rounds:
-- dppf(period=4): ResNet-50 on ImageNet with up to 8 GPUs has a test error of 23.07%, which is lower
-  than with averaged gradients (Dimlioglu & Choromanska, UAI 2026).
+- DPPF, with the paper's strengths: ResNet-50 on ImageNet with up to 8 GPUs has a test error of
+  23.07%, which is lower than with averaged gradients (Dimlioglu & Choromanska, UAI 2026).
 - quadratic_sync(0.0175): ViT-B on ImageNet with 64 GPUs takes 5.5 h instead of 8.6 h, and is 0.84
   points better (Gu et al., ICLR 2024).
 - local_sgd: a fixed period costs accuracy at scale; slowmo wins some of it back (Ortiz et al.,
@@ -58,5 +58,6 @@ DDP hides a part of that behind the backward pass. This line averages parameters
     optimizer = ConsensusOptimizer(optimizer, local_sgd(period={period}, {travels}), model=model)
 
 A step then takes {scaled(then, "s")}: training is up to {now / then:.1f} times as fast.
+That counts steps, not loss: local SGD needs more steps than DDP, above all with a long delay.
 
 {_KNOWN}"""

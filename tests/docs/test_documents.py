@@ -15,6 +15,9 @@ import yaml
 from benchmarks import valley_tables
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
+from benchmarks.race import report as race
+from benchmarks.race.contenders import CONTENDERS, OURS
+from consensus_opt.cli import main
 from tests.docs import training_script
 
 ROOT = Path(__file__).parents[2]
@@ -166,3 +169,40 @@ def test_each_page_is_in_the_navigation() -> None:
 
     navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     assert sorted(leaves(navigation)) == [name_of(path) for path in PAGES]  # type: ignore[type-var]
+
+
+def test_the_plan_on_the_page_is_what_its_command_prints(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    page = (ROOT / "docs" / "two-machines.md").read_text()
+    (command,) = re.findall(r"^consensus-opt (plan [^`]*)", page, re.M)
+    assert main(command.replace("\\", "").split()) == 0
+    assert capsys.readouterr().out in page
+
+
+def test_the_slurm_job_on_the_page_is_that_of_the_examples() -> None:
+    job = (ROOT / "examples" / "launch" / "slurm.sbatch").read_text()
+    assert job in (ROOT / "docs" / "clusters.md").read_text()
+
+
+def headline() -> str:
+    """The rows of the README's table, from the kept runs."""
+    runs, rows = store.read(race.KEPT), []
+    for link, words in {4: "four steps", 1: "one step", 0.25: "a quarter of a step"}.items():
+        cells = [words]
+        for task in ("language_model", "resnet"):
+            times = {name: race.time_to_loss(runs, task, name, link) for name in CONTENDERS}
+            ours = times.pop(OURS)
+            best, rival = min((time, name) for name, time in times.items() if time)
+            marks = ("**", "") if ours < best else ("", "**")
+            cells += [
+                f"{mark}{time:.2f}{mark}" for mark, time in zip(marks, (ours, best), strict=True)
+            ]
+            cells[-1] += f" ({rival.removeprefix('DDP, ')})"
+        rows.append(f"| {' | '.join(cells)} |")
+    return "\n".join(rows)
+
+
+def test_the_readme_has_our_time_beside_the_best_rivals() -> None:
+    rows = headline()
+    assert rows in (ROOT / "README.md").read_text(), f"write:\n{rows}"
