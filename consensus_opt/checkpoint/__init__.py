@@ -121,6 +121,9 @@ def _load(
     state, (number, files) = _find(folder, step, transport), _file(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
+        if optimizer.workers.is_elastic:  # ranks change, and a machine's own disk has one file
+            there = (m for m in (number, *range(saved)) if (state / worker_name(m, saved)).exists())
+            number = next(there, number)
         worker = _read_worker(state, number % saved, saved)
         same = saved == files
         if not same and _has_private(model, optimizer):
@@ -195,7 +198,10 @@ def _write_shared(
         if transport.rank == 0:
             write(state / _MEAN, mean)
     with raise_on_all_ranks(transport, f"write {state}"), suppress(FileExistsError):
-        if frozen and _MEAN not in os.listdir(state):  # NFS would answer exists() from its cache
+        lacks_mean = _MEAN not in os.listdir(state)  # NFS would answer exists() from its cache
+        if lacks_mean and optimizer.workers.is_elastic:  # any machine may start the next job
+            write(state / _MEAN, mean)
+        elif lacks_mean and frozen:
             (state / _FROZEN).touch(exist_ok=False)  # the first rank of a node writes it
             write(state / _FROZEN, {name: mean[name] for name in frozen})
     return frozen

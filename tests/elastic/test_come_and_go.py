@@ -12,6 +12,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import torch
+from torch import nn
+from torch.optim import SGD
 
 import consensus_opt as co
 from benchmarks.common.launchers import ROOT
@@ -179,6 +182,33 @@ def test_without_a_store_a_machine_ends_and_saves_and_the_next_job_resumes(site:
     site.start(try_to_train, 4, 10**6, {})
     resumed = site.wait(lambda: site.events("step", error["time"]))[0]
     assert (resumed["step"], resumed["own"]) == (error["step"], error["own"])
+
+
+def unfreeze_and_save(machine: Machine, disk: str) -> None:
+    model, saves = nn.Linear(2, 1), machine.folder / disk
+    model.bias.requires_grad_(False)
+    optimizer = co.ConsensusOptimizer(SGD([model.weight]), co.local_sgd(2), model=model)
+    if checkpoint.latest(saves):
+        checkpoint.load(saves, model, optimizer)
+    for step in optimizer.steps(10**6):
+        if step == 2:
+            checkpoint.save(saves, model, optimizer)
+            optimizer.add_param_group({"params": model.bias.requires_grad_(), "lr": 0.01})
+        optimizer.zero_grad()
+        model(torch.randn(2)).sum().backward()
+        optimizer.step()
+        if step > 2 and step % 2:
+            size = optimizer.transport.size
+            machine.say("state", size=size, step=step, own=bits(model.parameters()))
+            time.sleep(0.1)
+
+
+def test_machines_load_from_their_own_disks_and_get_groups_that_were_added(site: Site) -> None:
+    site.start_store(2, 15.0)
+    for size in (2, 4):
+        wait_for(site, size, *(site.start(unfreeze_and_save, disk) for disk in "ab"))
+    states = {(event["step"], event["own"]) for event in site.events("state")}
+    assert len(states) == len(dict(states))
 
 
 def run_example(_: Machine) -> None:

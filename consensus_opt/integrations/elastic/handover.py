@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt.errors import RankMismatchError
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.rounds.inventory import Inventory, Named
 from consensus_opt.transports.tensors import can_be_averaged, overwrite
@@ -23,9 +24,11 @@ _DTYPES = {str(each): each for each in vars(torch).values() if isinstance(each, 
 def state_of(optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> dict[str, Any]:
     """Return what a newcomer needs, without copying a tensor."""
     tensors = _tensors(optimizer.workers.inventory)
+    names = {id(tensor): name for name, tensor in tensors.items()}
     return {
         "tensors": tensors,
         "trainable": {name for name, tensor in tensors.items() if tensor.requires_grad},
+        "groups": [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups],
         "order": dict(optimizer.workers.order),
         "optimizer": optimizer.state_dict(),
         "stateful": [each.state_dict() for each in stateful],
@@ -35,10 +38,18 @@ def state_of(optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> dict[str
 @torch.no_grad()
 def load(state: dict[str, Any], optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> None:
     """Go on from what :func:`state_of` returned on another machine."""
+    tensors = _tensors(optimizer.workers.inventory)
+    for names in state["groups"][len(optimizer.param_groups) :]:
+        if unknown := [name for name in names if name not in tensors]:
+            raise RankMismatchError(
+                f"the running job has added the parameters {unknown}, which this machine's model "
+                "lacks; build the whole model before the loop, and give it as model="
+            )
+        optimizer.inner.add_param_group({"params": [tensors[name] for name in names]})
     for each, own in zip(stateful, state["stateful"], strict=True):
         each.load_state_dict(own)
     optimizer.load_state_dict(state["optimizer"])
-    for name, tensor in _tensors(optimizer.workers.inventory).items():
+    for name, tensor in tensors.items():
         values = state["tensors"].get(name)
         if values is not None and values.shape == tensor.shape:  # other buffers are caches
             overwrite(tensor, values)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+import torch
 import torch.distributed as dist
 
 from consensus_opt.integrations import STORE, ddp
@@ -61,6 +62,16 @@ def connect_ranks(context: Context, replica_size: int | None, timeout: float) ->
             "write ConsensusOptimizer(..., model=DistributedDataParallel(model))",
         )
     return TorchTransport(timeout=3 * timeout)  # a rank may wait for another machine first
+
+
+def device_of_messages(context: Context, job: Job) -> torch.device:
+    """Return the parameters' device, unless NCCL could deadlock there.
+
+    It does if a round's thread and DDP start operations in different orders on different ranks.
+    """
+    if job.local.size > 1 and (context.method.overlap or context.method.delay):
+        return torch.device("cpu")
+    return context.engine.parameters()[0].device
 
 
 def description(context: Context, job: Job, stop: int, stateful: Sequence[Any]) -> dict[str, str]:

@@ -82,7 +82,8 @@ class ElasticRounds(Rounds):
             machine.refuse("a second loop over steps()", "write one loop over all epochs")
         handover.encode(handover.state_of(optimizer, stateful), [])  # it raises now, if ever
         description = machine.description(self.context, self._job, stop, stateful)
-        self._job.open(description, self.state.clock, self.context.engine.parameters()[0].device)
+        device = machine.device_of_messages(self.context, self._job)
+        self._job.open(description, self.state.clock, device)
         self._has_entered = True
 
     def _join(self, optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> None:

@@ -70,13 +70,22 @@ class MemberTransport(EngineTransport):
             self._groups["cuda"] = _nccl(place, timedelta(seconds=2 * self.timeout))
             _wait(self._groups["cuda"].allreduce([torch.zeros(1, device=device)]), on_gpu=True)
 
+    def _needs_host(self, tensor: Tensor) -> bool:
+        return self.size > 1 and not tensor.is_cpu and tensor.device.type not in self._groups
+
     def start_sum(self, flat: Tensor) -> Pending:
+        if self._needs_host(flat):
+            return Then(self.start_sum(host := flat.cpu()), partial(_copy, [flat], [host]))
         return self._start(flat, lambda group: [group.allreduce([flat])])
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         if not sends and not receives:
             return Done()
         _, like = (sends or receives)[0]
+        if self._needs_host(like):
+            rooms = [(peer, torch.empty_like(data, device="cpu")) for peer, data in receives]
+            pending = self.post([(peer, data.cpu()) for peer, data in sends], rooms)
+            return Then(pending, partial(_copy, [t for _, t in receives], [t for _, t in rooms]))
 
         def start(group: Any) -> list[Any]:
             if like.is_cuda:  # one after the other, NCCL's messages would wait for each other
@@ -88,7 +97,10 @@ class MemberTransport(EngineTransport):
         return self._start(like, start, is_collective=False)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        self._start(flat, lambda group: [group.broadcast(flat.view(torch.uint8), source)]).wait()
+        sent = flat.cpu() if self._needs_host(flat) else flat
+        self._start(sent, lambda group: [group.broadcast(sent.view(torch.uint8), source)]).wait()
+        if sent is not flat:
+            flat.copy_(sent)
 
     def gather(self, values: Tensor) -> Tensor:
         own = values.detach().cpu().contiguous()
@@ -150,6 +162,11 @@ class MemberTransport(EngineTransport):
         self._waiter.thread.join()
         self._groups.clear()
         self._works.clear()
+
+
+def _copy(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
 
 
 def _wait(work: Any, on_gpu: bool) -> None:
