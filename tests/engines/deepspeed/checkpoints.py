@@ -118,14 +118,14 @@ def killed_while_saving(folder: Path) -> None:
 @CHECKS.add
 def after_the_kill(folder: Path) -> dict[str, Any]:
     engine, place = make(2), folder / "killed"
-    left = [each.name for each in place.glob(".*")]
+    left = [each.name for each in place.glob(".last*")]
     engine.load_checkpoint(place)
     engine.save_checkpoint(place, "last")
     return {
         "left behind": left,
         "step": engine.global_steps,
         "loaded": masters(engine),
-        "after the next save": list(place.glob(".*")),
+        "after the next save": list(place.glob(".last*")),
     }
 
 

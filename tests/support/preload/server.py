@@ -90,7 +90,7 @@ def take_over(client: socket.socket) -> list[str]:
     if theirs != conditions():
         client.sendall(pickle.dumps(None))
         os._exit(0)
-    os.setsid()
+    os.setpgrp()  # no session: Linux would give it a share of the CPU, which MPI spends on spinning
     ready, tell_ready = os.pipe()
     if pid := os.fork():
         supervise(client, pid, tell_ready)
