@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 from weakref import ref
@@ -16,13 +15,13 @@ from torch.amp.grad_scaler import GradScaler, OptState
 from consensus_opt.rounds.callers import find_caller
 
 
-@dataclass
 class PlainStep:
     """A step without a scaler: the inner ``update`` as it is."""
 
-    update: Callable[..., Any]
-    has_gradients: bool = True
-    is_applied: bool = True
+    has_gradients = is_applied = True
+
+    def __init__(self, update: Callable[..., Any]) -> None:
+        self.update = update
 
 
 class ScaledStep:
