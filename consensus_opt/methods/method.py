@@ -70,6 +70,11 @@ class Method:
     translate: bool = False
 
     @property
+    def takes_plain_mean(self) -> bool:
+        """Whether average, force and control are the default: no round has anything to decide."""
+        return (self.average, self.force, self.control) == (AllReduce(), Force(), Fixed(1))
+
+    @property
     def weighs_by(self) -> str | None:
         """What the average weighs workers by: "loss", "gradients", or None if all count alike."""
         return getattr(self.average, "by", None)
@@ -140,7 +145,7 @@ class Method:
                 "state='local' with overlap or delay"
             )
         given = self.average, self.force, self.control, self.outer, self.overlap
-        if self.parts is not None and given != (AllReduce(), Force(), Fixed(1), None, True):
+        if self.parts is not None and (self.outer or not (self.takes_plain_mean and self.overlap)):
             raise ValueError(
                 f"parts is {self.parts}, which needs overlap=True and the default average, force, "
                 f"control and outer; they are {given}; write streaming(), or leave parts out"

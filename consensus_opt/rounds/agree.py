@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from itertools import chain
+from typing import cast
 
 from torch import Tensor
 
@@ -60,8 +62,9 @@ def agree(
     """
     transport, diagnostics, is_step = context.transport, context.diagnostics, call is Call.STEP
     watches = diagnostics.watched is not None and (is_step or state.clock == 0)
-    checks = call in (*_AVERAGING, Call.ENDED) and transport.size > 1
-    sent = list(chain(*sends))
+    not_finite, sent = 0, list(chain(*sends))
+    if call in (*_AVERAGING, Call.ENDED) and transport.size > 1:
+        not_finite = finite.count(parts.x.tensors + sent, parts.probes + (sent and probes(sent)))
     own = Header(
         fingerprint(parts.text),
         CALLS.index(call),
@@ -71,20 +74,18 @@ def agree(
         fingerprint(beside),
         diagnostics.changed(parts.x.rows) if watches else 0,
         diagnostics.pace.take(state.clock) if is_step else 0.0,
-        finite.count(parts.x.tensors + sent, parts.probes + (sent and probes(sent)))
-        if checks
-        else 0,
+        not_finite,
     )
-    mixing = _neighbourhood(context, state) if is_step and has_agreed else None
-    if mixing is not None and isinstance(transport, PointToPoint) and transport.local_headers:
-        agreed = compare_neighbours(transport, own, mixing)
-        finite.check(context, agreed.headers | {transport.rank: own}, parts.x, all_know=False)
-    elif context.shards.size == 1:
-        agreed = _compare_workers(context, own, parts, beside)
-    else:
-        with raise_on_all_ranks(context.shards, "agree with the other replicas"):
-            agreed = _compare_workers(context, own, parts, beside)
-        _compare_pieces(context, own)
+    may_be_local = is_step and has_agreed and not context.takes_plain_mean
+    mixing = _neighbourhood(context, state) if may_be_local else None
+    with _with_pieces(context, own) if context.shards.size > 1 else nullcontext():
+        if mixing is None:
+            agreed = compare_all(transport, own, parts.text, beside)
+        else:
+            agreed = compare_neighbours(cast(PointToPoint, transport), own, mixing)
+        headers = {transport.rank: own} | agreed.headers
+        if agreed.call in _AVERAGING and any(each.not_finite for each in headers.values()):
+            finite.name_workers(context, headers, parts.x, all_know=mixing is None)
     if is_step and not transport.batch:
         diagnostics.compare(transport.rank, own, agreed.headers)
     elif call is not Call.START:
@@ -94,8 +95,10 @@ def agree(
 
 def _neighbourhood(context: Context, state: State) -> MixingMatrix | None:
     """Return the round's graph, if a rank needs to know nothing of ranks beyond its neighbours."""
-    method = context.method
-    matrices = method.average.matrices(context.transport.size, state.exchanges)
+    method, transport = context.method, context.transport
+    if not (isinstance(transport, PointToPoint) and transport.local_headers):
+        return None
+    matrices = method.average.matrices(transport.size, state.exchanges)
     if matrices is None or context.join is not None or context.shards.size > 1:
         return None
     needs_all = method.timing.uses_lr or method.force != Force() or method.state == "average"
@@ -103,14 +106,11 @@ def _neighbourhood(context: Context, state: State) -> MixingMatrix | None:
     return None if needs_all or is_by_time else matrices[0]
 
 
-def _compare_workers(context: Context, own: Header, parts: Participants, beside: str) -> Agreement:
-    agreed = compare_all(context.transport, own, parts.text, beside)
-    if agreed.call in _AVERAGING:
-        finite.check(context, agreed.headers, parts.x)
-    return agreed
-
-
-def _compare_pieces(context: Context, own: Header) -> None:
+@contextmanager
+def _with_pieces(context: Context, own: Header) -> Iterator[None]:
+    """Let the block fail on all pieces of a replica or on none; then compare the pieces."""
+    with raise_on_all_ranks(context.shards, "agree with the other replicas"):
+        yield
     worker = context.transport.rank
     same = describe({"worker": worker, "method": context.method, "join": context.join})
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -22,10 +23,19 @@ from consensus_opt.transports.transport import Transport
 
 
 class Participants(NamedTuple):
-    """The parameters of a round: buckets, names, the text that ranks compare, views to check."""
+    """The parameters of a round.
+
+    Attributes:
+        x: Their buckets.
+        names: Their names.
+        is_ordered: Whether the ranks have agreed on the position of each.
+        text: What ranks compare.
+        probes: The views to search for NaN.
+    """
 
     x: Buckets
     names: set[str]
+    is_ordered: bool
     text: str
     probes: list[Tensor]
 
@@ -63,6 +73,11 @@ class Context:
     is_elastic: bool = False
     _cache: dict[object, Participants] = field(default_factory=dict, init=False)
 
+    @cached_property
+    def takes_plain_mean(self) -> bool:
+        """That of the method, which is not compared anew in each round."""
+        return self.method.takes_plain_mean
+
     def trained(self, moved: Container[int]) -> list[Tensor]:
         """Return the shared parameters that are trainable or have ``moved``, in agreed order."""
         shared, positions = self.inventory.shared(), self.inventory.positions
@@ -91,7 +106,8 @@ class Context:
             "total_steps": self.total_steps,
             "join": self.join,
         }
-        return Participants(x, set(named), describe(same), probes(x.tensors))
+        is_ordered = named.keys() <= self.order.keys()
+        return Participants(x, set(named), is_ordered, describe(same), probes(x.tensors))
 
     def cut(self, tensors: Sequence[Tensor]) -> Buckets:
         """Cut tensors into messages of the transport."""

@@ -77,10 +77,11 @@ class Engine:
         ``torch.distributed.checkpoint`` calls it on any rank whose optimizer has no state yet, so
         that there is some to save or to load, at learning rate 0 with gradients of 0.
         """
-        if self.state or any(g.get("lr") is None or g["lr"] for g in self.optimizer.param_groups):
-            return True
         module = sys.modules.get("torch.distributed.checkpoint.state_dict")
-        return module is None or not find_caller(lambda f: f.f_globals is vars(module))
+        if module is None or self.state:
+            return True
+        has_rate = any(g.get("lr") is None or g["lr"] for g in self.optimizer.param_groups)
+        return has_rate or not find_caller(lambda frame: frame.f_globals is vars(module))
 
     def around_update(
         self, change: Callable[[Any], AbstractContextManager[None]]

@@ -31,8 +31,8 @@ def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
     return sum(_NAN if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
 
 
-def check(
-    context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool = True
+def name_workers(
+    context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool
 ) -> None:
     """Raise ``NotFiniteError`` if some workers have more values that are not finite than others.
 
@@ -40,8 +40,6 @@ def check(
     the average weighs them by their loss. Unless ``all_know`` the headers, the others are told.
     """
     counts = {rank: header.not_finite for rank, header in headers.items()}
-    if not any(counts.values()):
-        return
     transport, least = context.transport, min(counts.values())
     if transport.batch:
         rows = {m: [tensor[m] for tensor in x.tensors] for m in counts}

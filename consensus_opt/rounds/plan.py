@@ -39,29 +39,29 @@ class Spread(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a round will do.
+    """What a round will do; by default, give every worker the mean of all.
 
     Attributes:
         clock: The step to which it belongs.
         lr: The learning rate on which ranks have agreed.
+        changes: What ``Rounds`` assigns when it launches the round.
         pull: alpha.
         push: lambda.
         outcome: The control's decision: the number of exchanges.
         matrices: One for each exchange; None for the mean over all workers.
         weight: Of this worker in x_C, 1 on average; None where all count alike.
         spread: Where the workers stand; None for methods that do not push.
-        changes: What ``Rounds`` assigns when it launches the round.
     """
 
     clock: int
     lr: float
-    pull: float
-    push: float
-    outcome: Outcome
-    matrices: Sequence[MixingMatrix] | None
-    weight: Tensor | None
-    spread: Spread | None
     changes: Changes
+    pull: float = 1.0
+    push: float = 0.0
+    outcome: Outcome = Outcome(1)
+    matrices: Sequence[MixingMatrix] | None = None
+    weight: Tensor | None = None
+    spread: Spread | None = None
 
 
 def is_due(context: Context, state: State) -> bool:
@@ -75,10 +75,23 @@ def is_due(context: Context, state: State) -> bool:
 def plan(context: Context, state: State, x: Buckets) -> Plan:
     """Decide on the round that begins from ``state``, whose period begins with it."""
     method, lr = context.method, state.period.agreed_lr
-    peak, memory = max(lr, state.peak_lr), dict(state.memory)
-    changes: Changes = {"peak_lr": peak, "memory": memory, "has_common_past": True}
-    pull, push = _strengths(context, state, lr, peak)
+    changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_common_past": True}
+    if method.compress and not (method.parts and method.compress in HALF):
+        changes["compressed"] = owners = list(map(id, x.owners))
+        buckets = sum(map(len, x.parts(method.parts.number) if method.parts else [x]))
+        if state.compressed not in (None, owners) or len(state.compressions) != buckets:
+            changes["compressions"] = [Compression(method.compress) for _ in range(buckets)]
+    if context.takes_plain_mean:
+        return Plan(state.clock, lr, changes)
+    return _decide(context, state, x, changes)
 
+
+def _decide(context: Context, state: State, x: Buckets, changes: Changes) -> Plan:
+    """Ask the method's force, control and average; add to ``changes`` what they remember."""
+    method, lr = context.method, state.period.agreed_lr
+    pull, push = _strengths(context, state, lr, changes["peak_lr"])
+
+    changes["memory"] = memory = dict(state.memory)
     measure = partial(_forecast, context, state, x, changes)
     outcome = method.control.decide(state.clock, context.total_steps, measure, memory)
     if outcome.distance is not None:  # it has measured: rank 0's decision is everybody's
@@ -89,12 +102,7 @@ def plan(context: Context, state: State, x: Buckets) -> Plan:
     weight = _weight(context, state, changes) if method.weighs_by else None
     pushes = push > 0 or method.force.radius is not None
     spread = _spread(context, x, matrices, pull, push) if pushes else None
-    if method.compress and not (method.parts and method.compress in HALF):
-        changes["compressed"] = owners = list(map(id, x.owners))
-        buckets = sum(map(len, x.parts(method.parts.number) if method.parts else [x]))
-        if state.compressed not in (None, owners) or len(state.compressions) != buckets:
-            changes["compressions"] = [Compression(method.compress) for _ in range(buckets)]
-    return Plan(state.clock, lr, pull, push, outcome, matrices, weight, spread, changes)
+    return Plan(state.clock, lr, changes, pull, push, outcome, matrices, weight, spread)
 
 
 def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[float, float]:

@@ -166,7 +166,10 @@ class Rounds(FixedWorkers):
         self._has_agreed = True
         if not agreed.together:
             self._reset("ranks have loaded different steps, or the state of another worker")
-        self._agree_on_tensors(call, parts.names)
+        if call is Call.START or not parts.is_ordered:
+            self.context = with_order(self.context, parts.names)
+        if context.shards.size > 1 and not self._knows_pieces:
+            self.context, self._knows_pieces = with_whole(self.context), self.state.clock > 0
         if self.context is not context:
             parts, sends = self.context.participants(at.moved), sends and self._sends(at)
         if not agreed.alike:
@@ -177,13 +180,6 @@ class Rounds(FixedWorkers):
             self._added = []
         parts.x.load()
         return agreed, parts.x, list(chain(*sends))
-
-    def _agree_on_tensors(self, call: Call, names: set[str]) -> None:
-        """Agree on the order of parameters, and on which are whole, where that is not known."""
-        if call is Call.START or not names <= self.context.order.keys():
-            self.context = with_order(self.context, names)
-        if self.context.shards.size > 1 and not self._knows_pieces:
-            self.context, self._knows_pieces = with_whole(self.context), self.state.clock > 0
 
     def _sends(self, at: State) -> list[list[Tensor]]:
         return [

@@ -40,6 +40,7 @@ class Buckets:
         batch: As given.
         rows: The same memory as vectors of reals, shape ``batch + (k,)``, in the order in which
             values lie there. A tensor with gaps in its memory has a copy; see :meth:`load`.
+        device: Where the first tensor lies.
         cuts: What is in each bucket: numbers of tensors, and where their parts start and end.
         views: For each bucket those parts of ``rows``.
     """
@@ -56,6 +57,7 @@ class Buckets:
         found = [in_memory_order(tensor, batch) for tensor in self.tensors]
         rows = [tensor.reshape(*batch, -1) for tensor in found]
         self.rows = [r if r.shape[-1] < 2 or r.stride(-1) == 1 else r.contiguous() for r in rows]
+        self.device = self.rows[0].device if self.rows else torch.device("cpu")
         self._pointers = [tensor.data_ptr() for tensor in found]
         pairs = zip(found, self.rows, strict=True)
         self._copies = [(t, row) for t, row in pairs if row.data_ptr() != t.data_ptr()]
@@ -65,11 +67,6 @@ class Buckets:
 
     def __len__(self) -> int:
         return len(self.views)
-
-    @property
-    def device(self) -> torch.device:
-        """Where the first tensor lies."""
-        return self.rows[0].device if self.rows else torch.device("cpu")
 
     def copy_(self, other: Buckets) -> None:
         """Take over the values of what is cut in the same way."""

@@ -138,13 +138,14 @@ def mixed(
     """
     if weight is not None:
         values = target.copy_(weighted(values, weight))
+    if matrices is None and compression is None:
+        yield transport.start_mean(values, target)
+        return
     across, part, place = transport.share(values, target)
     for mixing in [None] if matrices is None else matrices:
         if compression is not None:
             yield from compression.run(across, part, mixing, place)
-        elif mixing is None:
-            yield across.start_mean(part, place)
-        else:
+        elif mixing is not None:
             yield across.start_exchange(part, mixing, place)
         part = place
     transport.put_together(target)
