@@ -22,6 +22,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Methods:
       - Choosing a method: choosing.md
+      - Streaming: methods/streaming.md
       - Simulation: simulation.md
       - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
       - Gossip and consensus control: methods/gossip.md

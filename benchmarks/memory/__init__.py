@@ -1,0 +1,1 @@
+"""Study: the memory that each method adds to a rank."""
