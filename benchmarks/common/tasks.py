@@ -138,8 +138,8 @@ DISTILGPT2 = Task(
     draw=lambda count, generator: _windows(_tokens(False), count, generator),
     held_out=lambda: _windows(_tokens(True), 64, Generator().manual_seed(0)),
     inner=partial(AdamW, fused=True),
-    lr=2e-4,
-    steps=16,
+    lr=1e-4,
+    steps=32,
     batch=4,
 )
 TASKS = {"language_model": LANGUAGE_MODEL, "resnet": RESNET, "distilgpt2": DISTILGPT2}

@@ -78,7 +78,7 @@ def steps_needed(runs: Sequence[Run], task: str, name: str, **other: Any) -> flo
 def plan(runs: Sequence[Run], task: str, name: str) -> Iterator[Run]:
     """Yield the settings of a contender's runs; each must be in `runs` before the next is asked."""
     own = {"task": task, "name": name, "workers": 2}
-    if name not in AT_DDPS_RATE and task != "distilgpt2":
+    if name not in AT_DDPS_RATE:
         yield {**own, "lr": TASKS[task].lr, **TUNING}
         for factor in (2, 0.5):
             best = None

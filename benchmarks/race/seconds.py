@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -19,20 +20,30 @@ from torch import Tensor, nn
 from benchmarks import network
 from benchmarks.common.measuring import be_a_rank, command_line
 from benchmarks.common.store import Run
-from benchmarks.common.tasks import TASKS, Task
+from benchmarks.common.tasks import TASKS
 from benchmarks.race.contenders import ALONE, Training, size_in_bytes
 
-STEP_SECONDS = 0.2
-WARM_UP, TIMED, TURNS = 4, 8, 3
+
+class Timing(NamedTuple):
+    """The seconds that a step computes, the steps that are timed in a turn, and the turns."""
+
+    seconds: float = 0.2
+    steps: int = 8
+    turns: int = 3
+
+
+TIMINGS = {"language_model": Timing(), "resnet": Timing(), "distilgpt2": Timing(2.0, 4, 1)}
+WARM_UP = 4
 LINKS = (0.25, 1, 4)
 """Steps that an all-reduce of the gradients takes between two ranks."""
-CLUSTERS = (("language_model", 1), ("resnet", 1), ("language_model", 2))
+CLUSTERS = (("language_model", 1), ("resnet", 1), ("distilgpt2", 1), ("language_model", 2))
 """Task, and ranks a machine."""
 
 
 def measure(task: str, ranks: int, link: float, names: Sequence[str]) -> list[Run]:
     """Time the contenders in turns, behind one link; needs root."""
-    bandwidth = network.bandwidth_for(size_in_bytes(TASKS[task].model()), link * STEP_SECONDS)
+    size = size_in_bytes(TASKS[task].model())
+    bandwidth = network.bandwidth_for(size, link * TIMINGS[task].seconds)
     found = network.among(2, bandwidth, __name__, [json.dumps([task, ranks, names])], ranks=ranks)
     return [{"task": task, "ranks": ranks, "link": link, **run} for run in found]
 
@@ -41,25 +52,24 @@ def take_turns(task: str, ranks: int, names: Sequence[str]) -> list[Run]:
     """Return each turn's step of each contender, beside that turn's step without a network."""
     found = []
     gradients = torch.zeros(size_in_bytes(TASKS[task].model()) // 4)
-    for _ in range(TURNS):
-        alone = time_steps(ALONE, TASKS[task], ranks)["seconds"]
+    for _ in range(TIMINGS[task].turns):
+        alone = time_steps(ALONE, task, ranks)["seconds"]
         beside = {"alone": alone, "all_reduce": all_reduce_seconds(gradients)}
-        found += [
-            {"name": name, **time_steps(name, TASKS[task], ranks), **beside} for name in names
-        ]
+        found += [{"name": name, **time_steps(name, task, ranks), **beside} for name in names]
     return found
 
 
-def time_steps(name: str, task: Task, ranks: int) -> Run:
+def time_steps(name: str, task: str, ranks: int) -> Run:
     """Return the seconds of a step, and the bytes that this machine sends in it."""
-    task = replace(task, steps=WARM_UP + TIMED, batch=dist.get_world_size())
-    training = Training(name, task, seed=0, replica_size=ranks)
-    Pace(training.model, STEP_SECONDS)
+    seconds, steps, _ = TIMINGS[task]
+    tiny = replace(TASKS[task], steps=WARM_UP + steps, batch=dist.get_world_size())
+    training = Training(name, tiny, seed=0, replica_size=ranks)
+    Pace(training.model, seconds)
     dist.barrier()
     marks = [(time.perf_counter(), network.bytes_sent()) for _ in training.steps()]
     training.finish()
     (start, before), (end, after) = marks[WARM_UP - 1], marks[-1]
-    return {"seconds": slowest((end - start) / TIMED), "bytes": (after - before) // TIMED}
+    return {"seconds": slowest((end - start) / steps), "bytes": (after - before) // steps}
 
 
 def all_reduce_seconds(tensor: Tensor) -> float:
@@ -87,15 +97,16 @@ class Pace:
         self.seconds, self.start, self.work = seconds, 0.0, 0
         model.register_forward_pre_hook(self._begin)
         for layer in model.modules():
-            if isinstance(layer, nn.Linear | nn.Conv2d):
+            if type(layer).__name__ in ("Linear", "Conv2d", "Conv1D"):  # the last is GPT-2's Linear
                 layer.register_forward_hook(self._count)
 
     def _begin(self, *_: object) -> None:
         self.start, self.work = time.perf_counter(), 0
 
-    def _count(self, layer: nn.Module, _inputs: object, output: Tensor) -> None:
+    def _count(self, layer: nn.Module, inputs: tuple[Tensor], output: Tensor) -> None:
         output.register_hook(partial(self._wait, self.work))
-        self.work += output.numel() * layer.weight[0].numel()
+        terms = layer.weight[0].numel() if isinstance(layer, nn.Conv2d) else inputs[0].shape[-1]
+        self.work += output.numel() * terms
 
     def _wait(self, work_left: int, _gradient: Tensor) -> None:
         due = self.start + self.seconds * (1 - 2 / 3 * work_left / self.work)

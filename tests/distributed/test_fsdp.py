@@ -34,6 +34,7 @@ from consensus_opt import (
     dsgd_ac,
     gossip_sgd,
     local_sgd,
+    streaming,
 )
 from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
@@ -50,6 +51,7 @@ METHODS: dict[str, Method] = {
     "overlap": gossip_sgd("ring", overlap=True),
     "delay": diloco(3, delay=2),
     "bf16": gossip_sgd("ring", compress="bf16"),
+    "streaming": streaming(1, compress=None),  # halves of pieces are no pieces of halves
     "phi": consensus_control(
         "complete", target=GradientNorm(0.25), during=(0.0, 1.0), max_exchanges=1
     ),
