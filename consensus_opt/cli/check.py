@@ -14,7 +14,6 @@ from typing import NamedTuple
 import torch
 
 from consensus_opt import __version__
-from consensus_opt.cli import interfaces
 from consensus_opt.cli.meeting import Meeting
 from consensus_opt.cli.units import scaled
 from consensus_opt.integrations.engine_transport import EngineTransport
@@ -101,12 +100,12 @@ def examine(engine: str, timeout: float) -> Findings | None:
         )
     meeting = Meeting(here, engine, timeout)
     transport = meeting.connect()
-    with meeting.stage("exchange tensors", interfaces.advice(engine)):
+    with meeting.stage("exchange tensors", meeting.advice):
         machines = _machines(transport)
         gpus = {each.gpu for ranks in machines for each in ranks} - {""}
         device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
         transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
-    with meeting.stage("measure the link", interfaces.advice(engine)):
+    with meeting.stage("measure the link", meeting.advice):
         numbers = [[each.rank for each in ranks] for ranks in machines]
         link = measure(transport, numbers, device) if len(machines) > 1 else None
         gather_numbers(transport, [0])  # a barrier

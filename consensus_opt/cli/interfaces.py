@@ -20,16 +20,21 @@ _CURES = {
 _SIOCGIFADDR = 0x8915
 
 
-def advice(engine: str) -> str:
-    """Say which interfaces there are, which one is chosen, and how to choose another."""
-    found, master = _addresses(), os.environ.get("MASTER_ADDR")
+def advice(engine: str, peer: str = "") -> str:
+    """Say which interfaces there are, which one is chosen, and how to choose another.
+
+    The suggested one leads to rank 0 or to ``peer``: on rank 0's machine, ``MASTER_ADDR`` is often
+    a name of the loopback.
+    """
+    found, hosts = _addresses(), (os.environ.get("MASTER_ADDR"), peer)
     listed = ", ".join(f"{name} ({address})" for address, name in found.items())
     chosen = ", ".join(f"{name}={os.environ[name]}" for name in _SETTINGS if name in os.environ)
-    right = found.get(_own_address_toward(master)) if master else None
+    routes = (own_address_toward(host) for host in hosts if host)
+    right = next((found[address] for address in routes if address in found), "NAME")
     cure = _CURES.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
     return (
         f"Interfaces here: {listed or 'see ip -br address'}. Chosen: {chosen or 'none'}.\n"
-        f"Name the one that leads to the other machines: {cure.format(right or 'NAME')}\n"
+        f"Name the one that leads to the other machines: {cure.format(right)}\n"
         "If it is named already, look for a firewall: ranks connect on arbitrary TCP ports."
     )
 
@@ -47,7 +52,8 @@ def _addresses() -> dict[str, str]:
     return {address: name for address, name in found.items() if name != "lo"}
 
 
-def _own_address_toward(host: str) -> str:
+def own_address_toward(host: str) -> str:
+    """Return the IPv4 address from which this machine reaches a host; empty without a route."""
     with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))  # chooses a route, and sends nothing
         return str(probe.getsockname()[0])

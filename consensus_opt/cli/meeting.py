@@ -42,22 +42,23 @@ class Meeting:
 
     Attributes:
         backend: What carries the messages, once they are connected.
+        advice: What to try where the ranks do not connect.
     """
 
     def __init__(self, here: Place, engine: str, timeout: float) -> None:
         self._here, self._engine, self._timeout = here, engine, timeout
-        self.backend = ""
+        self.backend, self.advice = "", interfaces.advice(engine)
 
     def connect(self) -> EngineTransport:
         """Start the engine, and return a transport over all ranks."""
         if gpus := torch.cuda.device_count():
             torch.cuda.set_device(local_rank() % gpus)
         start = {"horovod": self._horovod, "mpi": self._mpi}.get(self._engine, self._torch)
-        advice = interfaces.advice(self._engine)
         if start == self._torch and {"MASTER_ADDR", "MASTER_PORT"} <= {*os.environ}:
-            self._call_roll(os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"])
+            last = self._call_roll(os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"])
+            advice = self.advice = interfaces.advice(self._engine, last)
         else:
-            advice = f"Either a rank has not started, or the network is the wrong one.\n{advice}"
+            advice = f"Either a rank has not started, or the network is wrong.\n{self.advice}"
         with self.stage("connect to the other ranks", advice):
             transport = start()
         if transport.size != self._here.size:
@@ -94,8 +95,12 @@ class Meeting:
             timer.cancel()
             faulthandler.cancel_dump_traceback_later()
 
-    def _call_roll(self, host: str, port: str) -> None:
-        """Wait for all ranks at the store, to tell an absent rank from a wrong interface."""
+    def _call_roll(self, host: str, port: str) -> str:
+        """Wait for all ranks at the store, to tell an absent rank from a wrong interface.
+
+        Returns:
+            The address from which the last rank came.
+        """
         rank, limit = self._here.rank, timedelta(seconds=self._timeout)
         serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
         advice = (
@@ -105,12 +110,13 @@ class Meeting:
         with self.stage(f"meet the others at {host}:{port}", advice):
             deadline = time.monotonic() + self._timeout
             self._store = _TORCH.TCPStore(host, int(port), None, serves, limit, multi_tenant=True)
-            self._store.set(f"check/{rank}", "")
+            self._store.set(f"check/{rank}", interfaces.own_address_toward(host))
             absent = [*range(self._here.size)]
             while absent := [m for m in absent if not self._store.check([f"check/{m}"])]:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"ranks {absent} are absent after {self._timeout:g} s")
                 time.sleep(0.1)
+            return str(self._store.get(f"check/{self._here.size - 1}").decode())
 
     def _torch(self) -> EngineTransport:
         self.backend = "nccl" if torch.cuda.is_available() else "gloo"

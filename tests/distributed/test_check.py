@@ -61,6 +61,19 @@ def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
     assert 0.5 < units.bandwidth(measured) / rate < 1.05
 
 
+@pytest.mark.usefixtures("as_root")
+def test_rank_0_is_told_the_interface_although_its_own_name_is_the_loopback() -> None:
+    """Debian and Ubuntu give a machine's own name the address 127.0.1.1."""
+    with network.cluster(2, 1e6) as machines:
+        lines = [
+            ["ip", "netns", "exec", machine, "env", f"MASTER_ADDR={address}", *CHECK]
+            for machine, address in zip(machines, ("127.0.1.1", "10.0.0.1"), strict=True)
+        ]
+        runs = by_hand(lines, 2, GLOO_SOCKET_IFNAME="none0")
+    for run in runs:
+        assert "export GLOO_SOCKET_IFNAME=eth0" in run.output
+
+
 def test_absent_ranks_are_named() -> None:
     (run,) = by_hand([[*CHECK, "--timeout=1"]], 3)
     assert run.status == 1
