@@ -79,6 +79,8 @@ def _notes(cluster: Cluster, best: Way, step: float) -> Iterator[str]:
         if cluster.replica_size > 1:
             keep = "Keep the model in DDP. " if cluster.engine == "torch" else ""
             yield f"{keep}Set NCCL_LAUNCH_ORDER_IMPLICIT=1, or NCCL may hang."
+        if "int8" in best.name:
+            yield "For int8 the steps and the computing are assumed to be those of streaming()."
         if best.seconds > 2 * step:
             yield (
                 "The link still takes most of the time. A longer period=, diloco() or DDP's "

@@ -14,7 +14,7 @@ _ENGINES = click.Choice(["torch", "deepspeed", "horovod", "mpi"])
 @click.option("--machines", type=click.IntRange(1), help="That the network connects.")
 @click.option("--gpus", type=click.IntRange(1), help="In each machine.  [default: 1]")
 @click.option("--engine", type=_ENGINES, help="Of your script.  [default: torch]")
-@click.option("--params", default="25.6M", show_default=True, help="Trainable parameters.")
+@click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
 @click.option("--bandwidth", required=True, help="Of a machine's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="Of a message.")
 @click.option("--step-time", required=True, help="Of an optimizer step on one machine: 250ms")
@@ -24,8 +24,11 @@ def show_plan(
 ) -> None:
     """Estimate the time to DDP's loss, and print what to write."""
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
-    params, step = units.count(texts["params"]), units.duration(texts["step_time"])
+    params = units.count("25.6M" if texts["params"] is None else texts["params"])
+    step = units.duration(texts["step_time"])
     if machines and not workers:
+        if texts["params"] is None:
+            raise click.UsageError("--machines needs the size of your model: add --params 124M.")
         cluster = Cluster(machines, gpus or 1, *link, engine or "torch")
         click.echo(advice.advise(cluster, params, step))
     elif workers and not (machines or gpus or engine):

@@ -71,6 +71,13 @@ def test_workers_and_machines_do_not_mix(given: str, capsys: pytest.CaptureFixtu
     assert "--machines 2 --gpus 8" in capsys.readouterr().err
 
 
+def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]) -> None:
+    line = "plan --bandwidth 1Gbit --step-time 1s"
+    assert main(f"{line} --machines 2".split()) == 2
+    assert "add --params" in capsys.readouterr().err
+    assert main(f"{line} --workers 2".split()) == 0, "this form has had a default since 0.1.0"
+
+
 @pytest.mark.parametrize("link", [0.25, 1, 4])
 def test_estimated_steps_take_as_long_as_the_kept_ones(link: float) -> None:
     runs = store.read(report.KEPT)
