@@ -60,12 +60,11 @@ def parse() -> argparse.Namespace:
 def connect() -> tuple[torch.device, int]:
     """Find the other workers, whatever the launcher; returns this one's device and rank."""
     gpus, here = torch.cuda.device_count(), place()
-    if here and not dist.is_initialized():
-        init_process_group("nccl" if gpus else "gloo")
-    rank = here.rank if here else 0
     if gpus:
         torch.cuda.set_device(local_rank() % gpus)
-    return torch.device("cuda" if gpus else "cpu"), rank
+    if here and not dist.is_initialized():
+        init_process_group("nccl" if gpus else "gloo")
+    return torch.device("cuda" if gpus else "cpu"), here.rank if here else 0
 
 
 def read(files: list[Path]) -> tuple[Tensor, Tensor]:

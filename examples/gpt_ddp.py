@@ -31,6 +31,8 @@ train, test = read(options.text)
 per_machine = torch.tensor(local_rank() + 1, device=device)
 dist.all_reduce(per_machine, dist.ReduceOp.MAX)
 size = int(per_machine) if per_machine < dist.get_world_size() else 1
+if rank == 0:
+    print(f"{dist.get_world_size()} ranks train twice, for {options.steps} steps.", flush=True)
 
 for name, method in {"DDP": None, f"streaming(), replica_size={size}": streaming()}.items():
     torch.manual_seed(0)
@@ -54,6 +56,7 @@ for name, method in {"DDP": None, f"streaming(), replica_size={size}": streaming
         optimizer.eval()  # the mean of all workers, on all of them
     if rank == 0:
         step = (times[-1] - times[0]) / (len(times) - 1)
-        print(f"{name}: {1e3 * step:.0f} ms a step, {report(model.module, test, options)}")
+        result = report(model.module, test, options)
+        print(f"{name}: {1e3 * step:.0f} ms a step, {result}", flush=True)
 dist.barrier()
 dist.destroy_process_group()

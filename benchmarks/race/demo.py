@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from tqdm import tqdm
+from tqdm.contrib.logging import logging_redirect_tqdm
 
 from benchmarks import network
 from benchmarks.common import report
@@ -71,7 +72,8 @@ def compare(steps: int | None, figure: Path, throttled: bool) -> None:
         )
         if throttled:
             loopback.limit(bandwidth)
-    runs = [train(name, task, 0 if throttled else waits[name]) for name in TRAFFIC]
+    with logging_redirect_tqdm():
+        runs = [train(name, task, 0 if throttled else waits[name]) for name in TRAFFIC]
     if dist.get_rank() == 0:
         report.show(table(runs, task.steps, throttled))
         report.figure(figure, [partial(panel, runs, throttled)], columns=1)
@@ -126,7 +128,8 @@ def panel(runs: Sequence[Run], throttled: bool, axes: Any) -> None:
         axes.plot(
             run["seconds"], run["losses"], ".-", color=COLOURS[run["name"]], label=run["name"]
         )
-    axes.axhline(runs[0]["losses"][-1], color=COLOURS[DDP], linestyle=":", linewidth=1)
+    goal = runs[0]["losses"][-1]
+    axes.axhline(goal, color=COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss")
     unit = "seconds" if throttled else "seconds (the link's share is estimated)"
     title = f"A small GPT, where an all-reduce takes {LINK} steps"
     report.style(axes, title, xlabel=unit, ylabel="held-out loss", xlim=(0, None))
