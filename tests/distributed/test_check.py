@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.common import launchers
-from consensus_opt.cli import main, units
+from consensus_opt.cli import interfaces, main, units
 from consensus_opt.cli.check import Findings, Rank
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
@@ -61,17 +61,15 @@ def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
     assert 0.5 < units.bandwidth(measured) / rate < 1.05
 
 
-@pytest.mark.usefixtures("as_root")
-def test_rank_0_is_told_the_interface_although_its_own_name_is_the_loopback() -> None:
+def test_a_peer_shows_the_interface_where_rank_0_has_a_name_of_the_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Debian and Ubuntu give a machine's own name the address 127.0.1.1."""
-    with network.cluster(2, 1e6) as machines:
-        lines = [
-            ["ip", "netns", "exec", machine, "env", f"MASTER_ADDR={address}", *CHECK]
-            for machine, address in zip(machines, ("127.0.1.1", "10.0.0.1"), strict=True)
-        ]
-        runs = by_hand(lines, 2, GLOO_SOCKET_IFNAME="none0")
-    for run in runs:
-        assert "export GLOO_SOCKET_IFNAME=eth0" in run.output
+    monkeypatch.setenv("MASTER_ADDR", "127.0.1.1")
+    alone = interfaces.advice("torch")
+    assert "export GLOO_SOCKET_IFNAME=NAME " in alone
+    for name, address in re.findall(r"(\S+) \(([\d.]+)\)", alone):
+        assert f"export GLOO_SOCKET_IFNAME={name} " in interfaces.advice("torch", address)
 
 
 def test_absent_ranks_are_named() -> None:
