@@ -24,10 +24,11 @@ def show_plan(
 ) -> None:
     """Estimate the time to DDP's loss, and print what to write."""
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
-    params = units.count("25.6M" if texts["params"] is None else texts["params"])
+    size = texts.get("params")
+    params = units.count("25.6M" if size is None else size)
     step = units.duration(texts["step_time"])
     if machines and not workers:
-        if texts["params"] is None:
+        if size is None:
             raise click.UsageError("--machines needs the size of your model: add --params 124M.")
         cluster = Cluster(machines, gpus or 1, *link, engine or "torch")
         click.echo(advice.advise(cluster, params, step))
