@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.common import launchers
-from consensus_opt.cli import main, units
+from consensus_opt.cli import interfaces, main, units
 from consensus_opt.cli.check import Findings, Rank
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
@@ -59,6 +59,17 @@ def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
     assert re.findall(r"ranks (\[.*\])", shown) == ["[0, 1]", "[2, 3]"]
     (measured,) = re.findall(r"Between machines: (.*) each way", shown)
     assert 0.5 < units.bandwidth(measured) / rate < 1.05
+
+
+def test_a_peer_shows_the_interface_where_rank_0_has_a_name_of_the_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Debian and Ubuntu give a machine's own name the address 127.0.1.1."""
+    monkeypatch.setenv("MASTER_ADDR", "127.0.1.1")
+    alone = interfaces.advice("torch")
+    assert "export GLOO_SOCKET_IFNAME=NAME " in alone
+    for name, address in re.findall(r"(\S+) \(([\d.]+)\)", alone):
+        assert f"export GLOO_SOCKET_IFNAME={name} " in interfaces.advice("torch", address)
 
 
 def test_absent_ranks_are_named() -> None:
