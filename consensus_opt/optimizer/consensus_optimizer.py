@@ -46,7 +46,7 @@ class ConsensusOptimizer(Collectives):
 
     ::
 
-        optimizer = ConsensusOptimizer(optimizer, local_sgd(period=4), model=model)
+        optimizer = ConsensusOptimizer(optimizer, streaming(), model=model)
 
     When a round is due, worker m moves its parameters toward the average x_C, and with DPPF away
     from the mean x_A: ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``.
@@ -56,7 +56,7 @@ class ConsensusOptimizer(Collectives):
 
     Args:
         optimizer: Any optimizer; its ``step`` stays local. Do not average gradients as well.
-        method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
+        method: What to do: ``streaming()``, or for example ``local_sgd(period=4)`` or ``dppf()``.
         model: The module. Ranks match parameters by its names. Its buffers (BatchNorm statistics)
             are local in training; ``averaged()`` and ``synchronize()`` average them.
             Where it is in DistributedDataParallel over all ranks, that no longer averages
