@@ -37,7 +37,8 @@ try:
     import accelerate
     from accelerate.optimizer import AcceleratedOptimizer
     from accelerate.state import AcceleratorState, GradientState
-    from accelerate.utils import DeepSpeedOptimizerWrapper, DistributedDataParallelKwargs
+    from accelerate.utils import DistributedDataParallelKwargs
+    from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper  # also without DeepSpeed
 except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.accelerate needs Accelerate; write pip install "

@@ -289,3 +289,11 @@ def test_without_the_framework_the_import_says_what_to_install(
         f"import consensus_opt.integrations.{adapter}"
     )
     assert f"pip install 'consensus-opt[{extra}]'" in error.replace("\n", " ")
+
+
+def test_hugging_face_needs_no_deepspeed() -> None:
+    program = (
+        "import sys; assert 'accelerate' not in sys.modules; sys.modules['deepspeed'] = None\n"
+        "import consensus_opt.integrations.accelerate"
+    )
+    assert error_of(program) == "nothing"
