@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+import torch
+
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.replicas import Replicas
@@ -78,6 +80,9 @@ class ConsensusStrategy(DDPStrategy):
         known = {"total_steps": int(steps)} if 0 < steps < math.inf else {}
         options = {"model": self.lightning_module, **known, **self._consensus}
         self.optimizers = [self._replicas.wrap(o, self._method, options) for o in self.optimizers]
+        for each in self._wrapped():
+            if each.method.parts and _calls_closure_once(each.inner):
+                each.register_step_pre_hook(_gradients_first)
 
     @property
     def precision_plugin(self) -> Any:
@@ -187,6 +192,24 @@ class ConsensusStrategy(DDPStrategy):
 
     def _own_place(self, filepath: Any) -> str:
         return f"{filepath}.workers/{worker_checkpoints.name(self._wrapped()[0].transport)}"
+
+
+def _calls_closure_once(optimizer: Any) -> bool:
+    """Tell whether a step is known to begin with its only call of the closure."""
+    is_torchs = type(optimizer).__module__.startswith("torch.optim.")
+    return is_torchs and not isinstance(optimizer, torch.optim.LBFGS)
+
+
+def _gradients_first(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run Lightning's closure, which holds all of ``training_step``, before the step.
+
+    Inside the step it would wait for the round in flight, and see and write translated settings.
+    """
+    if (closure := kwargs.get("closure")) is None:
+        return None
+    with torch.enable_grad():
+        loss = closure()
+    return args, kwargs | {"closure": lambda: loss}
 
 
 class LocalMixedPrecision(MixedPrecision):

@@ -182,9 +182,10 @@ def zero_other_blocks(folder: Path) -> dict[str, Any]:
 
 def streams(name: str, folder: Path) -> dict[str, Any]:
     def loop(*given: Any) -> Any:
-        model = Net()
-        model.optimizers = adamw
-        return LOOPS[name](model, *given, method=streaming(2), consensus=PAIRS)
+        model, made, betas = Net(), [], set()
+        model.optimizers = lambda trained: made.extend(adamw(trained)) or made
+        model.register_forward_hook(lambda *_: betas.add(made[0].param_groups[0]["betas"]))
+        return LOOPS[name](model, *given, method=streaming(2), consensus=PAIRS) | {"betas": betas}
 
     return {"whole": loop(folder), "again": loop(folder / "again", str(folder / SAVED))}
 

@@ -10,6 +10,7 @@ import torch
 
 from tests.frameworks.oracle import assert_local_sgd, assert_resumed, assert_streaming, results
 from tests.support.launchers import launch
+from tests.support.streamed import ADAM
 from tests.support.vit import HALF, STEPS
 
 FRAMEWORKS = ["trainer", "accelerate", "lightning"]
@@ -80,6 +81,11 @@ def test_streaming_translates_adamw_and_resumes(four: Any, name: str) -> None:
     assert_streaming([rank["whole"] for rank in ranks], replica_size=2)
     for rank in ranks:
         assert_resumed(rank["again"], rank["whole"])
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_the_forward_pass_runs_outside_the_step_of_streaming(four: Any, name: str) -> None:
+    assert results(four, f"streams_{name}")[0]["whole"]["betas"] == {ADAM["betas"]}
 
 
 def test_save_workers_needs_no_other_rank(four: Any) -> None:
