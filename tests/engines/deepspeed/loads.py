@@ -24,6 +24,7 @@ MEMORIES = {
     "diloco": DILOCO,
     "slowmo": {"method": "slowmo", "period": 2},
     "easgd": {"method": "easgd", "period": 2},
+    "streamed": {"method": "streaming"},
     "delayed": {"method": "local_sgd", "period": 2, "delay": 1},
     "overlapped": {"method": "local_sgd", "period": 1, "overlap": True},
     "compressed": {"method": "local_sgd", "period": 2, "compress": "int8"},

@@ -1,0 +1,85 @@
+"""Notices weights that a script loads into the model without the optimizer's state.
+
+What a method remembers of the earlier weights would pull the loaded ones away, so it is reset. That
+is decided at the next step: a script may load other weights to evaluate them, and then load its own
+again, which must change nothing.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt.transports.tensors import checksum
+
+
+class Loads:
+    """Follows ``load_state_dict`` of a model and its modules from one step to the next.
+
+    Args:
+        optimizer: The ``ConsensusOptimizer``, whose hooks keep this object alive.
+        model: What it trains.
+    """
+
+    def __init__(self, optimizer: Any, model: nn.Module) -> None:
+        self._seam, self._mean_model = optimizer.workers.engine, optimizer.mean_model
+        self._weights: list[int] | None = None  # checksums from before the first load
+        self._has_state, self._loaded_at = False, -1
+        for module in model.modules():
+            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                module.register_load_state_dict_pre_hook(_Hook(self.note))
+        optimizer.register_step_pre_hook(self._before_step)
+        optimizer.register_load_state_dict_post_hook(lambda _: setattr(self, "_has_state", True))
+
+    def note(self) -> None:
+        """Remember the weights before the first load since a step."""
+        if self._weights is None and self._mean_model.in_place is None:
+            self._weights = self._checksums()
+
+    def clear(self) -> None:
+        """Take the present weights for those that the method's memory belongs to."""
+        self._weights, self._has_state = None, False
+
+    def _before_step(self, optimizer: Any, *_: Any) -> None:
+        if self._mean_model.in_place is not None:
+            return
+        if self._changed() and not self._has_state:
+            parts, clock = optimizer.method.parts, optimizer.clock
+            # A loop that clips its weights by loading them would leave a part without rounds.
+            if parts is None or self._loaded_at < 0 or clock > self._loaded_at + parts.number:
+                optimizer.reset_memory()
+            self._loaded_at = clock
+        self.clear()
+
+    def _changed(self) -> bool:
+        return self._weights is not None and self._weights != self._checksums()
+
+    def _checksums(self) -> list[int]:
+        return checksums(self._seam.weights() or self._seam.parameters())
+
+
+class _Hook:
+    """Calls a method while its object lives; in a copied or pickled model it does nothing."""
+
+    __slots__ = ("_method",)  # torch copies a hook's __dict__
+
+    def __init__(self, method: Callable[[], None]) -> None:
+        self._method = weakref.WeakMethod(method)
+
+    def __call__(self, *_: Any) -> None:
+        if (method := self._method()) is not None:
+            method()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (str.format, "")
+
+
+def checksums(tensors: Iterable[Tensor]) -> list[int]:
+    """Return a checksum of this rank's part of each tensor that trains."""
+    held = (getattr(each, "ds_tensor", each) for each in tensors if each.requires_grad)
+    return [int(checksum(each.detach())) for each in held if each.numel()]
