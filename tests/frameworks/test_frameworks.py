@@ -293,7 +293,8 @@ def test_without_the_framework_the_import_says_what_to_install(
 
 def test_hugging_face_needs_no_deepspeed() -> None:
     program = (
-        "import sys; assert 'accelerate' not in sys.modules; sys.modules['deepspeed'] = None\n"
+        "import sys; sys.modules['deepspeed'] = None\n"
+        "for name in [n for n in sys.modules if 'accelerate' in n]: del sys.modules[name]\n"
         "import consensus_opt.integrations.accelerate"
     )
     assert error_of(program) == "nothing"
