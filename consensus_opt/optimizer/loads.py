@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from consensus_opt.transports.tensors import checksum
 
@@ -26,7 +26,7 @@ class Loads:
         model: What it trains.
     """
 
-    def __init__(self, optimizer: Any, model: nn.Module) -> None:
+    def __init__(self, optimizer: Any, model: Any) -> None:
         self._seam, self._mean_model = optimizer.workers.engine, optimizer.mean_model
         self._weights: list[int] | None = None  # checksums from before the first load
         self._has_state, self._loaded_at = False, -1
