@@ -27,6 +27,7 @@ from consensus_opt.optimizer.arguments import (
 from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import PlainStep
 from consensus_opt.optimizer.join import stop_with_others
+from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.mean_model import MeanModel
 from consensus_opt.optimizer.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
@@ -124,6 +125,8 @@ class ConsensusOptimizer(Collectives):
         if transport is None and context.transport.size > 1:
             warn_of_pieces(context.engine.parameters())
         warn_of_sync_batch_norm(self.models)
+        if method.parts and model is not None and not context.engine.weights():
+            Loads(self, model)  # an engine with master weights follows loads itself
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._rounds)

@@ -21,7 +21,7 @@ class RoundRecord:
     """One round, as one process saw it. For stacked workers, root mean squares and totals.
 
     Attributes:
-        step: The step to which the round belongs, as the clock counts.
+        step: The clock when the round ended, and at least ``due_step``: a logger can still take it.
         round: Number of this round, from 1.
         exchanges: Exchanges that the round made.
         distance: Consensus distance Xi after the last exchange and before the force; 0 after hard
@@ -41,8 +41,7 @@ class RoundRecord:
             of the ranks that a round compares; None where it compares none.
         slowest_step: The same of the slowest rank.
         slowest_rank: That rank, for which the others wait.
-        log_step: The step under which to log the record where steps must not fall: with ``delay``
-            a record comes after its ``step``.
+        due_step: The step to which the round belongs; before ``step`` only with ``delay``.
     """
 
     step: int
@@ -60,7 +59,7 @@ class RoundRecord:
     fastest_step: float | None = None
     slowest_step: float | None = None
     slowest_rank: int | None = None
-    log_step: int | None = None
+    due_step: int | None = None
 
 
 Sink = Callable[[RoundRecord], Any]
@@ -104,7 +103,7 @@ class TensorBoard:
 
     def __call__(self, record: RoundRecord) -> None:
         values = asdict(record)
-        step, _ = values.pop("step"), values.pop("log_step")
+        step, _ = values.pop("step"), values.pop("due_step")
         for name, value in values.items():
             if isinstance(value, (int, float)):
                 self._writer.add_scalar(f"consensus/{name}", value, step)

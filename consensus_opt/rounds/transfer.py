@@ -116,7 +116,7 @@ class Flight:
             elif self._is_hard:
                 distance, source = 0.0, "exact"
         return RoundRecord(
-            step=plan.clock,
+            step=max(plan.clock, state.clock),
             round=state.rounds,
             exchanges=plan.outcome.exchanges,
             distance=distance,
@@ -131,5 +131,5 @@ class Flight:
             fastest_step=min(paces.values(), default=None),
             slowest_step=max(paces.values(), default=None),
             slowest_rank=max(paces, key=paces.__getitem__, default=None),
-            log_step=max(plan.clock, state.clock),
+            due_step=plan.clock,
         )

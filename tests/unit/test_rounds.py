@@ -81,7 +81,7 @@ def test_an_average_from_outside_has_a_memory_that_is_saved(delay: int) -> None:
 def test_a_delayed_record_has_a_step_under_which_it_can_still_be_logged() -> None:
     records: list[Any] = []
     descend(*stacked(START, local_sgd(4, delay=4), telemetry=records.append), 12)
-    assert [(record.step, record.log_step) for record in records] == [(4, 7), (8, 11)]
+    assert [(record.due_step, record.step) for record in records] == [(4, 7), (8, 11)]
 
 
 class Collective(SoloTransport):

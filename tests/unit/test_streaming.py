@@ -144,6 +144,32 @@ def test_weights_may_be_written_between_steps(in_place: bool) -> None:
     torch.testing.assert_close(found, plain(SGD, RATES, limit=1))
 
 
+@pytest.mark.parametrize("way", ["once", "and back", "in every step"])
+def test_loaded_weights_lose_the_round_in_flight_unless_that_would_end_all_rounds(way: str) -> None:
+    model = nn.ParameterList(each.clone() for each in START.split(SIZES, 1))
+    first, transport = copy.deepcopy(model.state_dict()), StackedTransport(N)
+    optimizer = ConsensusOptimizer(SGD(model), exact(), model=model, transport=transport)
+
+    def load(_: Any) -> None:
+        own = copy.deepcopy(model.state_dict())
+        model.load_state_dict(first)
+        if way == "and back":
+            model.load_state_dict(own)
+
+    if way == "once":
+        load(train(optimizer, len(RATES) - 1))
+        assert same(train(optimizer), START)  # the last rate is 0
+    else:
+        train(optimizer, visit=load)
+        assert optimizer.rounds == len(RATES) - (way == "in every step")
+
+
+def test_a_rate_that_a_closure_sets_stays() -> None:
+    optimizer = start(exact())
+    optimizer.step(lambda: optimizer.param_groups[0].update(lr=0.5))
+    assert optimizer.param_groups[0]["lr"] == 0.5
+
+
 def test_half_precision_loses_no_small_step() -> None:
     optimizer = start(streaming(), partial(SGD, lr=1e-5))
     for p, gradient in zip(

@@ -60,8 +60,9 @@ class Translation(Extension):
                 group.update(settings)
             yield
         finally:
-            for group, settings in zip(groups, old, strict=True):
-                group.update(settings)
+            for group, was, now in zip(groups, old, new, strict=True):
+                # What a closure or a hook has set meanwhile is the user's.
+                group.update({key: was[key] for key in was if group[key] is now[key]})
 
 
 def _inside(block: Any, update: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
