@@ -51,7 +51,7 @@ class ElasticRounds(Rounds):
         self._address = Address.parse(address)
         self._extensions = [_Drift() if type(e) is DriftMeter else e for e in self._extensions]
         self._backups: list[tuple[Buckets, Buckets]] = []  # what a round overwrites, and its copy
-        self._has_entered = self._is_nested = False
+        self._has_entered = self._is_nested = self._has_raised = False
 
     def find_transport(self, timeout: float, replica_size: int | None) -> Transport:
         """Connect the ranks of this machine; the other machines are met in the loop."""
@@ -89,8 +89,7 @@ class ElasticRounds(Rounds):
     def _join(self, optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> None:
         """Wait for a roster with this machine, and take worker 0's state."""
         job = self._job
-        if job.error is not None:
-            raise job.error
+        self._raise_error()
         optimizer.train()
         self.drop_flight()
         job.meet("join")
@@ -230,6 +229,8 @@ class ElasticRounds(Rounds):
             self._follow()
             if counts:
                 return results[-1]
+        if not self._has_raised:  # after that, the user may evaluate and save alone
+            self._raise_error()
         return call()
 
     @property
@@ -239,7 +240,7 @@ class ElasticRounds(Rounds):
     # ------------------------------------------------------------------ other members
 
     def _follow(self) -> None:
-        """Go on among the members of the latest roster; raise if there will be none any more."""
+        """Go on among the members of the latest roster, or alone."""
         job, transport = self._job, self._job.transport
         if transport is not self.context.transport:
             self._sent += transport.traffic()[0] - self.context.traffic()[0]
@@ -251,7 +252,12 @@ class ElasticRounds(Rounds):
             job.error = PeerError("the others have ended the job without this machine")
         if job.error is not None:
             self._has_stepped = False
-            raise job.error
+
+    def _raise_error(self) -> None:
+        """Raise if this machine is outside for good; never inside a step, whose end is due."""
+        if self._job.error is not None:
+            self._has_raised = True
+            raise self._job.error
 
     def connect(
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
@@ -270,8 +276,7 @@ class ElasticRounds(Rounds):
         super().configure(**settings)
 
     def _first_step(self) -> None:
-        if self._job.error is not None:
-            raise self._job.error
+        self._raise_error()
         if not self._has_entered:
             machine.refuse(
                 "step() outside of steps(), where each machine would train alone",
