@@ -101,6 +101,7 @@ class ElasticRounds(Rounds):
     def _admit(self, optimizer: ConsensusOptimizer, stateful: Sequence[Any]) -> None:
         """Meet the newcomers, and give them the mean model; if that fails, they ask again."""
         job = self._job
+        optimizer.train()  # the body of the loop may have ended in eval()
         self.apply_flight()
         with optimizer.averaged():
             while job.roster is not None:
