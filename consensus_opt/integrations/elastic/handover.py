@@ -63,9 +63,15 @@ def _tensors(inventory: Inventory) -> Named:
 
 
 def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
-    """Return worker 0's state, on the CPU, where it is wanted; a collective call."""
+    """Return worker 0's state, on the CPU, where it is wanted; a collective call.
+
+    A state that cannot be sent arrives as ``{"error": why}``, and ends no machine that trains.
+    """
     tensors: list[Tensor] = []
-    text = json.dumps(encode(state, tensors) if transport.rank == 0 else None).encode()
+    try:
+        text = json.dumps(encode(state, tensors) if transport.rank == 0 else None).encode()
+    except TypeError as error:
+        text = json.dumps(encode({"error": str(error)}, [])).encode()
     length = torch.tensor([len(text)], device="cpu")
     transport.broadcast(length)
     outline = bytearray(text.ljust(int(length)))
@@ -100,8 +106,8 @@ def encode(value: Any, tensors: list[Tensor]) -> Any:
             return [name, [encode(each, tensors) for each in items]]
     raise TypeError(
         f"a state_dict() holds a {type(value).__name__}, which cannot be sent to a machine that "
-        "joins; give steps() objects whose state is tensors, arrays, numbers, strings, and lists "
-        "and dicts of them"
+        "joins; take an optimizer, and give steps() objects, whose state is tensors, arrays, "
+        "numbers, strings, and lists and dicts of them"
     )
 
 

@@ -140,9 +140,13 @@ class Job:
         elif kind == "left out":
             self._log("the others have gone on without this machine")
         else:
-            self.error = (RankMismatchError if kind == "mismatch" else PeerError)(content)
-            self.membership.leave()
+            self.give_up((RankMismatchError if kind == "mismatch" else PeerError)(content))
         return self.roster
+
+    def give_up(self, error: Exception) -> None:
+        """Go outside for good, and tell the others."""
+        self.roster, self.transport, self.error = None, self._alone, error
+        self._leave(os.getpid())
 
     def _answer(self) -> tuple[str, Any] | None:
         """Wait for one heartbeat; return the kind of answer and its content, if there is one."""

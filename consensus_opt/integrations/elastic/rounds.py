@@ -120,7 +120,9 @@ class ElasticRounds(Rounds):
         counts = job.commit(is_complete)
         job.note(has_newcomers=False)
         self._added = [] if counts else self._added
-        if counts and is_new:
+        if counts and is_new and "error" in received:
+            job.give_up(TypeError(received["error"]))
+        elif counts and is_new:
             handover.load(received, optimizer, stateful)
             self.configure(order=received["order"])
             self._assign(exchanges=received["optimizer"]["consensus"]["exchanges"])
