@@ -13,6 +13,7 @@ from statistics import median
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import ChainedScheduler
 
 from consensus_opt.errors import positive, whole
 from consensus_opt.rounds.rounds import Rounds
@@ -51,6 +52,13 @@ def steps(
     return _ByTime(rounds, stateful, seconds, stop, every).loop(clocks)
 
 
+def _epoch(scheduler: Any) -> Any:
+    """Return how often a scheduler has stepped; None for other objects."""
+    if isinstance(scheduler, ChainedScheduler):  # the one of torch's that does not count
+        return _epoch(scheduler._schedulers[0])
+    return getattr(scheduler, "last_epoch", None)
+
+
 class _ByTime:
     """Measures this worker's steps, and skips those for which a period has no time."""
 
@@ -59,7 +67,7 @@ class _ByTime:
     ) -> None:
         self._rounds, self._seconds, self._stop, self._every = rounds, seconds, stop, every
         # For each scheduler: steps in which the loop has advanced it, minus those in which not.
-        self._schedulers = {each: 0 for each in stateful if hasattr(each, "last_epoch")}
+        self._schedulers = {each: 0 for each in stateful if _epoch(each) is not None}
         self._durations: deque[float] = deque(maxlen=15)
         self._skipped: set[int] = set()
         self._end = 0
@@ -82,7 +90,7 @@ class _ByTime:
 
     def _take(self, clock: int) -> Iterator[int]:
         before, begun = self._rounds.state, time.perf_counter()
-        epochs = {each: each.last_epoch for each in self._schedulers}
+        epochs = {each: _epoch(each) for each in self._schedulers}
         yield clock
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.current_stream().synchronize()
@@ -90,7 +98,7 @@ class _ByTime:
         if (before.rounds, before.period.last_round) == (after.rounds, after.period.last_round):
             self._durations.append(time.perf_counter() - begun)
         for each, epoch in epochs.items() if after.clock > clock else ():
-            self._schedulers[each] += 1 if each.last_epoch > epoch else -1
+            self._schedulers[each] += 1 if _epoch(each) > epoch else -1
 
     def _skip(self) -> None:
         self._rounds.skip_step()

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import torch
+from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR
 
 import consensus_opt as co
 from benchmarks.elastic.machines import Machine, Site
@@ -26,7 +26,9 @@ CASES = {
 def train(rank: int, method: co.Method, by_time: Any) -> dict[str, Any]:
     training, rates, states = Training(method, rank), {}, []
     optimizer = training.optimizer
-    by_epoch = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    by_epoch = ExponentialLR(optimizer, 0.5)
+    if by_time is not True:
+        training.scheduler = ChainedScheduler([training.scheduler])
     steps.time = SimpleNamespace(perf_counter=lambda: len(rates) * (3.0 if rank == 2 else 1.0))
     for step in optimizer.steps(72, training.scheduler, by_epoch, by_time=by_time, every=25):
         rates[step] = optimizer.param_groups[0]["lr"]

@@ -43,7 +43,7 @@ class Training:
             self.model = DistributedDataParallel(self.model)
         inner = torch.optim.Adam(self.model.parameters(), lr=0.01)
         self.optimizer = ConsensusOptimizer(inner, method, model=self.model, **options)
-        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.999)
+        self.scheduler = self._decay = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.999)
 
     def step(self) -> float:
         x = torch.randn(8, 4)
@@ -72,7 +72,7 @@ class Training:
             "clock": optimizer.clock,
             "rounds": optimizer.rounds,
             "lr": optimizer.param_groups[0]["lr"],
-            "epoch": self.scheduler.last_epoch,
+            "epoch": self._decay.last_epoch,
             "adam": [float(each["step"]) for each in optimizer.state.values()],
         }
 
