@@ -48,6 +48,7 @@ class MemberTransport(EngineTransport):
         self._groups: dict[str, Any] = {}
         self._works: dict[object, list[Any]] = {}
         self._using, self._closing = threading.Lock(), threading.Lock()
+        self._is_disconnected = threading.Event()
         self._closer = threading.Thread(target=self._close, name="consensus-opt close", daemon=True)
 
     @property
@@ -148,6 +149,7 @@ class MemberTransport(EngineTransport):
     def close(self) -> None:
         """Abandon the transport, and wait until it writes to no tensor any more."""
         self.abandon()
+        self._is_disconnected.wait(self.timeout)  # however busy the host is
         self._closer.join(self.timeout if "cuda" in self._groups else _CLOSING)
         self._rooms.clear()
 
@@ -159,6 +161,7 @@ class MemberTransport(EngineTransport):
             self._groups.pop("cuda", None)
             if "cpu" in self._groups:
                 process_groups.disconnect(self._groups["cpu"])
+        self._is_disconnected.set()
         self._waiter.thread.join()
         self._groups.clear()
         self._works.clear()
