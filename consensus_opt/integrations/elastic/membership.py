@@ -20,7 +20,9 @@ from consensus_opt.integrations.elastic.waiter import Interrupted, Waiter
 
 LOG = logging.getLogger("consensus_opt.elastic")
 _BEATS = 10
-"""Heartbeats in the time after which a machine counts as dead."""
+"""Heartbeats in the time after which a machine counts as dead, at least."""
+_CALM = 0.5
+"""Seconds between heartbeats at most: they also tell who joins and who has left."""
 _HURRIED = 0.03
 """Seconds between heartbeats of a machine that waits for a roster."""
 
@@ -101,7 +103,7 @@ class Membership:
                 self.view, self.has_store = None, False
                 if self._watched and not self.is_confirmed():
                     self._watched[1]()
-                time.sleep(self.settings.silence / _BEATS)
+                time.sleep(self._pause())
             waiter.close("the machine has left")
             waiter.thread.join(_HURRIED)
 
@@ -129,7 +131,10 @@ class Membership:
                 if proposal := self._propose({n: r for n, r in records.items() if n not in silent}):
                     run(client.replace, "roster", roster, proposal)
                     continue
-            self._wake.wait(_HURRIED if self._is_asking else self.settings.silence / _BEATS)
+            self._wake.wait(_HURRIED if self._is_asking else self._pause())
+
+    def _pause(self) -> float:
+        return min(self.settings.silence / _BEATS, _CALM)
 
     def _beat(self, client: Client, record: Record) -> tuple[Any, ...]:
         if self.name:
