@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks.elastic.machines import Machine, Site
 from benchmarks.elastic.training import BATCH, PERIOD, Training
-from consensus_opt import Method, RoundRecord
+from consensus_opt import Method, PeerError, RoundRecord
 
 SILENCE, TIMEOUT = 1.0, 30.0
 PLACES = 4
@@ -77,11 +77,11 @@ class Faults:
         self._site.start_store(3, SILENCE)
 
     def wait_for_all(self, step: int) -> None:
-        """Wait for a new round of all machines, at this step or later."""
+        """Wait until all machines meet again, at this step or later."""
         now, size = time.monotonic(), len(self.places)
 
         def have_met() -> bool:
-            rounds = self._site.events("round", now)
+            rounds = self._site.events("round", now) + self._site.events("wait", now)
             met = {e["machine"] for e in rounds if e["size"] == size and e["step"] >= step}
             return met >= set(self.places.values())
 
@@ -133,11 +133,20 @@ def _train(machine: Machine, steps: int, method: Method | None, batch: int) -> N
         machine.say("round", step=record.step, size=size, bits=training.bits(), **resources())
 
     training = Training(steps, machine.number, method, batch, timeout=TIMEOUT, telemetry=tell)
-    for step in training.optimizer.steps(steps, training.scheduler):
-        ahead = step - int((machine.folder / "due").read_text() or step)
-        training.step(max(0, ahead - PERIOD) / 1000)  # or training ends before the faults do
-        machine.say("step")
-    training.report_loss(machine)
+    optimizer = training.optimizer
+    try:
+        for step in optimizer.steps(steps, training.scheduler):
+            ahead = step - int((machine.folder / "due").read_text() or 0)
+            if step == steps - 1 and optimizer.mean_of(ahead >= 0):  # the faults are not over
+                machine.say("wait", step=step, size=optimizer.transport.size)
+                time.sleep(0.1)
+                continue
+            training.step(max(0, ahead - PERIOD) / 1000)  # or few faults would meet a round
+            machine.say("step")
+        training.report_loss(machine)
+    except PeerError as error:
+        if "ended" not in str(error):  # a busy host may get a machine left out of the last round
+            raise
 
 
 def resources() -> dict[str, float]:

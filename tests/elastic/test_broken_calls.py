@@ -15,7 +15,7 @@ from benchmarks.elastic.machines import Machine, Site
 from consensus_opt import checkpoint
 from consensus_opt.integrations import STORE
 from consensus_opt.integrations.elastic import store
-from tests.elastic.training import Training, bits, break_links, join_group
+from tests.elastic.training import SILENCE, Training, bits, break_links, join_group
 
 REPEATED = {
     "local SGD": co.local_sgd(2, state="average"),
@@ -65,7 +65,7 @@ def both_ways(machine: Machine) -> None:
 
 def new_store() -> store.Address:
     bound: SimpleQueue[store.Address] = SimpleQueue()
-    arguments = store.Address.parse(":0"), store.Settings(3, 15.0, True), bound.put
+    arguments = store.Address.parse(":0"), store.Settings(3, SILENCE, True), bound.put
     threading.Thread(target=store.serve, args=arguments, daemon=True).start()
     return bound.get()
 

@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR
 import consensus_opt as co
 from benchmarks.elastic.machines import Machine, Site
 from consensus_opt.optimizer import steps
-from tests.elastic.training import Training
+from tests.elastic.training import SILENCE, Training
 from tests.support.harness import run_ranks
 
 CASES = {
@@ -63,7 +63,7 @@ def be_a_machine(machine: Machine) -> None:
 
 def test_it_does_so_in_an_elastic_job_too() -> None:
     with Site() as site:
-        site.start_store(3, 15.0)
+        site.start_store(3, SILENCE)
         for _ in range(3):
             site.start(be_a_machine)
         site.finish()

@@ -20,9 +20,8 @@ import consensus_opt as co
 from benchmarks.common.launchers import ROOT
 from benchmarks.elastic.machines import Machine, Site
 from consensus_opt import checkpoint
-from tests.elastic.training import Training, bits, break_links, until_told
-
-SILENCE = 1.5
+from consensus_opt.integrations.elastic import store
+from tests.elastic.training import SILENCE, Training, bits, break_links, until_told
 
 
 @pytest.fixture
@@ -44,6 +43,14 @@ def wait_for(site: Site, size: int, *machines: int) -> None:
 def let_die(site: Site, method: co.Method, place: str) -> None:
     victim = site.processes[site.start(until_told, method, place)]
     site.wait(lambda: victim.exitcode == -signal.SIGKILL)
+    end_silence(site, victim.pid)
+
+
+def end_silence(site: Site, pid: int) -> None:
+    """Let the others take a dead machine for dead now."""
+    client = store.Client(site.address, SILENCE)
+    ((name, record),) = (each for each in client.read_all()[2].items() if f"-{pid}-" in each[0])
+    client.write(f"record/{name}", record._replace(has_left=True))
 
 
 def check_states(site: Site) -> None:
@@ -100,22 +107,32 @@ def test_the_ranks_of_a_machine_are_one_worker(site: Site) -> None:
     wait_for(site, 2, *start(), *start())
     for process in site.processes[2:]:
         process.kill()
+        process.join()
+    end_silence(site, site.processes[2].pid)
     wait_for(site, 2, *start())
     check_states(site)
 
 
-def watch_newcomer(machine: Machine) -> None:
-    training = Training(co.dppf(4), machine.number)
-    optimizer = training.optimizer
-    for _ in optimizer.steps(10**6, training.scheduler):
-        if optimizer.transport.size == 3:
-            moments = bits(each["exp_avg"] for each in optimizer.state.values())
-            weights = training.model[0].weight.flatten().tolist()
-            machine.say("met", rank=optimizer.transport.rank, weights=weights, moments=moments)
-            break
-        training.step()
-        machine.say("step")
+def wait_for_newcomer(training: Training) -> None:
+    """Stand still until a machine asks to join, so that the next vote admits it."""
+    membership = training.optimizer.workers._rounds._job.membership
+    while not membership.view.asking("join"):
         time.sleep(0.02)
+
+
+def watch_newcomer(machine: Machine) -> None:
+    training, before = Training(co.dppf(4, pull=0.5, lam=0.1), machine.number), None
+    optimizer, weight = training.optimizer, training.model[0].weight
+    for step in optimizer.steps(5, training.scheduler):
+        if step == 4:
+            moments = bits(each["exp_avg"] for each in optimizer.state.values())
+            found = {"before": before, "weights": weight.flatten().tolist(), "moments": moments}
+            machine.say("met", rank=optimizer.transport.rank, **found)
+        elif step == 0:
+            machine.say("step")
+            wait_for_newcomer(training)
+        training.step()
+        before = weight.flatten().tolist()
 
 
 def test_a_newcomer_gets_the_mean_model_and_the_others_keep_their_own(site: Site) -> None:
@@ -126,25 +143,59 @@ def test_a_newcomer_gets_the_mean_model_and_the_others_keep_their_own(site: Site
     site.start(watch_newcomer)
     site.finish()
     one, two, new = sorted(site.events("met"), key=lambda event: event["rank"])
+    assert (one["weights"], two["weights"]) == (one["before"], two["before"])
     assert one["weights"] != pytest.approx(two["weights"], abs=1e-4)
     mean = [(a + b) / 2 for a, b in zip(one["weights"], two["weights"], strict=True)]
     assert new["weights"] == pytest.approx(mean, abs=1e-7)
     assert new["moments"] == one["moments"] != two["moments"]
 
 
-def try_to_train(machine: Machine, period: int, stop: int, options: dict[str, Any]) -> None:
-    training, saves = Training(co.local_sgd(period), **options), machine.folder / "saves"
-    if checkpoint.latest(saves):
-        checkpoint.load(saves, training.model, training.optimizer)
+def admit_at_step_two(machine: Machine, method: co.Method, note: object) -> None:
+    training = Training(method, machine.number)
+    optimizer = training.optimizer
     try:
-        for step in training.optimizer.steps(stop, training.scheduler):
-            machine.say("step", step=step, own=training.own())
+        for step in optimizer.steps(4, training.scheduler):
+            optimizer.train()
             training.step()
-            time.sleep(0.02)
+            optimizer.state[training.model[0].weight]["note"] = note
+            if step == 1:
+                machine.say("step")
+                wait_for_newcomer(training)
+                optimizer.eval()
+    except TypeError as error:
+        machine.say("error", text=str(error))
+    else:
+        machine.say("end", own=training.mean(), size=optimizer.transport.size)
+
+
+def admit(site: Site, method: co.Method, note: object = 0) -> None:
+    site.start_store(1, SILENCE)
+    site.start(admit_at_step_two, method, note)
+    site.wait(lambda: site.events("step"))
+    site.start(admit_at_step_two, method, note)
+    site.finish()
+
+
+def test_a_newcomer_is_admitted_after_a_step_that_ends_in_eval(site: Site) -> None:
+    admit(site, co.local_sgd(1, overlap=True))
+    one, two = site.events("end")
+    assert (one["own"], one["size"]) == (two["own"], 2)
+
+
+def test_a_state_that_cannot_be_sent_ends_the_newcomer_alone(site: Site) -> None:
+    admit(site, co.local_sgd(4), note=range(3))
+    (error,), (end,) = site.events("error"), site.events("end")
+    assert "holds a range" in error["text"]
+    assert (error["machine"], end["machine"], end["size"]) == (1, 0, 1)
+
+
+def try_to_train(machine: Machine, period: int, stop: int, options: dict[str, Any]) -> None:
+    training = Training(co.local_sgd(period), **options)
+    try:
+        for _ in training.optimizer.steps(stop, training.scheduler):
+            training.step()
     except (co.PeerError, co.RankMismatchError) as error:
-        if training.optimizer.clock:
-            checkpoint.save(saves, training.model, training.optimizer)
-        machine.say("error", text=str(error), step=training.optimizer.clock, own=training.own())
+        machine.say("error", text=str(error))
 
 
 def error_of(site: Site, *arguments: Any) -> str:
@@ -171,17 +222,36 @@ def test_who_comes_after_the_end_is_turned_away(site: Site) -> None:
     assert "has ended" in error_of(site, 4, 4, {})
 
 
+def kill_store_and_save(machine: Machine, pid: int) -> None:
+    training, saves = Training(co.local_sgd(4)), machine.folder / "saves"
+    optimizer, job = training.optimizer, training.optimizer.workers._rounds._job
+    if checkpoint.latest(saves):
+        training.scheduler.load_state_dict(checkpoint.load(saves, training.model, optimizer))
+    try:
+        for _ in optimizer.steps(10**6, training.scheduler):
+            if machine.number:
+                machine.say("resumed", state=training.state())
+                return
+            if optimizer.clock == 0:
+                os.kill(pid, signal.SIGKILL)
+                while job.membership.has_store or job.membership.is_confirmed():
+                    time.sleep(0.02)
+                job._timeout = 0.1  # only now: it also limits the wait at the start
+            training.step()
+    except co.PeerError as error:
+        checkpoint.save(saves, training.model, optimizer, training.scheduler.state_dict())
+        machine.say("error", text=str(error), state=training.state())
+
+
 def test_without_a_store_a_machine_ends_and_saves_and_the_next_job_resumes(site: Site) -> None:
-    site.start_store(1, 0.5)
-    site.start(try_to_train, 4, 10**6, {"timeout": 4})
-    site.wait(lambda: site.events("step"))
-    site.store.kill()
-    (error,) = site.wait(lambda: site.events("error"))
+    for _ in range(2):
+        site.start_store(1, 0.5)
+        site.start(kill_store_and_save, site.store.pid)
+        site.finish()
+    (error,), (resumed,) = site.events("error"), site.events("resumed")
     assert "no answer from the store" in error["text"]
-    site.start_store(1, 0.5)
-    site.start(try_to_train, 4, 10**6, {})
-    resumed = site.wait(lambda: site.events("step", error["time"]))[0]
-    assert (resumed["step"], resumed["own"]) == (error["step"], error["own"])
+    assert resumed["state"] == error["state"]
+    assert error["state"]["clock"] == error["state"]["epoch"] == 4
 
 
 def unfreeze_and_save(machine: Machine, disk: str) -> None:
@@ -204,7 +274,7 @@ def unfreeze_and_save(machine: Machine, disk: str) -> None:
 
 
 def test_machines_load_from_their_own_disks_and_get_groups_that_were_added(site: Site) -> None:
-    site.start_store(2, 15.0)
+    site.start_store(2, SILENCE)
     for size in (2, 4):
         wait_for(site, size, *(site.start(unfreeze_and_save, disk) for disk in "ab"))
     states = {(event["step"], event["own"]) for event in site.events("state")}
@@ -218,7 +288,7 @@ def run_example(_: Machine) -> None:
 
 
 def test_the_example_learns(site: Site) -> None:
-    site.start_store(2, 15.0)
+    site.start_store(2, SILENCE)
     for _ in range(2):
         site.start(run_example)
     site.finish()

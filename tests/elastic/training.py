@@ -1,4 +1,8 @@
-"""The script of the machines in these tests, and faults at chosen messages of a real transport."""
+"""The script of the machines in these tests, and faults at chosen messages of a real transport.
+
+No test waits for a silence that a busy host could cause too: the test itself tells the store who
+has died. ``test_faults.py`` alone, whose checks hold whoever is left out, lets heartbeats decide.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ from torch.nn.parallel import DistributedDataParallel
 import tests.support.harness  # noqa: F401 - tells the fork server what to import
 from benchmarks.elastic.machines import Machine
 from consensus_opt import ConsensusOptimizer, Method, checkpoint
+from consensus_opt.integrations.elastic import membership
 from consensus_opt.integrations.elastic.transport import MemberTransport
+
+SILENCE = 100.0
 
 
 def bits(tensors: Iterable[Tensor]) -> str:
@@ -36,6 +43,7 @@ class Training:
     """A small regression with BatchNorm, Adam and a schedule."""
 
     def __init__(self, method: Method, seed: int = 0, width: int = 8, **options: Any) -> None:
+        membership._CALM = 0.1
         torch.manual_seed(seed)
         layers = nn.Linear(4, width, bias=False), nn.BatchNorm1d(width), nn.Linear(width, 1)
         self.model: nn.Module = nn.Sequential(*layers)
