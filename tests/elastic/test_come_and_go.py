@@ -169,8 +169,9 @@ def admit_at_step_two(machine: Machine, method: co.Method, note: object) -> None
 
 
 def admit(site: Site, method: co.Method, note: object = 0) -> None:
-    site.start_store(1, SILENCE)
-    site.start(admit_at_step_two, method, note)
+    site.start_store(2, SILENCE)
+    for _ in range(2):
+        site.start(admit_at_step_two, method, note)
     site.wait(lambda: site.events("step"))
     site.start(admit_at_step_two, method, note)
     site.finish()
@@ -178,15 +179,15 @@ def admit(site: Site, method: co.Method, note: object = 0) -> None:
 
 def test_a_newcomer_is_admitted_after_a_step_that_ends_in_eval(site: Site) -> None:
     admit(site, co.local_sgd(1, overlap=True))
-    one, two = site.events("end")
-    assert (one["own"], one["size"]) == (two["own"], 2)
+    ends = [(event["own"], event["size"]) for event in site.events("end")]
+    assert ends == 3 * [(ends[0][0], 3)]
 
 
 def test_a_state_that_cannot_be_sent_ends_the_newcomer_alone(site: Site) -> None:
     admit(site, co.local_sgd(4), note=range(3))
-    (error,), (end,) = site.events("error"), site.events("end")
+    (error,) = site.events("error")
     assert "holds a range" in error["text"]
-    assert (error["machine"], end["machine"], end["size"]) == (1, 0, 1)
+    assert {event["machine"]: event["size"] for event in site.events("end")} == {0: 2, 1: 2}
 
 
 def try_to_train(machine: Machine, period: int, stop: int, options: dict[str, Any]) -> None:
