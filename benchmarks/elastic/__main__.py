@@ -14,12 +14,11 @@ from typing import Any
 
 from benchmarks import network
 from benchmarks.common.measuring import command_line, write_json
-from benchmarks.elastic import cost, deaths, faults
+from benchmarks.elastic import cost, deaths, faults, unequal
 from benchmarks.elastic.machines import FORKS, Site
-from benchmarks.elastic.training import BANDWIDTH, PERIOD, ordinary
+from benchmarks.elastic.training import BANDWIDTH, PERIOD, undisturbed_loss
 from consensus_opt import local_sgd, streaming
 
-FAST, SLOW = 0.04, 0.12
 METHODS = {f"local_sgd({PERIOD})": local_sgd(PERIOD), "streaming()": streaming()}
 
 
@@ -28,7 +27,7 @@ def with_faults(namespaces: list[str]) -> dict[str, Any]:
     with Site(namespaces) as site:
         found = faults.run(site, 200, 3600, seed=0, method=local_sgd(4))
     steps = round(found["steps of all machines"] / 3)
-    return found | {"undisturbed": ordinary(namespaces, steps, [0.0] * 3, period=4)}
+    return found | {"undisturbed loss": undisturbed_loss(namespaces, steps, local_sgd(4))}
 
 
 def without_faults(namespaces: list[str]) -> dict[str, Any]:
@@ -44,9 +43,7 @@ PARTS: dict[str, Callable[[list[str]], Any]] = {
     "deaths": deaths.elastic,
     "restarts": deaths.restarts,
     "cost": without_faults,
-    "waiting": lambda namespaces: ordinary(namespaces, 1200, [FAST, FAST, SLOW]),
-    "by_time": lambda namespaces: ordinary(namespaces, 1800, [FAST, FAST, SLOW], by_time=True),
-    "fast_only": lambda namespaces: ordinary(namespaces, 1800, [FAST, FAST]),
+    "unequal": unequal.measure,
 }
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import time
 from itertools import islice
-from statistics import median
+from statistics import median, quantiles
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,7 +23,7 @@ _TURNS, _BATCH = 80, 16
 _LAYERS, _WIDTH = 16, 2048
 
 
-def seconds(namespaces: list[str], method: Method) -> dict[str, float]:
+def seconds(namespaces: list[str], method: Method) -> dict[str, Any]:
     """Time a few steps of each kind of job in turn, in the same processes; return medians."""
     with Site(namespaces) as site:
         site.start_store(2, Settings().silence)
@@ -30,9 +31,11 @@ def seconds(namespaces: list[str], method: Method) -> dict[str, float]:
             site.start(_take_turns, method, place=place)
         site.finish(600)
         turns = [event["seconds"] for event in site.events("turn")]
+    low, middle, high = quantiles(elastic / ordinary for elastic, ordinary in turns)
     return {
         "ordinary step": median(ordinary for _, ordinary in turns) / PERIOD,
-        "time": median(elastic / ordinary for elastic, ordinary in turns),
+        "time": middle,
+        "quartiles of time": [low, high],
     }
 
 
@@ -43,16 +46,16 @@ def _take_turns(machine: Machine, method: Method) -> None:
     init_process_group(machine, 2)
     both = elastic, Training(steps, machine.number, method, _BATCH)
     loops = {each: each.optimizer.steps(steps, each.scheduler) for each in both}
-    for _ in range(_TURNS):
-        found = []
-        for training, loop in loops.items():
+    for turn in range(_TURNS):
+        found = {}
+        for training in reversed(both) if turn % 2 else both:
             dist.barrier()
             begun = time.perf_counter()
-            for _ in islice(loop, PERIOD):
+            for _ in islice(loops[training], PERIOD):
                 training.step()
             training.optimizer.connect()  # waits for a round in the background
-            found.append(time.perf_counter() - begun)
-        machine.say("turn", seconds=found)
+            found[training] = time.perf_counter() - begun
+        machine.say("turn", seconds=[found[each] for each in both])
     dist.barrier()
 
 

@@ -68,33 +68,19 @@ def init_process_group(machine: Machine, size: int) -> None:
     dist.init_process_group("gloo", init_method=file, rank=machine.number, world_size=size)
 
 
-def ordinary(
-    namespaces: list[str],
-    steps: int,
-    seconds: list[float],
-    by_time: bool = False,
-    period: int = PERIOD,
-) -> dict[str, Any]:
-    """Train without a store, on machines whose steps take so many seconds."""
+def undisturbed_loss(namespaces: list[str], steps: int, method: Method) -> float:
+    """Return the held-out loss of an ordinary job on three machines."""
     with Site(namespaces) as site:
-        for place in range(len(seconds)):
-            site.start(_train, steps, seconds, by_time, period, place=place)
+        for place in range(3):
+            site.start(_train, steps, method, place=place)
         site.finish(3600)
-        ends = sorted(site.events("end"), key=lambda event: event["machine"])
-        return {
-            "steps": [end["taken"] for end in ends],
-            "seconds": ends[0]["seconds"],
-            "loss": site.events("loss")[0]["loss"],
-        }
+        return site.events("loss")[0]["loss"]
 
 
-def _train(machine: Machine, steps: int, seconds: list[float], by_time: bool, period: int) -> None:
-    init_process_group(machine, len(seconds))
-    training = Training(steps, machine.number, local_sgd(period))
-    taken, begun = 0, time.monotonic()
-    for _ in training.optimizer.steps(steps, training.scheduler, by_time=by_time):
-        training.step(seconds[machine.number])
-        taken += 1
-    machine.say("end", taken=taken, seconds=time.monotonic() - begun)
+def _train(machine: Machine, steps: int, method: Method) -> None:
+    init_process_group(machine, 3)
+    training = Training(steps, machine.number, method)
+    for _ in range(steps):
+        training.step()
     training.report_loss(machine)
     dist.barrier()
