@@ -53,7 +53,9 @@ class HorovodEngine(Engine):
         self._initialization, ranks = initialization(), self._process_set
         if getattr(ranks, "process_set_id", None) and not ranks.included():
             return SoloTransport()
-        return HorovodTransport(ranks, self._timeout)
+        transport = HorovodTransport(ranks, self._timeout)
+        transport.device = next((p.device for p in self.parameters()), transport.device)
+        return transport
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def watch(self, on: bool) -> None:

@@ -1,7 +1,7 @@
 """``hvd.join()``: a rank without data answers the rounds of the others with the model that it has.
 
-It waits in Horovod's own join, which answers the script's all-reduces with zeros. The gather that
-opens a round fails then; so the others join too, name their transport, and gather again.
+It waits in Horovod's own join, which answers the script's all-reduces with zeros. So the others
+miss it when they count the ranks before a round; they join too, and name their transport.
 """
 
 from __future__ import annotations

@@ -50,10 +50,6 @@ class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[mis
     """A peer is gone or late; ``hvd.elastic.run`` takes it as its sign to restore and reset."""
 
 
-class _JoinedError(Exception):
-    """A rank waits in ``hvd.join()``, so Horovod has refused a gather on all others."""
-
-
 class HorovodTransport(EngineTransport):
     """Workers are the ranks of a Horovod process set.
 
@@ -76,6 +72,8 @@ class HorovodTransport(EngineTransport):
     takes_threads = True
     port = 0
     """Of the roll call; it is the same on all ranks, and no other living transport has it."""
+    device = torch.device("cpu")
+    """Of the model: a rank in ``hvd.join(device)`` can answer all-reduces only there."""
 
     def __init__(
         self, process_set: Any = None, timeout: float = TIMEOUT, bucket_bytes: int = 8 << 20
@@ -87,7 +85,6 @@ class HorovodTransport(EngineTransport):
         self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
         self._nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._prefix, self._names = "consensus_opt", set[str]()
-        self._gathers = count()
         self._roll_call: RollCall | None = None
         if self.size > 1:
             self._roll_call = self._open_roll_call()
@@ -122,18 +119,31 @@ class HorovodTransport(EngineTransport):
         self._start("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root).wait()
 
     def gather(self, values: Tensor) -> Tensor:
+        self._call_joined_ranks()
         own = values.detach().cpu().contiguous()
-        # A new name each time: with one that it knows, Horovod crashes a rank in hvd.join().
-        kind = f"gather #{next(self._gathers)} of {own.numel()}"
-        while True:
-            started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
-            try:
-                started.wait()
-                break
-            except _JoinedError:
-                meet_in_join(self.port)
+        kind = f"gather {own.numel()}"
+        started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
+        started.wait()
         rows: Tensor = started.result.view(own.dtype).view(self.size, *own.shape)
         return rows
+
+    def _call_joined_ranks(self) -> None:
+        """Count the ranks, and bring out those that wait in ``hvd.join()`` and count 0.
+
+        While one waits there, Horovod 0.28 writes beyond its buffers in every operation but an
+        all-reduce whose name it knows.
+        """
+        while True:
+            present = torch.ones(1, dtype=torch.float32, device=self.device)
+            self._start("count", hvd.allreduce_async_, present, op=hvd.Sum).wait()
+            if present.item() == self.size:
+                return
+            if hvd.join is mpi_ops.join:
+                raise HorovodPeerError(
+                    "a rank waits in Horovod's own join(), and answers no round; write 'with "
+                    "optimizer.join():' around the loop"
+                )
+            meet_in_join(self.port)
 
     def _start(
         self, kind: str, call: Callable[..., int], tensor: Tensor, *arguments: Any, **options: Any
@@ -163,11 +173,6 @@ class HorovodTransport(EngineTransport):
         try:
             yield
         except (hvd.HorovodInternalError, TimeoutError) as error:
-            if (
-                "Allgather is not supported with Join" in str(error)
-                and hvd.join is not mpi_ops.join
-            ):
-                raise _JoinedError from error
             told = failure(self, None, self._roll_call, error)
             if isinstance(told, PeerError):
                 told = HorovodPeerError(str(told), told.ranks)

@@ -163,7 +163,8 @@ def joined(method: Any, batches: int, join: Any) -> tuple[torch.Tensor, int]:
 
 @CHECKS.add
 def ranks_in_hvd_join_answer_rounds() -> None:
-    batches = 3 if hvd.rank() == 1 else hvd.rank() // 2 + 1
+    # The last rank trains on alone: a gather of its own would then write over Horovod's heap.
+    batches = 3 if hvd.rank() == hvd.size() - 1 else min(hvd.rank(), 1) + 1
     for method in (local_sgd(4), gossip_sgd("ring")):
         model, inner = usual()
         optimizer = wrap(inner, method)
