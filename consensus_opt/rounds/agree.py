@@ -101,7 +101,8 @@ def _neighbourhood(context: Context, state: State) -> MixingMatrix | None:
     matrices = method.average.matrices(transport.size, state.exchanges)
     if matrices is None or context.join is not None or context.shards.size > 1:
         return None
-    needs_all = method.timing.uses_lr or method.force != Force() or method.state == "average"
+    sends_state = method.state in ("average", "control_variates")  # which some rank may lack
+    needs_all = method.timing.uses_lr or method.force != Force() or sends_state
     is_by_time = context.diagnostics.pace.given is not None
     return None if needs_all or is_by_time else matrices[0]
 

@@ -62,8 +62,20 @@ def moments(model: nn.Module, optimizer: Optimizer) -> Tensor:
     return torch.cat(found) if found else torch.empty(0)
 
 
-def train_all_ways(rank: int) -> dict[tuple[str, str, str], tuple[Tensor, Tensor]]:
-    outcomes = {}
+def with_control_variates(rank: int, method: Method) -> tuple[Tensor, Tensor]:
+    model, scaler = mlp(), GradScaler("cpu")
+    optimizer = ConsensusOptimizer(SGD(model.parameters(), lr=0.1), method, timeout=30)
+    for number in range(STEPS):
+        overflow_first(model, optimizer, scaler, rank, number)
+    variates = [optimizer.state[p]["control_variate"].flatten() for p in model.parameters()]
+    return flat(model), torch.cat(variates)
+
+
+def train_all_ways(rank: int) -> dict[tuple[str, ...], tuple[Tensor, Tensor]]:
+    outcomes: dict[tuple[str, ...], tuple[Tensor, Tensor]] = {
+        ("all",): with_control_variates(rank, local_sgd(1, state="control_variates")),
+        ("graph",): with_control_variates(rank, gossip_sgd("complete", state="control_variates")),
+    }
     for name in MAKE:
         for way, method in METHODS.items():
             for what, step in STEP.items():
@@ -114,6 +126,13 @@ def test_state_that_one_rank_lacks_stays_out_until_all_keep_it(
     for outcome, expected in zip(ranks, by_hand(name, way, what), strict=True):
         for seen, by in zip(outcome[name, way, what], expected, strict=True):
             torch.testing.assert_close(seen, by, rtol=1e-4, atol=1e-6)
+
+
+def test_gossip_too_leaves_out_control_variates_that_one_rank_lacks(
+    ranks: list[dict[tuple[str, ...], tuple[Tensor, Tensor]]],
+) -> None:
+    for outcome in ranks:
+        torch.testing.assert_close(outcome["graph",], outcome["all",])
 
 
 def count_steps_of_a_temperature(rank: int) -> tuple[float, float]:
