@@ -185,6 +185,7 @@ def _environment(rank: int, size: int) -> dict[str, str]:
         "GLOO_SOCKET_IFNAME": _LINK,
         "TP_SOCKET_IFNAME": _LINK,
         "OMP_NUM_THREADS": "1",
+        "HF_HUB_OFFLINE": "1",  # a namespace reaches only its peers
     }
 
 

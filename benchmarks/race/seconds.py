@@ -42,6 +42,7 @@ CLUSTERS = (("language_model", 1), ("resnet", 1), ("distilgpt2", 1), ("language_
 
 def measure(task: str, ranks: int, link: float, names: Sequence[str]) -> list[Run]:
     """Time the contenders in turns, behind one link; needs root."""
+    TASKS[task].held_out()  # downloads now what the ranks cannot
     size = size_in_bytes(TASKS[task].model())
     bandwidth = network.bandwidth_for(size, link * TIMINGS[task].seconds)
     found = network.among(2, bandwidth, __name__, [json.dumps([task, ranks, names])], ranks=ranks)
