@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -54,7 +55,8 @@ class HorovodEngine(Engine):
         if getattr(ranks, "process_set_id", None) and not ranks.included():
             return SoloTransport()
         transport = HorovodTransport(ranks, self._timeout)
-        transport.device = next((p.device for p in self.parameters()), transport.device)
+        with suppress(AttributeError, IndexError):  # the wrapper refuses what is no optimizer
+            transport.device = self.parameters()[0].device
         return transport
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
