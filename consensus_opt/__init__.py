@@ -7,7 +7,7 @@ forms an *average* with other workers over a *transport* and lets a *force* move
 
 from consensus_opt import sharpness
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
-from consensus_opt.integrations import deepspeed_hook, huggingface_hook  # noqa: F401
+from consensus_opt.integrations import autopatch  # noqa: F401
 from consensus_opt.methods.averaging import AllReduce, FlatMean, Gossip, Leader, MovingCentre
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow
@@ -32,7 +32,7 @@ from consensus_opt.methods.recipes import (
 )
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.optimizer import ConsensusOptimizer, Recompute
-from consensus_opt.rounds.telemetry import JsonLines, RoundRecord, TensorBoard
+from consensus_opt.rounds.monitoring.telemetry import JsonLines, RoundRecord, TensorBoard
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import StackedTransport, Transport

@@ -1,16 +1,90 @@
-"""Names of earlier releases keep working, and a ``DeprecationWarning`` names their successors.
+"""Names and module paths of earlier releases keep working, with a ``DeprecationWarning``.
 
-A module that a name has left ends with ``__getattr__ = moved(__name__, old="new.module.name")``.
-That serves imports, pickles and the method names of DeepSpeed configurations, which all use
-``getattr``. A replaced argument stays in the signature, from which DeepSpeed's keys are read, and
-its function calls :func:`warn_replaced`.
+A module that has moved gets a row in :data:`MOVED`. A module that a name has left ends with
+``__getattr__ = moved(__name__, old="new.module.name")``. Both serve imports, pickles and the method
+names of DeepSpeed configurations. A replaced argument stays in the signature, from which
+DeepSpeed's keys are read, and its function calls :func:`warn_replaced`.
 """
 
 from __future__ import annotations
 
 import pkgutil
+import sys
 import warnings
 from collections.abc import Callable
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_PREFIX = "consensus_opt."
+
+MOVED = {
+    "integrations.deepspeed_block": "integrations.autopatch.block",
+    "integrations.deepspeed_checkpoints": "integrations.deepspeed._checkpoints",
+    "integrations.deepspeed_config": "integrations.deepspeed._config",
+    "integrations.deepspeed_engine": "integrations.deepspeed._engine",
+    "integrations.deepspeed_export": "integrations.deepspeed._export",
+    "integrations.deepspeed_gathered": "integrations.deepspeed._gathered",
+    "integrations.deepspeed_hook": "integrations.autopatch.deepspeed",
+    "integrations.deepspeed_layout": "integrations.deepspeed._layout",
+    "integrations.deepspeed_links": "integrations.deepspeed._legacy_links",
+    "integrations.deepspeed_loads": "integrations.deepspeed._weight_changes",
+    "integrations.deepspeed_optimizer": "integrations.deepspeed._optimizer",
+    "integrations.deepspeed_replica": "integrations.deepspeed._replica",
+    "integrations.deepspeed_surface": "integrations.deepspeed._patches",
+    "integrations.deepspeed_writes": "integrations.deepspeed._writes",
+    "integrations.elastic": "elastic",
+    "integrations.elastic.handover": "elastic.handover",
+    "integrations.elastic.job": "elastic.job",
+    "integrations.elastic.machine": "elastic.machine",
+    "integrations.elastic.membership": "elastic.membership",
+    "integrations.elastic.roster": "elastic.roster",
+    "integrations.elastic.rounds": "elastic.rounds",
+    "integrations.elastic.store": "elastic.store",
+    "integrations.elastic.transport": "elastic.transport",
+    "integrations.elastic.waiter": "elastic.waiter",
+    "integrations.engine_transport": "backends.base",
+    "integrations.failure_detection": "backends.failure_detection",
+    "integrations.horovod_engine": "integrations.horovod._engine",
+    "integrations.horovod_join": "integrations.horovod._join",
+    "integrations.horovod_state": "integrations.horovod._state",
+    "integrations.huggingface_hook": "integrations.autopatch.huggingface",
+    "integrations.import_hooks": "patching",
+    "integrations.mpi_exit": "backends.mpi.exit",
+    "integrations.mpi_process": "backends.mpi.runtime",
+    "integrations.process_groups": "backends.process_groups",
+    "optimizer.batch_norm": "optimizer.mean_model.batch_norm",
+    "optimizer.buffers": "optimizer.mean_model.buffers",
+    "optimizer.modes": "optimizer.mean_model.modes",
+    "optimizer.snapshot": "optimizer.mean_model.snapshot",
+    "optimizer.writes": "optimizer.mean_model.writes",
+    "rounds.background": "rounds.write_back",
+    "rounds.callers": "patching",
+    "rounds.diagnostics": "rounds.monitoring.diagnostics",
+    "rounds.inventory": "rounds.parameters",
+    "rounds.kept": "rounds.buffers",
+    "rounds.measured": "rounds.statistics",
+    "rounds.pace": "rounds.step_timer",
+    "rounds.places": "rounds.state_dict.keys",
+    "rounds.saved": "rounds.state_dict.format",
+    "rounds.strays": "rounds.monitoring.unaveraged",
+    "rounds.telemetry": "rounds.monitoring.telemetry",
+    "rounds.transfer": "rounds.flight",
+    "rounds.upgrades": "rounds.state_dict.upgrades",
+    "integrations.deepspeed_config.OPTIONS": "integrations.autopatch.block:OPTIONS",
+    "integrations.deepspeed_config.RECIPES": "integrations.autopatch.block:RECIPES",
+    "integrations.deepspeed_config.consensus": "integrations.autopatch.block:consensus",
+    "integrations.deepspeed_engine.Replica": "integrations.deepspeed._replica:Replica",
+    "integrations.deepspeed_engine.keep_checkpoints": "integrations.deepspeed:keep_checkpoints",
+    "integrations.deepspeed_engine.lent": "patching:patched",
+    "integrations.deepspeed_engine.scale_loss": "integrations.deepspeed._patches:scale_loss",
+    "integrations.deepspeed_engine.share_data": "integrations.deepspeed._patches:share_data",
+    "integrations.deepspeed_replica.lent": "patching:patched",
+    "integrations.engine_transport.EngineTransport": "backends.base:BackendTransport",
+    "integrations.huggingface_hook.extend": "integrations.accelerate:extend",
+}
+"""Old paths below ``consensus_opt``: of modules, and of names in them (``module:name`` now)."""
 
 
 def warn_replaced(old: str, new: str) -> None:
@@ -19,12 +93,45 @@ def warn_replaced(old: str, new: str) -> None:
 
 
 def moved(module: str, /, **paths: str) -> Callable[[str], object]:
-    """Return a ``__getattr__`` for ``module`` that finds each old name at its new dotted path."""
+    """Return a ``__getattr__`` for ``module`` that finds old names: these, and those in MOVED."""
 
     def find(name: str) -> object:
-        if name not in paths:
+        old = f"{module}.{name}"
+        if _is_moved_module(old):
+            return import_module(old)
+        if (new := paths.get(name) or _successor(old)) is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        warn_replaced(f"{module}.{name}", paths[name])
-        return pkgutil.resolve_name(paths[name])
+        warn_replaced(old, new.replace(":", "."))
+        return pkgutil.resolve_name(new)
 
     return find
+
+
+def _successor(old: str) -> str | None:
+    new = MOVED.get(old.removeprefix(_PREFIX)) if old.startswith(_PREFIX) else None
+    return new and _PREFIX + new
+
+
+def _is_moved_module(old: str) -> bool:
+    return ":" not in (_successor(old) or ":")
+
+
+class _MovedModules:
+    """Finds and loads the modules of :data:`MOVED`, and no others."""
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        loader: Any = self
+        # As a package, because other old paths may lie below it.
+        return ModuleSpec(name, loader, is_package=True) if _is_moved_module(name) else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python make an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        successor = import_module(str(_successor(module.__name__)))
+        warn_replaced(module.__name__, successor.__name__)
+        contents = {name: v for name, v in vars(successor).items() if not name.startswith("__")}
+        vars(module).update(contents, __getattr__=moved(module.__name__))
+
+
+sys.meta_path.append(_MovedModules())

@@ -12,6 +12,8 @@ from __future__ import annotations
 import math
 import numbers
 
+from consensus_opt.deprecation import moved
+
 TIMEOUT = 600.0
 """Seconds to wait for a peer by default: as long as torch waits with NCCL."""
 
@@ -48,7 +50,7 @@ class NotFiniteError(RuntimeError):
         self.ranks = ranks
 
 
-def whole(value: object, name: str, example: str = "", minimum: int = 1) -> int:
+def integer(value: object, name: str, example: str = "", minimum: int = 1) -> int:
     """Return ``value`` as a plain int; raise ``ValueError`` if it is below ``minimum``."""
     message = (
         f"{name} is {value!r}; it must be an integer of at least {minimum}; "
@@ -61,9 +63,9 @@ def whole(value: object, name: str, example: str = "", minimum: int = 1) -> int:
     return int(value)
 
 
-def whole_field(config: object, field: str, example: str, minimum: int = 1) -> None:
-    """Check a field of a frozen dataclass with :func:`whole`, in its ``__post_init__``."""
-    number = whole(getattr(config, field), field, example, minimum)
+def integer_field(config: object, field: str, example: str, minimum: int = 1) -> None:
+    """Check a field of a frozen dataclass with :func:`integer`, in its ``__post_init__``."""
+    number = integer(getattr(config, field), field, example, minimum)
     object.__setattr__(config, field, number)
 
 
@@ -95,3 +97,6 @@ def not_negative(value: object, name: str, example: str) -> float:
 def seconds(value: object) -> float:
     """Return a timeout as a plain float."""
     return positive(value, "timeout", f"timeout={TIMEOUT}, in seconds")
+
+
+__getattr__ = moved(__name__, whole=f"{__name__}.integer", whole_field=f"{__name__}.integer_field")

@@ -19,10 +19,10 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.errors import positive, whole
-from consensus_opt.optimizer.batch_norm import Buffers
+from consensus_opt.errors import integer, positive
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
-from consensus_opt.optimizer.snapshot import Snapshot
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers
+from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.transport import Transport, total
 
@@ -120,7 +120,7 @@ def low_pass(
     The workers share the draws. Source: Bisla et al., "Low-Pass Filtering SGD for Recovering Flat
     Optima in the Deep Learning Optimization Landscape", AISTATS 2022.
     """
-    sigma, draws = positive(sigma, "sigma", "sigma=0.01"), whole(draws, "draws", "draws=100")
+    sigma, draws = positive(sigma, "sigma", "sigma=0.01"), integer(draws, "draws", "draws=100")
     with _Mean(optimizer, loss).in_place(buffers) as mean:
         each = -(-draws // mean.workers)
         found = [mean.losses((mean.noise(i), mean.zeros + sigma)) for i in range(each)]

@@ -19,7 +19,7 @@ from torch.nn.functional import cross_entropy
 
 from consensus_opt.methods.method import Method
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
-from consensus_opt.rounds.telemetry import Sink
+from consensus_opt.rounds.monitoring.telemetry import Sink
 from consensus_opt.transports.stacked import StackedTransport
 
 Loss = Callable[[Tensor, Tensor], Tensor]

@@ -15,7 +15,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.telemetry import RoundRecord
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.topology.polynomial_gossip import polynomial_exchanges
 from consensus_opt.transports import Pending, StackedTransport

@@ -30,7 +30,7 @@ from consensus_opt import GradientNorm, Method, consensus_control, gossip_sgd, l
 from consensus_opt.methods.averaging import Gossip
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.control import KeepBelow
-from consensus_opt.rounds.telemetry import RoundRecord, Sink
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink
 
 EVERY = 8
 """Steps between two exact measurements, which are points of the curves."""

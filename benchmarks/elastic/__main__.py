@@ -58,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         [
             cost.__name__,
             deaths.__name__,
-            "consensus_opt.integrations.elastic.rounds",
+            "consensus_opt.elastic.rounds",
             "torch._dynamo",
         ]
     )

@@ -18,7 +18,7 @@ from benchmarks.common.launchers import ROOT
 from benchmarks.elastic.machines import Machine, Site, enter
 from benchmarks.elastic.training import PERIOD, Training
 from consensus_opt import checkpoint
-from consensus_opt.integrations.elastic.store import Settings
+from consensus_opt.elastic.store import Settings
 
 STEP = 0.2
 MINUTE = round(60 / STEP)

@@ -24,8 +24,8 @@ from typing import Any
 
 import torch
 
+from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
-from consensus_opt.integrations.elastic import store
 
 FORKS = multiprocessing.get_context("forkserver")
 Event = dict[str, Any]

@@ -35,8 +35,8 @@ from benchmarks.common.measuring import among_ranks, command_line, medians, writ
 from benchmarks.parity.runs import METHODS, against_stacked
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
+from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
-from consensus_opt.integrations.elastic import store
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
 TIME = 480.0

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from consensus_opt.rounds.inventory import WRAPPERS
+from consensus_opt.rounds.parameters import WRAPPERS
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import Transport
 

@@ -14,10 +14,10 @@ from typing import NamedTuple
 import torch
 
 from consensus_opt import __version__
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.launcher import place
 from consensus_opt.cli.meeting import Meeting
 from consensus_opt.cli.units import scaled
-from consensus_opt.integrations.engine_transport import EngineTransport
-from consensus_opt.integrations.environment import place
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _SMALLEST, _LARGEST = 1 << 14, 1 << 26
@@ -113,7 +113,7 @@ def examine(engine: str, timeout: float) -> Findings | None:
     return Findings(meeting.backend, machines, link) if here.rank == 0 else None
 
 
-def measure(transport: EngineTransport, machines: Sequence[Sequence[int]], device: str) -> Link:
+def measure(transport: BackendTransport, machines: Sequence[Sequence[int]], device: str) -> Link:
     """Let each rank send to its counterpart on the next machine, all at once. Collective."""
     rings = [*zip(*machines, strict=False)]
     own = [(ring, ring.index(transport.rank)) for ring in rings if transport.rank in ring]
@@ -137,7 +137,7 @@ def measure(transport: EngineTransport, machines: Sequence[Sequence[int]], devic
     return Link(len(rings) * size / min(seconds(size, 5)), latency)
 
 
-def _machines(transport: EngineTransport) -> list[list[Rank]]:
+def _machines(transport: BackendTransport) -> list[list[Rank]]:
     gpu = torch.cuda.get_device_properties("cuda").uuid if torch.cuda.is_available() else ""
     versions = f"torch {torch.__version__}, consensus-opt {__version__}"
     ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"

@@ -52,7 +52,7 @@ def hold_store(address: str, machines: int, silence: str) -> None:
 
     It listens on ADDRESS alone, 127.0.0.1:29511 if none is given, and has no password.
     """
-    from consensus_opt.integrations.elastic import store
+    from consensus_opt.elastic import store
 
     store.serve(
         store.Address.parse(address),

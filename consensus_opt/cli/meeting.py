@@ -20,10 +20,11 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.launcher import Place, local_rank
+from consensus_opt.backends.rendezvous import init_process_group
+from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
-from consensus_opt.integrations.engine_transport import EngineTransport
-from consensus_opt.integrations.environment import Place, init_process_group, local_rank
-from consensus_opt.integrations.torch_distributed import TorchTransport
 
 _TORCH: Any = dist
 _SPARE = 3.0
@@ -49,7 +50,7 @@ class Meeting:
         self._here, self._engine, self._timeout = here, engine, timeout
         self.backend, self.advice = "", interfaces.advice(engine)
 
-    def connect(self) -> EngineTransport:
+    def connect(self) -> BackendTransport:
         """Start the engine, and return a transport over all ranks."""
         if gpus := torch.cuda.device_count():
             torch.cuda.set_device(local_rank() % gpus)
@@ -118,20 +119,20 @@ class Meeting:
                 time.sleep(0.1)
             return str(self._store.get(f"check/{self._here.size - 1}").decode())
 
-    def _torch(self) -> EngineTransport:
+    def _torch(self) -> BackendTransport:
         self.backend = "nccl" if torch.cuda.is_available() else "gloo"
         init_process_group(self.backend, self._timeout)
         return TorchTransport(timeout=self._timeout)
 
-    def _horovod(self) -> EngineTransport:
-        from consensus_opt.integrations.horovod_transport import HorovodTransport, hvd
+    def _horovod(self) -> BackendTransport:
+        from consensus_opt.backends.horovod import HorovodTransport, hvd
 
         self.backend = "Horovod"
         hvd.init()
         return HorovodTransport(timeout=self._timeout)
 
-    def _mpi(self) -> EngineTransport:
-        from consensus_opt.integrations.mpi import MPITransport
+    def _mpi(self) -> BackendTransport:
+        from consensus_opt.backends.mpi.transport import MPITransport
 
         self.backend = "MPI"
         return MPITransport(timeout=self._timeout)

@@ -25,13 +25,12 @@ from torch import nn
 
 from consensus_opt.checkpoint.files import allowing_numpy, read
 from consensus_opt.integrations import worker_checkpoints
+from consensus_opt.integrations.autopatch.block import BLOCK, OPTIONS, deepspeed_config, is_disabled
 from consensus_opt.integrations.deepspeed import consensus_of
-from consensus_opt.integrations.deepspeed_block import BLOCK, OPTIONS, is_disabled
-from consensus_opt.integrations.deepspeed_replica import lent
-from consensus_opt.integrations.huggingface_hook import deepspeed_config, extend
 from consensus_opt.integrations.replicas import Replicas
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.patching import patched
 
 try:
     import accelerate
@@ -46,6 +45,15 @@ except ImportError as error:
     ) from error
 
 REPLICATED = ("NO", "MULTI_CPU", "MULTI_GPU")
+
+
+def extend(instance: Any, ours: type) -> None:
+    """Give an object the methods of our subclass; it keeps those of a user's subclass."""
+    theirs = type(instance)
+    if issubclass(ours, theirs):
+        instance.__class__ = ours
+    elif not issubclass(theirs, ours):
+        instance.__class__ = type(theirs.__name__, (ours, theirs), {})
 
 
 class Accelerator(accelerate.Accelerator):
@@ -119,7 +127,7 @@ class Accelerator(accelerate.Accelerator):
         options = self._replicas.ddp_options(given.to_kwargs(), given.comm_hook.value != "no")
         handler = SimpleNamespace(to_kwargs=options.copy, register_comm_hook=lambda model: None)
         vars(model).pop("_is_accelerate_prepared", None)  # an evaluation came first, without DDP
-        with lent(self, ddp_handler=handler):
+        with patched(self, ddp_handler=handler):
             return super().prepare_model(model, device_placement)
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
@@ -214,7 +222,7 @@ class Accelerator(accelerate.Accelerator):
 
     def _save_all_workers(self, folder: Any) -> None:
         """Save smaller files beside a checkpoint of the mean model; collective."""
-        with lent(self, _write_workers=worker_checkpoints.save_all):
+        with patched(self, _write_workers=worker_checkpoints.save_all):
             self.save_workers(folder)  # which a subclass may have extended
 
     def load_workers(self, folder: Any, **options: Any) -> bool:

@@ -39,10 +39,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Shard
 
+from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, model_state
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations import worker_checkpoints
-from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds.engine import Engine

@@ -26,8 +26,7 @@ from typing import Any
 import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
-from consensus_opt.integrations.deepspeed_block import BLOCK, at
-from consensus_opt.integrations.huggingface_hook import deepspeed_config, extend
+from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
 from consensus_opt.methods import Method
 
 try:
@@ -35,7 +34,7 @@ try:
     from transformers.trainer import _is_peft_model
     from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-    from consensus_opt.integrations.accelerate import Accelerator
+    from consensus_opt.integrations.accelerate import Accelerator, extend
 except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.huggingface needs transformers and Accelerate; write pip "

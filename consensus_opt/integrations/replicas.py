@@ -12,9 +12,9 @@ from typing import Any
 
 import torch.distributed as dist
 
-from consensus_opt.errors import TIMEOUT, seconds, whole
-from consensus_opt.integrations import process_groups
-from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.backends import process_groups
+from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.errors import TIMEOUT, integer, seconds
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
@@ -35,7 +35,7 @@ class Replicas:
         self.group: Any = None
         self._timeout = seconds(options.get("timeout", TIMEOUT))
         given = options.get("replica_size")
-        size = 1 if given is None else whole(given, "replica_size", _EXAMPLE)
+        size = 1 if given is None else integer(given, "replica_size", _EXAMPLE)
         world = dist.get_world_size() if dist.is_initialized() else 1
         if size == 1 or world == 1:
             return

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from consensus_opt.errors import not_negative, whole_field
+from consensus_opt.errors import integer_field, not_negative
 from consensus_opt.methods.consensus_distance import Distance, Sketch
 
 Memory = dict[str, float]
@@ -121,7 +121,7 @@ class Fixed(Control):
     exchanges: int = 1
 
     def __post_init__(self) -> None:
-        whole_field(self, "exchanges", "gossip_sgd('ring', exchanges=2)")
+        integer_field(self, "exchanges", "gossip_sgd('ring', exchanges=2)")
 
     def decide(self, step: int, total: int | None, measure: Measure, memory: Memory) -> Outcome:
         return Outcome(self.exchanges)
@@ -155,7 +155,7 @@ class KeepBelow(Control):
     meter: Sketch = Sketch(512)
 
     def __post_init__(self) -> None:
-        whole_field(self, "max_exchanges", "consensus_control('ring', max_exchanges=16)")
+        integer_field(self, "max_exchanges", "consensus_control('ring', max_exchanges=16)")
         if not isinstance(self.target, Target):
             example = "consensus_control('ring', target=0.5) or target=GradientNorm(rho=0.25)"
             number = not_negative(self.target, "the target distance", example)

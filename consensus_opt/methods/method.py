@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from consensus_opt.errors import whole_field
+from consensus_opt.errors import integer_field
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -131,7 +131,7 @@ class Method:
     def _check_background(self) -> None:
         if self.overlap:
             object.__setattr__(self, "mix_first", True)
-        whole_field(self, "delay", "local_sgd(period=16, delay=4)", minimum=0)
+        integer_field(self, "delay", "local_sgd(period=16, delay=4)", minimum=0)
         longest = getattr(self.timing, "period", self.delay)
         if self.delay and (self.mix_first or self.delay > longest):
             raise ValueError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from consensus_opt.errors import positive, whole_field
+from consensus_opt.errors import integer_field, positive
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class Parts:
     pull: float = 1.0
 
     def __post_init__(self) -> None:
-        whole_field(self, "number", "streaming(period=4)")
+        integer_field(self, "number", "streaming(period=4)")
         if positive(self.pull, "pull", "streaming(pull=1.5)") >= 2:
             raise ValueError(
                 f"pull is {self.pull!r}, with which workers would move apart; it must be below 2; "

@@ -12,7 +12,7 @@ import torch
 from typing_extensions import Unpack
 
 from consensus_opt.deprecation import moved
-from consensus_opt.errors import whole
+from consensus_opt.errors import integer
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -67,7 +67,7 @@ def streaming(
         compress: What is sent: "fp16", "bf16", None for fp32, or "int8", which halves the bytes
             again and keeps references.
     """
-    parts = Parts(whole(period, "period", "streaming(period=4)"), pull)
+    parts = Parts(integer(period, "period", "streaming(period=4)"), pull)
     return Method(overlap=True, compress=compress, parts=parts, translate=translate)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from consensus_opt.errors import not_negative, positive, real, whole_field
+from consensus_opt.errors import integer_field, not_negative, positive, real
 
 
 @runtime_checkable
@@ -108,7 +108,7 @@ class LrPower:
         for field in ("reference", "power"):
             number = positive(getattr(self, field), field, "LrPower(reference=0.1, power=3.0)")
             object.__setattr__(self, field, number)
-        whole_field(self, "start", "LrPower(reference=0.1, start=1000)", minimum=0)
+        integer_field(self, "start", "LrPower(reference=0.1, start=1000)", minimum=0)
         object.__setattr__(self, "minimum", not_negative(self.minimum, "minimum", "minimum=0.01"))
         if self.minimum > 1.0:
             raise ValueError(

@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Protocol
 
-from consensus_opt.errors import positive, whole_field
+from consensus_opt.errors import integer_field, positive
 
 
 class Timing(Protocol):
@@ -33,7 +33,7 @@ class Every(Timing):
     period: int = 1
 
     def __post_init__(self) -> None:
-        whole_field(self, "period", "local_sgd(period=4)")
+        integer_field(self, "period", "local_sgd(period=4)")
 
     def next_round(self, step: int, lr: float, total: int | None) -> int:
         return step - step % self.period + self.period
@@ -48,7 +48,7 @@ class PostLocal(Timing):
 
     def __post_init__(self) -> None:
         for field in ("until", "period"):
-            whole_field(self, field, "post_local(until=total_steps // 2, period=16)")
+            integer_field(self, field, "post_local(until=total_steps // 2, period=16)")
 
     def next_round(self, step: int, lr: float, total: int | None) -> int:
         if step < self.until:
@@ -70,7 +70,7 @@ class QuadraticSync(Timing):
     uses_lr = True
 
     def __post_init__(self) -> None:
-        whole_field(self, "min_period", "quadratic_sync(0.0175, min_period=4)")
+        integer_field(self, "min_period", "quadratic_sync(0.0175, min_period=4)")
         example = "quadratic_sync(coefficient=0.0175), in units of the learning rate"
         object.__setattr__(self, "coefficient", positive(self.coefficient, "coefficient", example))
 

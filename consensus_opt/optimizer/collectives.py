@@ -11,9 +11,9 @@ from typing import Any
 from torch import Tensor
 
 from consensus_opt.optimizer import means
-from consensus_opt.optimizer.batch_norm import Buffers
 from consensus_opt.optimizer.join import answer_others, joined
-from consensus_opt.optimizer.mean_model import MeanModel
+from consensus_opt.optimizer.mean_model.average import MeanModel
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.rounds import Rounds

@@ -15,7 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.errors import TIMEOUT, seconds, whole
+from consensus_opt.backends.detect import find_transport
+from consensus_opt.elastic import find_rounds
+from consensus_opt.errors import TIMEOUT, integer, seconds
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer.arguments import (
@@ -28,16 +30,16 @@ from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import PlainStep
 from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.loads import Loads
-from consensus_opt.optimizer.mean_model import MeanModel
-from consensus_opt.optimizer.snapshot import Overwritten
+from consensus_opt.optimizer.mean_model.average import MeanModel
+from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
-from consensus_opt.rounds.inventory import Inventory
+from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
+from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.rounds.telemetry import Sink, as_sinks
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
@@ -137,8 +139,6 @@ class ConsensusOptimizer(Collectives):
     def _hold(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
-        from consensus_opt.integrations import find_rounds  # adapters build on the core
-
         self._wrap(optimizer)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         is_copy = engine is None  # and so no member of an elastic job
@@ -213,8 +213,6 @@ class ConsensusOptimizer(Collectives):
             self._connect(self._find_transport())
 
     def _find_transport(self) -> Transport:
-        from consensus_opt.integrations import find_transport
-
         if own := self._rounds.find_transport(self._timeout, self._replica_size):
             return own
         return find_transport(self._timeout, next(iter(self.models), None), self._replica_size)
@@ -230,7 +228,7 @@ class ConsensusOptimizer(Collectives):
     @total_steps.setter
     def total_steps(self, steps: int) -> None:
         example = "total_steps=epochs * len(loader)"
-        self._rounds.configure(total_steps=whole(steps, "total_steps", example))
+        self._rounds.configure(total_steps=integer(steps, "total_steps", example))
 
     @property
     def clock(self) -> int:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
-from consensus_opt.rounds.callers import find_caller
+from consensus_opt.patching import find_caller
 
 
 class PlainStep:

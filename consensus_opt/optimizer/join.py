@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from consensus_opt.errors import EndOfDataError
-from consensus_opt.optimizer.mean_model import MeanModel
+from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.plan import is_due
 from consensus_opt.rounds.rounds import Rounds

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from consensus_opt.rounds import saved
 from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.state_dict import format as saved
 
 KEY = "consensus"
 """Where the wrapper's own state lies in ``state_dict()``, and in its first parameter group."""

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler
 
-from consensus_opt.errors import positive, whole
+from consensus_opt.errors import integer, positive
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
@@ -32,8 +32,8 @@ def steps(
     every: int | None,
 ) -> Iterator[int]:
     """Check the arguments of ``ConsensusOptimizer.steps``, and return its iterator."""
-    stop = whole(stop, "stop", "optimizer.steps(epochs * len(loader), scheduler)", minimum=0)
-    every = stop if every is None else whole(every, "every", "every=100")
+    stop = integer(stop, "stop", "optimizer.steps(epochs * len(loader), scheduler)", minimum=0)
+    every = stop if every is None else integer(every, "every", "every=100")
     for each in stateful:
         if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
             raise TypeError(

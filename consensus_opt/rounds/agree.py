@@ -14,7 +14,6 @@ from consensus_opt.errors import RankMismatchError
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds import finite
 from consensus_opt.rounds.context import Context, Participants
-from consensus_opt.rounds.diagnostics import sample
 from consensus_opt.rounds.handshake import (
     CALLS,
     Agreement,
@@ -26,7 +25,8 @@ from consensus_opt.rounds.handshake import (
     describe,
     fingerprint,
 )
-from consensus_opt.rounds.inventory import Named
+from consensus_opt.rounds.monitoring.diagnostics import sample
+from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.point_to_point import PointToPoint

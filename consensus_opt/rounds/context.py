@@ -12,11 +12,11 @@ from torch import Tensor
 from torch.nn.utils import parametrize
 
 from consensus_opt.methods import Method
-from consensus_opt.rounds.diagnostics import Diagnostics
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import describe
-from consensus_opt.rounds.inventory import Inventory
+from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
+from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import distinct, layout, local, probes
 from consensus_opt.transports.transport import Transport

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor
 
-from consensus_opt.rounds.callers import find_caller
+from consensus_opt.patching import find_caller
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 

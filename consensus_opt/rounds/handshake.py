@@ -52,7 +52,7 @@ class Header(NamedTuple):
         exchanges: Exchanges so far: the phase of a time-varying topology.
         lr: Largest learning rate of the parameter groups.
         extra: Hash of what is sent beside the parameters.
-        sample: Of the parameters, as :mod:`consensus_opt.rounds.diagnostics` asks for it.
+        sample: Of the parameters, for the diagnostics.
         pace: Seconds that this rank took for a step; nothing is decided by it.
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
     """

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.methods import Method
-from consensus_opt.rounds import measured, saved, strays
+from consensus_opt.rounds import statistics as measured
 from consensus_opt.rounds.agree import (
     agree,
     check_order,
@@ -26,19 +26,21 @@ from consensus_opt.rounds.agree import (
     with_order,
     with_whole,
 )
-from consensus_opt.rounds.background import BackgroundFlight, flight_of
+from consensus_opt.rounds.buffers import Kept
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import FixedWorkers
+from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import Agreement, Call, Description, describe
-from consensus_opt.rounds.inventory import Inventory, Named
-from consensus_opt.rounds.kept import Kept
+from consensus_opt.rounds.monitoring import unaveraged as strays
+from consensus_opt.rounds.monitoring.telemetry import Sink, tell
+from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.plan import is_due, plan
 from consensus_opt.rounds.state import NO_STEPS, Period, State
-from consensus_opt.rounds.telemetry import Sink, tell
-from consensus_opt.rounds.transfer import Flight
+from consensus_opt.rounds.state_dict import format as saved
+from consensus_opt.rounds.write_back import BackgroundFlight, flight_of
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compression import check_transport
 from consensus_opt.transports.pipeline import broadcast

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.drift import Drift
-from consensus_opt.rounds.kept import Kept
+from consensus_opt.rounds.buffers import Kept
 from consensus_opt.transports.compression import Compression
 
 Changes: TypeAlias = dict[str, Any]

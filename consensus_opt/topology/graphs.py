@@ -15,7 +15,7 @@ from functools import lru_cache
 import networkx as nx
 import numpy as np
 
-from consensus_opt.errors import whole
+from consensus_opt.errors import integer
 from consensus_opt.topology.base_graph import base_graph
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 
@@ -30,7 +30,7 @@ class Topology(ABC):
 
     def validate(self, n: int) -> None:
         """Raise ``ValueError`` (``TypeError``: no integer) where n does not fit; say what does."""
-        whole(n, "the number of workers")
+        integer(n, "the number of workers")
 
     def cycle(self, n: int) -> int:
         """Return the number of phases after which they repeat."""
@@ -131,7 +131,7 @@ class Torus(Undirected):
 
     def __post_init__(self) -> None:
         if self.rows is not None:
-            object.__setattr__(self, "rows", whole(self.rows, "the number of rows of a torus"))
+            object.__setattr__(self, "rows", integer(self.rows, "the number of rows of a torus"))
 
     def validate(self, n: int) -> None:
         super().validate(n)
@@ -184,7 +184,7 @@ class BaseGraph(_ByRows):
     k: int = 1
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "k", whole(self.k, "k of a Base-(k+1) graph"))
+        object.__setattr__(self, "k", integer(self.k, "k of a Base-(k+1) graph"))
 
     def cycle(self, n: int) -> int:
         self.validate(n)

@@ -143,7 +143,7 @@ class Compression:
         self, way: Transport, values: Tensor, mixing: MixingMatrix, out: Tensor
     ) -> Iterator[Pending]:
         half = values.new_empty((), dtype=HALF[self.kind]).expand_as(values)
-        with way.lend(half) as rounded, way.lend(values) as mixed:
+        with way.scratch(half) as rounded, way.scratch(values) as mixed:
             yield way.start_exchange(rounded.copy_(values), mixing, mixed)
             for at, _ in chunks(values, self.kind):
                 torch.add(mixed[..., at], values[..., at] - rounded[..., at], out=out[..., at])
@@ -190,7 +190,7 @@ def _bytes(count: int, kind: str) -> int:
 def _wire(way: Transport, values: Tensor, kind: str) -> AbstractContextManager[Tensor]:
     """Lend a buffer for the message of these values."""
     shape = *values.shape[:-1], _bytes(values.shape[-1], kind)
-    return way.lend(values.new_empty((), dtype=torch.uint8).expand(shape))
+    return way.scratch(values.new_empty((), dtype=torch.uint8).expand(shape))
 
 
 def chunks(values: Tensor, kind: str) -> Iterator[tuple[slice, slice]]:

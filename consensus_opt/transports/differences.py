@@ -27,7 +27,7 @@ def to_differences(way: Transport, values: Tensor) -> Iterator[Pending]:
     # Two workers swap all values: the same bytes, in one message each.
     shares = [values if n == 2 else values[m * width : (m + 1) * width] for m in range(n)]
     own, others = shares[way.rank], [m for m in range(n) if m != way.rank]
-    with way.lend(own.expand(n, -1)) as rows:
+    with way.scratch(own.expand(n, -1)) as rows:
         there = [(m, shares[m].view(torch.uint8)) for m in others if len(shares[m])]
         here = [(m, rows[m].view(torch.uint8)) for m in others if len(own)]
         yield post(way, there, here)

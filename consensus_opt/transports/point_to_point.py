@@ -53,7 +53,7 @@ class PointToPoint(Transport):
         sends, own = mixing.sends(self.rank), terms(mixing, self.rank)
         self.bytes_sent += len(sends) * flat.numel() * flat.element_size()
         lent = ExitStack()
-        places = [lent.enter_context(self.lend(flat)) for _ in own.peers]
+        places = [lent.enter_context(self.scratch(flat)) for _ in own.peers]
         rooms = (place.view(torch.uint8) for place in places)
         receives = [(peer, room) for (peer, _), room in zip(own.peers, rooms, strict=True)]
         pending = self.post([(peer, flat.view(torch.uint8)) for peer in sends], receives)

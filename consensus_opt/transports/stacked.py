@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from consensus_opt.errors import whole
+from consensus_opt.errors import integer
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.transport import (
     Done,
@@ -40,7 +40,7 @@ class StackedTransport(Transport):
 
     def __init__(self, n: int) -> None:
         super().__init__()
-        self.size = whole(n, "the number of workers", "StackedTransport(8)")
+        self.size = integer(n, "the number of workers", "StackedTransport(8)")
         self.batch = (self.size,)
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:

@@ -80,7 +80,7 @@ class Transport(ABC):
     def __init__(self) -> None:
         self.bytes_sent = 0
         self.wait_seconds = 0.0
-        self._rooms: list[Tensor] = []
+        self._scratch: list[Tensor] = []
 
     @abstractmethod
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
@@ -146,14 +146,16 @@ class Transport(ABC):
         return self.bytes_sent, self.wait_seconds
 
     @contextmanager
-    def lend(self, like: Tensor) -> Iterator[Tensor]:
+    def scratch(self, like: Tensor) -> Iterator[Tensor]:
         """Yield a reusable buffer: allocating one takes as long as sending it."""
         size = like.numel() * like.element_size()
-        rooms = enumerate(self._rooms)  # none is ever freed: another stream may still use it
+        rooms = enumerate(self._scratch)  # none is ever freed: another stream may still use it
         fits = [i for i, room in rooms if len(room) >= size and room.device == like.device]
-        room = self._rooms.pop(fits[0]) if fits else like.new_empty(size, dtype=torch.uint8)
+        room = self._scratch.pop(fits[0]) if fits else like.new_empty(size, dtype=torch.uint8)
         yield room[:size].view(like.dtype).view(like.shape)
-        self._rooms.append(room)
+        self._scratch.append(room)
+
+    lend = scratch  # its name in earlier releases
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

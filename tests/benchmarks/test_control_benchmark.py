@@ -16,7 +16,7 @@ from benchmarks.control import report as control_report
 from benchmarks.control import runs as control_runs
 from benchmarks.control.oracle import Oracle, WatchedTransport
 from consensus_opt import Gossip
-from consensus_opt.rounds.telemetry import RoundRecord
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.topology import topology
 from consensus_opt.topology.polynomial_gossip import polynomial_exchanges
 

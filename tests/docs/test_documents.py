@@ -79,7 +79,9 @@ def names_in(module: str) -> set[str]:
     if "integrations" not in module:
         return inside | {*dir(import_module(module))}
     source = source / "__init__.py" if source.is_dir() else source.with_suffix(".py")
-    return inside | {getattr(node, "name", "") for node in ast.parse(source.read_text()).body}
+    body = ast.parse(source.read_text()).body
+    imported = [alias for node in body if isinstance(node, ast.ImportFrom) for alias in node.names]
+    return inside | {getattr(node, "name", "") for node in (*body, *imported)}
 
 
 @of_each_document
@@ -112,7 +114,7 @@ def test_names_in_a_table_are_in_the_file_beside_them(path: Path) -> None:
 
 def test_private_names_of_torch_are_in_the_table_of_them() -> None:
     private = re.compile(r"\b(?:torch|distributed_c10d|_TORCH)\.(_(?!_)\w+)")
-    sources = [*PACKAGE.glob("*/*.py"), *PACKAGE.glob("*.py")]
+    sources = PACKAGE.rglob("*.py")
     used = {name for path in sources for name in private.findall(path.read_text())}
     table = (ROOT / "docs" / "design.md").read_text()
     assert {name for name in used if f"`{name}`" not in table} == set()
@@ -136,7 +138,7 @@ def test_pages_that_the_code_names_exist() -> None:
 
 def messages() -> Iterator[str]:
     """All texts of the package, with ``…`` where an f-string fills something in."""
-    for path in [*PACKAGE.rglob("*.py"), *(PACKAGE / "integrations").glob("*.py")]:
+    for path in PACKAGE.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.JoinedStr):
                 yield "".join(

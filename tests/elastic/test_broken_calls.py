@@ -13,8 +13,8 @@ import torch
 import consensus_opt as co
 from benchmarks.elastic.machines import Machine, Site
 from consensus_opt import checkpoint
+from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
-from consensus_opt.integrations.elastic import store
 from tests.elastic.training import SILENCE, Training, bits, break_links, join_group
 
 REPEATED = {

@@ -20,7 +20,7 @@ import consensus_opt as co
 from benchmarks.common.launchers import ROOT
 from benchmarks.elastic.machines import Machine, Site
 from consensus_opt import checkpoint
-from consensus_opt.integrations.elastic import store
+from consensus_opt.elastic import store
 from tests.elastic.training import SILENCE, Training, bits, break_links, until_told
 
 

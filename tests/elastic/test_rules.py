@@ -14,9 +14,9 @@ import torch
 
 import consensus_opt as co
 from consensus_opt.cli.main import main
+from consensus_opt.elastic import handover, roster, store
+from consensus_opt.elastic.roster import Progress, Record, Roster, View
 from consensus_opt.integrations import STORE
-from consensus_opt.integrations.elastic import handover, roster, store
-from consensus_opt.integrations.elastic.roster import Progress, Record, Roster, View
 from tests.elastic.test_broken_calls import new_store
 from tests.elastic.training import Training
 

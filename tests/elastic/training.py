@@ -22,8 +22,8 @@ from torch.nn.parallel import DistributedDataParallel
 import tests.support.harness  # noqa: F401 - tells the fork server what to import
 from benchmarks.elastic.machines import Machine
 from consensus_opt import ConsensusOptimizer, Method, checkpoint
-from consensus_opt.integrations.elastic import membership
-from consensus_opt.integrations.elastic.transport import MemberTransport
+from consensus_opt.elastic import membership
+from consensus_opt.elastic.transport import MemberTransport
 
 SILENCE = 100.0
 

@@ -14,8 +14,8 @@ from torch import nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, local_sgd
 from consensus_opt.deprecation import moved
-from consensus_opt.integrations import deepspeed_block
-from consensus_opt.integrations import deepspeed_config as configuration
+from consensus_opt.integrations.autopatch import block as deepspeed_block
+from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import initialize
 from consensus_opt.methods import recipes
 from tests.support.harness import error_of

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from consensus_opt.integrations import deepspeed_layout as layout
-from consensus_opt.integrations.deepspeed_links import link_worker
+from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed._legacy_links import link_worker
 
 MODEL = "mp_rank_00_model_states.pt"
 

@@ -23,7 +23,7 @@ from consensus_opt import (
     local_sgd,
     mgrawa,
 )
-from consensus_opt.integrations.deepspeed_config import LOCAL_SIZES, replica_size
+from consensus_opt.integrations.deepspeed._config import LOCAL_SIZES, replica_size
 from tests.engines.deepspeed.jobs import Reports, launch
 from tests.support.problems import DTYPES, gradient, mlp
 

@@ -1,0 +1,1 @@
+"""Transports over real networks, one for each library: torch.distributed, Horovod and MPI."""

@@ -1,0 +1,47 @@
+"""What the adapters of torch.distributed, Horovod and MPI share."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+
+import torch
+from torch import Tensor
+
+from consensus_opt.errors import integer, seconds
+from consensus_opt.transports import Pending, all_reduce_bytes
+from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.transport import Then, arithmetic_dtype
+
+
+class BackendTransport(PointToPoint):
+    """A transport whose engine can sum.
+
+    Args:
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        bucket_bytes: Size of a message.
+    """
+
+    def __init__(self, timeout: float, bucket_bytes: int) -> None:
+        super().__init__()
+        self.timeout = seconds(timeout)
+        self.bucket_bytes = integer(bucket_bytes, "bucket_bytes", "bucket_bytes=8 << 20")
+
+    @abstractmethod
+    def start_sum(self, flat: Tensor) -> Pending:
+        """Start to replace ``flat``, which is not in half precision, by its sum over the ranks."""
+
+    def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
+        """Start the sum of what each rank contributes; half precision travels as fp32."""
+        self.bytes_sent += all_reduce_bytes(flat, self.size)
+        wide = arithmetic_dtype(flat.dtype)
+        if wide == flat.dtype:
+            return self.start_sum(torch.div(flat, self.size, out=out))
+        shares = flat.to(wide).div_(self.size)
+
+        def store() -> None:
+            out.copy_(shares)
+
+        return Then(self.start_sum(shares), store)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(rank {self.rank} of {self.size})"

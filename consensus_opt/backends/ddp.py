@@ -1,0 +1,178 @@
+"""DistributedDataParallel around workers that average parameters.
+
+DDP averages gradients over all its ranks, so that workers never differ and there is nothing to
+average. A script may keep it all the same: ``ConsensusOptimizer(..., model=ddp_model)`` keeps
+gradients local, and ``replica_size=8`` averages them among 8 ranks that follow each other. Where
+the optimizer is made without ``model=``, write ``local_gradients(ddp_model)``.
+
+DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
+or applied by ``replicate()``.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt.backends import process_groups
+from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.errors import integer
+from consensus_opt.transports.hierarchical import HierarchicalTransport
+
+Model = TypeVar("Model", bound=nn.Module)
+
+_RANKS: WeakKeyDictionary[DDP, list[int] | None] = WeakKeyDictionary()
+"""Among which ranks our hook averages in each DDP: several optimizers may share one."""
+
+
+def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
+    """Keep gradients and buffers local, on all ranks; return the same model.
+
+    Args:
+        model: A module that is or contains DistributedDataParallel.
+        group: Ranks that are one worker, and go on averaging gradients among themselves.
+
+    Raises:
+        TypeError: If the model has no DistributedDataParallel.
+        RuntimeError: If it has another communication hook already; DDP takes one.
+    """
+    found = _find(model)
+    if not found:
+        raise TypeError(
+            f"model is {type(model).__name__}, with no DistributedDataParallel in it; give the "
+            "wrapper and not its .module, or leave local_gradients() out"
+        )
+    for ddp, owner in found.items():
+        _limit(ddp, owner, group)
+    return model
+
+
+def between_workers(
+    model: nn.Module | None, size: int | None, timeout: float
+) -> HierarchicalTransport | None:
+    """Let DDP average gradients inside each worker alone; collective.
+
+    Returns:
+        The transport between workers of ``size`` ranks; None where each rank is one.
+    """
+    found = {} if model is None else _find(model)
+    if size is not None:
+        size = integer(size, "replica_size", "replica_size=8 for machines with 8 GPUs")
+    for ddp in found:
+        _warn_of_subgroup(ddp, size or 1)
+    if size is None or size == 1:
+        for ddp, owner in found.items():
+            if ddp not in _RANKS and ddp.process_group.size() == dist.get_world_size():
+                try:
+                    _limit(ddp, owner, None)
+                except RuntimeError as error:  # the user's hook may keep gradients local itself
+                    warnings.warn(str(error), stacklevel=2)
+        return None
+    if model is None or not found or dist.get_world_size() % size:
+        raise ValueError(
+            f"replica_size is {size}, and model is {type(model).__name__}; the ranks must be a "
+            f"multiple of {size}, among which DistributedDataParallel averages gradients; write "
+            "model=DDP(model), and a replica_size that divides the number of ranks"
+        )
+    _warn_of_parameters_outside(model, [*found])
+    inside, across = process_groups.of_replica(size, timeout)
+    local_gradients(model, inside)
+    return HierarchicalTransport(TorchTransport(inside, timeout), TorchTransport(across, timeout))
+
+
+def averages_over_all(model: nn.Module) -> bool:
+    """Tell whether the model has a DDP that averages gradients over all ranks."""
+    sizes = [ddp.process_group.size() for ddp in _find(model) if ddp not in _RANKS]
+    return bool(sizes) and dist.get_world_size() in sizes
+
+
+def _find(model: nn.Module) -> dict[DDP, Any]:
+    """Return each DDP in a model, with the module that ``replicate()`` made it for, or None."""
+    composable = sys.modules.get("torch.distributed._composable.replicate")
+    found: dict[DDP, Any] = {}
+    for module in model.modules():
+        if isinstance(module, DDP):
+            found[module] = None
+        elif composable is not None and isinstance(module, composable.DDP):
+            state = composable.replicate.state(module)
+            if not state.has_initialized:
+                state.lazy_init()  # later, its broadcast would overwrite what workers have loaded
+            found[state._ddp] = module
+    _mark_ignored(found)
+    return found
+
+
+def _mark_ignored(found: dict[DDP, Any]) -> None:
+    """Mark the layers that ``replicate()`` ignores as DDP marks a rank's own tensors."""
+    held = {id(p) for ddp in found for p in ddp.parameters()}
+    owners = (owner for ddp, owner in found.items() if owner is not None and ddp not in _RANKS)
+    for layer in (module for owner in owners for module in owner.modules()):
+        own = [*layer.parameters(recurse=False)]
+        if own and not any(id(p) in held or hasattr(p, "placements") for p in own):
+            for tensor in (*own, *layer.buffers(recurse=False)):
+                vars(tensor)["_ddp_ignored"] = True
+
+
+def _warn_of_subgroup(ddp: DDP, size: int) -> None:
+    """Warn of DDP over other ranks than all, or than those of this worker."""
+    ranks, first = dist.get_process_group_ranks(ddp.process_group), dist.get_rank() // size * size
+    if len(ranks) < dist.get_world_size() and ranks != [*range(first, first + size)]:
+        warnings.warn(
+            f"DistributedDataParallel spans only the ranks {ranks}, and rounds average over all "
+            "ranks. If the others hold other parts of the model (tensor or pipeline parallelism), "
+            "write local_gradients(model) and transport=TorchTransport(that group); if these "
+            f"ranks are one worker, write replica_size={len(ranks)}",
+            stacklevel=2,
+        )
+
+
+def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
+    """Let one DDP average gradients in this group only, or not at all."""
+    ranks = None if group is None else dist.get_process_group_ranks(group)
+    if ddp in _RANKS and _RANKS[ddp] == ranks:
+        return
+    try:
+        ddp.register_comm_hook(group, noop_hook if group is None else allreduce_hook)
+    except RuntimeError as error:
+        raise RuntimeError(
+            "DistributedDataParallel has a communication hook already, and takes only one: that "
+            "hook goes on averaging gradients in every step, over the ranks that it was given. "
+            "Leave register_comm_hook() out (compress='bf16' of a method shrinks its rounds), "
+            "and give all optimizers of a model the same replica_size"
+        ) from error
+    _RANKS[ddp], ddp.broadcast_buffers = ranks, False
+    if group is None:  # or DDP asks all ranks in each step which parameters were used
+        ddp.require_backward_grad_sync = ddp.static_graph
+        if owner is not None:
+            owner.set_requires_gradient_sync(ddp.static_graph)
+    elif ddp.find_unused_parameters and not ddp.static_graph:
+        warnings.warn(
+            "find_unused_parameters=True lets DistributedDataParallel ask all ranks in each step "
+            "which parameters were used, those of other workers too; leave it out, or write "
+            "static_graph=True, where the same parameters are unused in every step",
+            stacklevel=3,
+        )
+
+
+def _warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
+    inside = {id(p) for ddp in found for p in ddp._module_parameters}
+    for ddp in found:
+        ignored = ddp.parameters_to_ignore
+        inside |= {id(p) for name, p in ddp.module.named_parameters() if name in ignored}
+    outside = {n: p for n, p in model.named_parameters() if id(p) not in inside}
+    names = [n for n, p in outside.items() if p.requires_grad and not hasattr(p, "_ddp_ignored")]
+    if names:
+        warnings.warn(
+            f"{len(names)} parameters, such as {names[0]!r}, train outside of "
+            "DistributedDataParallel, so the ranks of one worker come to differ in them; with "
+            "replica_size, put DDP around the whole model, after adding adapters",
+            stacklevel=2,
+        )

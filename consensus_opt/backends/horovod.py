@@ -1,0 +1,250 @@
+"""Horovod's collectives as a transport.
+
+Horovod knows its operations by name, and waits for them without end. So gossip is an alltoall whose
+splits are zero but for the neighbours, a name is taken again as soon as it is free (Horovod
+negotiates names that it knows faster), and every wait polls against a time limit.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from itertools import count
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.failure_detection import RollCall, failure
+from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.transports import Pending
+from consensus_opt.transports.point_to_point import Message
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.transport import Then
+
+try:
+    import horovod.torch as hvd
+    from horovod.torch import mpi_ops
+except ImportError as error:
+    raise ImportError(
+        "consensus_opt.integrations.horovod needs Horovod built for this torch, and it does not "
+        "load; after torch is installed, write HOROVOD_WITH_PYTORCH=1 pip install "
+        "--no-build-isolation horovod==0.28.1 (with CXX=tools/cxx17 of our repository where torch "
+        "needs C++17; `make engines` there does all of it)"
+    ) from error
+
+__all__ = ["HorovodPeerError", "HorovodTransport", "hvd", "initialization"]
+
+_CONNECT_SECONDS = 10.0
+_LONGEST_PAUSE = 1e-3
+
+
+class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[misc]
+    """A peer is gone or late; ``hvd.elastic.run`` takes it as its sign to restore and reset."""
+
+
+class HorovodTransport(BackendTransport):
+    """Workers are the ranks of a Horovod process set.
+
+    Making one is a collective call over the ranks of the set. Rank 0 then listens on a TCP port,
+    over which the ranks tell after a failure who is still there; where a rank cannot reach it,
+    errors say that a peer is missing without naming it.
+
+    Args:
+        process_set: The process set; all ranks if not given. ``rank`` and ``size`` count within it.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        bucket_bytes: Size of a message; less where those to all ranks would exceed 2 GiB.
+
+    Raises:
+        ValueError: If this rank is not in the set.
+        RuntimeError: If Horovod is not initialised.
+        PeerError: If the other ranks do not make theirs.
+    """
+
+    local_headers = False
+    takes_threads = True
+    port = 0
+    """Of the roll call; it is the same on all ranks, and no other living transport has it."""
+    device = torch.device("cpu")
+    """Of the model: a rank in ``hvd.join(device)`` can answer all-reduces only there."""
+
+    def __init__(
+        self, process_set: Any = None, timeout: float = TIMEOUT, bucket_bytes: int = 8 << 20
+    ) -> None:
+        super().__init__(timeout, bucket_bytes)
+        self.process_set = hvd.global_process_set if process_set is None else process_set
+        _check(self.process_set)
+        self.rank, self.size = self.process_set.rank(), self.process_set.size()
+        self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
+        self._nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._prefix, self._names = "consensus_opt", set[str]()
+        self._roll_call: RollCall | None = None
+        if self.size > 1:
+            self._roll_call = self._open_roll_call()
+
+    def start_sum(self, flat: Tensor) -> Pending:
+        return self._start("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
+
+    def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
+        """Start one alltoall, in which all ranks take part."""
+        self._nothing = flat.new_empty(0, dtype=torch.uint8)
+        return super().start_exchange(flat, mixing, out)
+
+    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        """Start one alltoall; ranks without neighbours take part with nothing."""
+        splits = torch.zeros(self.size, dtype=torch.int32, device="cpu")
+        for peer, data in sends:
+            splits[peer] = data.numel()
+        parts = [data for _, data in sends]
+        wire = parts[0] if len(parts) == 1 else torch.cat([self._nothing, *parts])
+        started = self._start("alltoall", hvd.alltoall_async, wire, splits)
+
+        def distribute() -> None:
+            sizes = [place.numel() for _, place in receives]
+            parts = torch.split(started.result[0], sizes)
+            for (_, place), part in zip(receives, parts, strict=True):
+                place.copy_(part)
+
+        return Then(started, distribute)
+
+    def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        root = self.process_set.ranks[source]
+        self._start("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root).wait()
+
+    def gather(self, values: Tensor) -> Tensor:
+        self._call_joined_ranks()
+        own = values.detach().cpu().contiguous()
+        kind = f"gather {own.numel()}"
+        started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
+        started.wait()
+        rows: Tensor = started.result.view(own.dtype).view(self.size, *own.shape)
+        return rows
+
+    def _call_joined_ranks(self) -> None:
+        """Count the ranks, and bring out those that wait in ``hvd.join()`` and count 0.
+
+        While one waits there, Horovod 0.28 writes beyond its buffers in every operation but an
+        all-reduce whose name it knows.
+        """
+        while True:
+            present = torch.ones(1, dtype=torch.float32, device=self.device)
+            self._start("count", hvd.allreduce_async_, present, op=hvd.Sum).wait()
+            if present.item() == self.size:
+                return
+            if hvd.join is mpi_ops.join:
+                raise HorovodPeerError(
+                    "a rank waits in Horovod's own join(), and answers no round; write 'with "
+                    "optimizer.join():' around the loop"
+                )
+            meet_in_join(self.port)
+
+    def _start(
+        self, kind: str, call: Callable[..., int], tensor: Tensor, *arguments: Any, **options: Any
+    ) -> _Operation:
+        names = (f"{self._prefix} {kind} {number}" for number in count())
+        name = next(name for name in names if name not in self._names)
+        with self.naming():
+            handle = call(tensor, *arguments, name=name, process_set=self.process_set, **options)
+        self._names.add(name)
+        return _Operation(self, handle, name)
+
+    def finish(self, handle: int, name: str) -> Any:
+        """Wait for an operation, up to the time limit, and return what Horovod returns."""
+        deadline, pause = time.monotonic() + self.timeout, 1e-5
+        with self.naming(), self.waiting():
+            while not hvd.poll(handle):
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"'{name}' is not complete after {self.timeout:g} s")
+                time.sleep(pause)
+                pause = min(2 * pause, _LONGEST_PAUSE)
+            self._names.discard(name)
+            return hvd.synchronize(handle)
+
+    @contextmanager
+    def naming(self) -> Iterator[None]:
+        """Turn an engine's error into a ``PeerError`` that names who did not answer."""
+        try:
+            yield
+        except (hvd.HorovodInternalError, TimeoutError) as error:
+            told = failure(self, None, self._roll_call, error)
+            if isinstance(told, PeerError):
+                told = HorovodPeerError(str(told), told.ranks)
+            raise told from error
+
+    def _open_roll_call(self) -> RollCall | None:
+        """Reach a store in rank 0's process, which lives on where Horovod fails."""
+        store: Any = None
+        address = ""
+        if self.rank == 0:
+            store = _store("127.0.0.1", 0, keeper=True)
+            address = f"{_host_name()}:{store.port}"
+        host, port = gather_texts(self, address)[0].rsplit(":", 1)
+        self.port, self._prefix = int(port), f"consensus_opt {port}"
+        if self.rank != 0:
+            with suppress(RuntimeError):
+                store = _store(host, int(port), keeper=False)
+        if not gather_numbers(self, [store is not None]).all():
+            return None
+        return RollCall(store, self.rank, self.size, self.timeout, keeper=0)
+
+
+class _Operation:
+    """One started operation of Horovod; ``result`` is there after ``wait()``."""
+
+    result: Any = None
+
+    def __init__(self, transport: HorovodTransport, handle: int, name: str) -> None:
+        self._transport, self._handle, self._name = transport, handle, name
+
+    def wait(self) -> None:
+        self.result = self._transport.finish(self._handle, self._name)
+
+
+def meet_in_join(port: int = -1, device: int = -1) -> tuple[int, int]:
+    """Join; return the last rank, and the port of a transport that some rank still needs, or -1."""
+    last = mpi_ops.join(device)
+    ports = hvd.allgather(torch.tensor([port], device="cpu"), name="consensus_opt join")
+    return last, int(ports.max())
+
+
+def initialization() -> object:
+    """Return an object that ``hvd.init()`` makes anew each time."""
+    handles: object = mpi_ops._handle_map
+    return handles
+
+
+def _store(host: str, port: int, keeper: bool) -> Any:
+    wait = timedelta(seconds=_CONNECT_SECONDS)
+    options: dict[str, Any] = {"is_master": keeper, "wait_for_workers": False, "timeout": wait}
+    return dist.TCPStore(host, port, **options)  # type: ignore[attr-defined]
+
+
+def _host_name() -> str:
+    """Return the name by which the other ranks of this job reach this machine."""
+    if hvd.local_size() == hvd.size():
+        return "127.0.0.1"
+    return os.environ.get("HOROVOD_HOSTNAME") or socket.gethostname()
+
+
+def _check(process_set: Any) -> None:
+    if not hvd.is_initialized():
+        raise RuntimeError(
+            "HorovodTransport needs Horovod, which is not initialised; call hvd.init() first"
+        )
+    if process_set.process_set_id is None:
+        raise ValueError(
+            f"Horovod does not know {process_set}; write hvd.init(process_sets=[process_set]) or "
+            "hvd.add_process_set(process_set) first, on all ranks"
+        )
+    if not process_set.included():
+        raise ValueError(
+            f"rank {hvd.rank()} is not in the process set given, which has ranks "
+            f"{process_set.ranks}; make the transport only on these, or pass a set with this rank"
+        )

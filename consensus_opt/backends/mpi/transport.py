@@ -1,0 +1,280 @@
+"""MPI as a transport, through mpi4py: any MPI-3 library, any communicator.
+
+The transport works on a duplicate of the communicator, so that its messages never meet the user's,
+and only ever calls MPI from the thread that calls it. MPI waits without end; every operation here
+is non-blocking, and every wait polls against a time limit. MPI also lets the other ranks wait when
+one of them fails, so a failure here sends a token to all, and under mpirun an uncaught exception
+ends the job. Whoever started MPI ends it: mpi4py, if it was started by its import.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.failure_detection import RollCall, failure
+from consensus_opt.backends.mpi.runtime import (
+    EXITS,
+    MPI,
+    check_running,
+    check_thread,
+    drained_at_end,
+    is_gpu_aware,
+)
+from consensus_opt.errors import TIMEOUT
+from consensus_opt.transports import Pending
+from consensus_opt.transports.point_to_point import Message
+
+_DATA, _FAILED = 0, 32767  # Tags. The second can travel on the user's communicator: an unusual one.
+_LONGEST_TOKEN = 1024
+_SPIN_SECONDS = 0.01
+_PAUSES = (2e-5, 1e-3)
+_give_way = getattr(os, "sched_yield", lambda: time.sleep(0))
+_ABANDONED: list[MPI.Request] = []
+"""After a failure MPI may still write into the buffers of these, which must not be freed."""
+
+
+class MPITransport(BackendTransport):
+    """Workers are the ranks of an MPI communicator.
+
+    Making one is a collective call over the communicator.
+
+    Args:
+        comm: Any intra-communicator of mpi4py; ``MPI.COMM_WORLD`` if not given.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        bucket_bytes: Size of a message.
+        gpu_aware: Whether MPI may be given GPU memory in gossip; asked of the library if not given.
+            Otherwise, and in collectives, data on a GPU travel through pinned memory.
+
+    Raises:
+        TypeError: If ``comm`` is no intra-communicator.
+        ValueError: If this rank is not in it.
+        RuntimeError: If MPI is not running, or does not allow calls from this thread.
+        PeerError: If the other ranks do not make theirs.
+    """
+
+    _owns = False
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm | None = None,
+        timeout: float = TIMEOUT,
+        bucket_bytes: int = 8 << 20,
+        gpu_aware: bool | None = None,
+    ) -> None:
+        super().__init__(timeout, bucket_bytes)
+        check_running()
+        comm = MPI.COMM_WORLD if comm is None else comm
+        _check(comm)
+        self.gpu_aware = is_gpu_aware() if gpu_aware is None else gpu_aware
+        self.rank, self.size = comm.Get_rank(), comm.Get_size()
+        self._pid = os.getpid()
+        self._talk_over(comm)
+        check_thread()
+        self.takes_threads = _calls_from_anywhere()
+        self._in_world = _ranks_in_world(comm)
+        EXITS.timeouts.add(self.timeout)
+        EXITS.count(self._in_world)
+        duplicate, request = self._comm.Idup()
+        self.complete([request])
+        duplicate.Set_errhandler(MPI.ERRORS_RETURN)
+        self._talk_over(duplicate)
+        self._owns = True
+        drained_at_end().add(self)
+
+    def start_sum(self, flat: Tensor) -> Pending:
+        check_thread()
+        wire = flat if flat.device.type == "cpu" else _room(flat, fill=True)
+        EXITS.count(self._in_world)
+        request = self._comm.Iallreduce(MPI.IN_PLACE, wire.numpy())
+        return _Messages(self, [request], [None], [(flat, wire)])
+
+    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        check_thread()
+        staged: dict[int, Tensor] = {}
+        requests, landings = [], []
+        for peer, target in receives:
+            room = target if self._is_direct(target) else _room(target)
+            requests.append(self._comm.Irecv(self._buffer(room), peer, _DATA))
+            landings.append((target, room))
+        for peer, data in sends:
+            if data.data_ptr() not in staged:
+                staged[data.data_ptr()] = data if self._is_direct(data) else _room(data, fill=True)
+            wire = staged[data.data_ptr()]
+            requests.append(self._comm.Isend(self._buffer(wire), peer, _DATA))
+        peers = [peer for peer, _ in (*receives, *sends)]
+        EXITS.count([self._in_world[peer] for peer in peers])
+        return _Messages(self, requests, peers, landings)
+
+    def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        check_thread()
+        data = flat.view(torch.uint8)
+        wire = data if data.device.type == "cpu" else _room(data, fill=True)
+        EXITS.count(self._in_world)
+        self.complete([self._comm.Ibcast([wire.numpy(), MPI.BYTE], source)])
+        _land(wire, data)
+
+    def gather(self, values: Tensor) -> Tensor:
+        check_thread()
+        own = values.detach().cpu().contiguous()
+        rows = own.new_empty((self.size, *own.shape))
+        send, receive = (t.view(torch.uint8).numpy() for t in (own, rows))
+        EXITS.count(self._in_world)
+        self.complete([self._comm.Iallgather([send, MPI.BYTE], [receive, MPI.BYTE])])
+        return rows
+
+    def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
+        """Wait for requests up to the time limit; MPI makes progress only while it is polled."""
+        start, pause = time.monotonic(), _PAUSES[0]
+        with self._naming(requests, peers), self.waiting():
+            while not MPI.Request.Testall(requests):
+                waited = time.monotonic() - start
+                if waited < _SPIN_SECONDS:
+                    _give_way()
+                    continue
+                if waited > self.timeout:
+                    raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")
+                EXITS.check(self._in_world)
+                if self._owns and self._tokens.any():
+                    raise TimeoutError("another rank gave up")
+                time.sleep(pause)
+                pause = min(2 * pause, _PAUSES[1])
+
+    @contextmanager
+    def _naming(self, requests: list[MPI.Request], peers: Sequence[int | None]) -> Iterator[None]:
+        """Turn a failure into a ``PeerError`` that names who did not answer."""
+        try:
+            yield
+        except (MPI.Exception, TimeoutError) as error:
+            _ABANDONED.extend(requests)
+            late = [p for p, r in zip(peers, requests, strict=True) if not _is_done(r)]
+            raise failure(self, late[0] if late else None, self._roll_call, error) from error
+
+    def give_up(self, reason: str) -> NoReturn:
+        """Raise, after telling the ranks that wait for this one."""
+        self._roll_call.leave(reason)
+        super().give_up(reason)
+
+    def _talk_over(self, comm: MPI.Intracomm) -> None:
+        self._comm, self._tokens = comm, _Tokens(comm)
+        self._roll_call = _RollCall(self._tokens, self.rank, self.size, self.timeout)
+
+    def _is_direct(self, tensor: Tensor) -> bool:
+        return tensor.device.type == "cpu" or self.gpu_aware
+
+    def _buffer(self, tensor: Tensor) -> Any:
+        if tensor.device.type == "cpu":
+            return [tensor.numpy(), MPI.BYTE]
+        torch.accelerator.current_stream(tensor.device).synchronize()  # MPI knows no streams
+        return [tensor, MPI.BYTE]
+
+    def __del__(self) -> None:
+        with suppress(Exception):  # the interpreter may be half gone
+            ours = self._owns and os.getpid() == self._pid and not MPI.Is_finalized()
+            if ours and not _ABANDONED and (MPI.Is_thread_main() or _calls_from_anywhere()):
+                self._comm.Free()
+
+
+class _Messages:
+    """Started operations; what arrived for a GPU is copied there at the end."""
+
+    def __init__(
+        self,
+        transport: MPITransport,
+        requests: list[MPI.Request],
+        peers: Sequence[int | None],
+        landings: Sequence[tuple[Tensor, Tensor]],
+    ) -> None:
+        self._transport, self._requests, self._peers = transport, requests, peers
+        self._landings = landings
+
+    def wait(self) -> None:
+        self._transport.complete(self._requests, self._peers)
+        for target, room in self._landings:
+            _land(room, target)
+
+
+class _RollCall(RollCall):
+    """A roll call in the calling thread, because MPI may not allow calls from another."""
+
+    def _run(self, call: Callable[[], None], seconds: float) -> None:
+        call()
+
+
+class _Tokens:
+    """The list that is signed in a roll call, in messages: who signs sends a text to all."""
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        self._comm = comm
+        self._texts: dict[str, bytes] = {}
+
+    def any(self) -> bool:
+        """Tell whether a rank has signed."""
+        return bool(self._texts) or self._comm.Iprobe(MPI.ANY_SOURCE, _FAILED)
+
+    def set(self, key: str, value: str) -> None:
+        text = value.encode()[:_LONGEST_TOKEN]  # MPI sends what is short without being waited for
+        others = (peer for peer in range(self._comm.Get_size()) if peer != int(key))
+        _ABANDONED.extend(self._comm.Isend([text, MPI.BYTE], peer, _FAILED) for peer in others)
+
+    def check(self, keys: list[str]) -> bool:
+        return all(k in self._texts or self._comm.Iprobe(int(k), _FAILED) for k in keys)
+
+    def get(self, key: str) -> bytes:
+        if key not in self._texts:
+            text = bytearray(_LONGEST_TOKEN)
+            status = MPI.Status()
+            self._comm.Recv([text, MPI.BYTE], int(key), _FAILED, status)
+            self._texts[key] = bytes(text[: status.Get_count(MPI.BYTE)])
+        return self._texts[key]
+
+
+def _room(tensor: Tensor, fill: bool = False) -> Tensor:
+    """Return memory on the CPU of the tensor's shape, pinned where there is a GPU."""
+    pinned = torch.cuda.is_available()
+    room = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=pinned)
+    return room.copy_(tensor) if fill else room
+
+
+def _land(wire: Tensor, target: Tensor) -> None:
+    if wire is not target:
+        target.copy_(wire, non_blocking=True)
+
+
+def _ranks_in_world(comm: MPI.Intracomm) -> list[int]:
+    group, world = comm.Get_group(), MPI.COMM_WORLD.Get_group()
+    ranks = MPI.Group.Translate_ranks(group, list(range(group.size)), world)
+    group.Free()
+    world.Free()
+    return ranks
+
+
+def _calls_from_anywhere() -> bool:
+    return MPI.Query_thread() == MPI.THREAD_MULTIPLE
+
+
+def _is_done(request: MPI.Request) -> bool:
+    try:
+        return request.Test()
+    except MPI.Exception:
+        return False
+
+
+def _check(comm: Any) -> None:
+    if comm == MPI.COMM_NULL:
+        raise ValueError(
+            f"rank {MPI.COMM_WORLD.Get_rank()} is not in the communicator given (MPI.COMM_NULL); "
+            "make the transport only on the communicator's ranks"
+        )
+    if not isinstance(comm, MPI.Intracomm):
+        raise TypeError(
+            f"comm must be an intra-communicator of mpi4py, and is {comm!r}; write "
+            "MPITransport(MPI.COMM_WORLD), or merge an inter-communicator with comm.Merge()"
+        )

@@ -1,0 +1,210 @@
+"""torch.distributed as a transport: any process group, gloo on CPU or NCCL on GPU.
+
+The transport works in a process group of its own over the same ranks, so that its messages never
+meet the user's, and so that a failure can close it: then every rank that waits hears of it at once,
+and a roll call through the store tells who did not answer.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NoReturn
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed import distributed_c10d
+
+from consensus_opt.backends import process_groups
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.failure_detection import RollCall, failure
+from consensus_opt.errors import TIMEOUT, PeerError, RankMismatchError
+from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.transports import Pending
+from consensus_opt.transports.point_to_point import Message
+from consensus_opt.transports.transport import Then
+
+_LIVE: WeakSet[TorchTransport] = WeakSet()
+
+
+@atexit.register
+def _close_all() -> None:
+    """Join the engine's threads before Python ends: one that lets go of a tensor later aborts."""
+    for transport in list(_LIVE):
+        transport.close_at_exit()
+
+
+class TorchTransport(BackendTransport):
+    """Workers are the ranks of a torch.distributed process group.
+
+    Making one is a collective call over the ranks of the group.
+
+    Args:
+        group: The process group; the default group if not given.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        bucket_bytes: Size of a message.
+
+    Attributes:
+        group: The process group whose ranks these are; messages travel in one of our own.
+        started: Works that may not be done.
+
+    Raises:
+        ValueError: If this rank is not in the group, or a number is not positive.
+        RuntimeError: If torch.distributed is not initialised.
+    """
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup | None = None,
+        timeout: float = TIMEOUT,
+        bucket_bytes: int = 32 << 20,
+    ) -> None:
+        super().__init__(timeout, bucket_bytes)
+        _check(group)
+        self.group = group or dist.group.WORLD
+        backend = dist.get_backend_config(group)
+        self._ranks: list[int] = dist.get_process_group_ranks(self.group)
+        if "cpu:" not in backend:  # what is decided on the host travels there, beside NCCL
+            backend = f"cpu:gloo,{backend}"
+        self._group, store = process_groups.make(self._ranks, timeout, backend)
+        self._pid = os.getpid()
+        self._finalizer = weakref.finalize(self, process_groups.release, self._group, self._pid)
+        self._finalizer.atexit = False
+        if "nccl" in backend:  # closing may wait for other ranks, which let go when they like
+            self._finalizer.detach()
+        self.waits_on_device = "nccl" in backend
+        self.takes_threads = not self.waits_on_device
+        self.started: WeakSet[_Work] = WeakSet()
+        self._connected: set[torch.device] = set()
+        _LIVE.add(self)
+        self.rank, self.size = dist.get_rank(self._group), len(self._ranks)
+        roll = distributed_c10d.PrefixStore("roll call", store)
+        self._roll_call = RollCall(roll, self.rank, self.size, timeout)
+
+    def start_sum(self, flat: Tensor) -> Pending:
+        with self.naming():
+            work = dist.all_reduce(flat, group=self._group, async_op=True)
+        return _Work(self, [(work, None)])
+
+    def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
+        """Let NCCL connect all ranks first: those without neighbours would never come to it."""
+        if self.waits_on_device and flat.is_cuda and flat.device not in self._connected:
+            self._connected.add(flat.device)
+            with self.naming():
+                dist.all_reduce(flat.new_zeros(1), group=self._group)
+        return super().start_exchange(flat, mixing, out)
+
+    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        if self.takes_threads and any(data.is_cuda for _, data in (*sends, *receives)):
+            return self._through_host(sends, receives)
+        operations = [self._message(dist.irecv, *message) for message in receives]
+        operations += [self._message(dist.isend, *message) for message in sends]
+        if not operations:
+            return _Work(self, [])
+        peers: list[int | None] = [peer for peer, _ in (*receives, *sends)]
+        with self.naming(peers[0]):
+            works = dist.batch_isend_irecv(operations)
+        if len(works) != len(peers):  # NCCL coalesces them into one
+            peers = [None] * len(works)
+        return _Work(self, list(zip(works, peers, strict=True)))
+
+    def _through_host(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        """Send from GPU to GPU by gloo, which does not read their memory."""
+        rooms = [(peer, torch.empty_like(place, device="cpu")) for peer, place in receives]
+        pending = self.post([(peer, data.cpu()) for peer, data in sends], rooms)
+
+        def land() -> None:
+            for (_, place), (_, room) in zip(receives, rooms, strict=True):
+                place.copy_(room)
+
+        return Then(pending, land)
+
+    def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        with self.naming():
+            dist.broadcast(flat.view(torch.uint8), self._ranks[source], group=self._group)
+
+    def gather(self, values: Tensor) -> Tensor:
+        own = values.detach().cpu().contiguous()
+        rows = own.new_empty((self.size, *own.shape))
+        with self.naming(), self.waiting():
+            dist.all_gather(list(rows), own, group=self._group)
+        return rows
+
+    def _message(self, operation: Callable[..., Any], peer: int, data: Tensor) -> dist.P2POp:
+        return dist.P2POp(operation, data, self._ranks[peer], self._group)
+
+    @contextmanager
+    def naming(self, peer: int | None = None) -> Iterator[None]:
+        """Turn an engine's error into a ``PeerError`` that names who did not answer."""
+        if self._group is not None and self._group not in distributed_c10d._world.pg_map:
+            raise RuntimeError(
+                "torch.distributed was shut down: destroy_process_group() was called after this "
+                "transport was made; finish training before it, or make a new optimizer after the "
+                "next init_process_group()"
+            )
+        try:
+            if self._group is None:
+                raise RuntimeError("the group was closed after an earlier failure")
+            yield
+        except RuntimeError as error:
+            if isinstance(error, (PeerError, RankMismatchError)):
+                raise
+            self.abandon()
+            raise failure(self, peer, self._roll_call, error) from error
+
+    def give_up(self, reason: str) -> NoReturn:
+        """Raise, after closing the group: ranks that wait for this one hear of it at once."""
+        self._roll_call.leave(reason)
+        self.abandon()
+        super().give_up(reason)
+
+    def close_at_exit(self) -> None:
+        """Close the group where this process made it and closing waits for no other rank."""
+        idle = not any(work.works for work in self.started)
+        if idle and self._finalizer.alive and os.getpid() == self._pid:
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Close the transport's own group, so that ranks that wait for this one stop waiting."""
+        for work in self.started:
+            work.works.clear()  # each one keeps the group's connections open
+        self._finalizer.detach()
+        group, self._group = self._group, None  # the last reference keeps connections open
+        if group is not None:
+            with suppress(Exception):
+                process_groups.abort(group)
+
+
+class _Work:
+    """Started works with the peer that each one waits for."""
+
+    def __init__(self, transport: TorchTransport, works: Sequence[tuple[Any, int | None]]) -> None:
+        self._transport, self.works = transport, deque(works)
+        transport.started.add(self)
+
+    def wait(self) -> None:
+        with self._transport.naming():
+            pass  # it was closed since
+        while self.works:
+            with self._transport.naming(self.works[0][1]), self._transport.waiting():
+                self.works[0][0].wait()  # in no variable: see abandon()
+            self.works.popleft()
+
+
+def _check(group: dist.ProcessGroup | None) -> None:
+    if not dist.is_initialized():
+        raise RuntimeError(
+            "TorchTransport needs torch.distributed, which is not initialised; call "
+            "torch.distributed.init_process_group('gloo') (or 'nccl') first"
+        )
+    if dist.get_rank(group) < 0:
+        raise ValueError(
+            f"rank {dist.get_rank()} is not in the process group given; make the transport only on "
+            "the group's ranks, or pass the group that this rank belongs to"
+        )

@@ -1,0 +1,32 @@
+"""Jobs whose machines come and go: what runs where ``CONSENSUS_OPT_STORE`` is set (contract C16).
+
+Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the top down:
+
+- ``rounds``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
+- ``machine``: what a machine must be, and must have in common with the others.
+- ``handover``: sends the state of training to newcomers.
+- ``job``: the vote that ends each collective call, and the meeting after a failure.
+- ``transport``: process groups over the members, which another thread can close.
+- ``membership``: the thread that sends heartbeats and reads those of the others.
+- ``roster``: the rules that decide who is a member, as pure functions.
+- ``store``: the keys in torch's ``TCPStore``.
+- ``waiter``: makes torch's blocking calls interruptible.
+"""
+
+from __future__ import annotations
+
+import os
+
+from consensus_opt.elastic.store import STORE
+from consensus_opt.methods import Method
+from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.rounds import Rounds
+
+
+def find_rounds(inventory: Inventory, method: Method) -> Rounds:
+    """Return the rounds of an elastic job where the environment names a store, else plain ones."""
+    if not (address := os.environ.get(STORE)):
+        return Rounds(inventory, method)
+    from consensus_opt.elastic.rounds import ElasticRounds
+
+    return ElasticRounds(inventory, method, address)

@@ -1,0 +1,144 @@
+"""Sends the state of training to newcomers: JSON and the bytes of tensors, never a pickle."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from consensus_opt.errors import RankMismatchError
+from consensus_opt.rounds.parameters import Inventory, Named
+from consensus_opt.transports.tensors import can_be_averaged, overwrite
+from consensus_opt.transports.transport import Transport
+
+_CONTAINERS = {kind.__name__: kind for kind in (Counter, dict, list, tuple, set, bytes)}
+_DTYPES = {str(each): each for each in vars(torch).values() if isinstance(each, torch.dtype)}
+
+
+class Optimizer(Protocol):
+    """What an elastic job needs of a ``ConsensusOptimizer``."""
+
+    workers: Any
+    param_groups: list[dict[str, Any]]
+
+    @property
+    def inner(self) -> torch.optim.Optimizer: ...
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None: ...
+
+    def averaged(self) -> AbstractContextManager[None]: ...
+
+    def train(self) -> None: ...
+
+
+def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
+    """Return what a newcomer needs, without copying a tensor."""
+    tensors = _tensors(optimizer.workers.inventory)
+    names = {id(tensor): name for name, tensor in tensors.items()}
+    return {
+        "tensors": tensors,
+        "trainable": {name for name, tensor in tensors.items() if tensor.requires_grad},
+        "groups": [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups],
+        "order": dict(optimizer.workers.order),
+        "optimizer": optimizer.state_dict(),
+        "stateful": [each.state_dict() for each in stateful],
+    }
+
+
+@torch.no_grad()
+def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -> None:
+    """Go on from what :func:`state_of` returned on another machine."""
+    tensors = _tensors(optimizer.workers.inventory)
+    for names in state["groups"][len(optimizer.param_groups) :]:
+        if unknown := [name for name in names if name not in tensors]:
+            raise RankMismatchError(
+                f"the running job has added the parameters {unknown}, which this machine's model "
+                "lacks; build the whole model before the loop, and give it as model="
+            )
+        optimizer.inner.add_param_group({"params": [tensors[name] for name in names]})
+    for each, own in zip(stateful, state["stateful"], strict=True):
+        each.load_state_dict(own)
+    optimizer.load_state_dict(state["optimizer"])
+    for name, tensor in tensors.items():
+        values = state["tensors"].get(name)
+        if values is not None and values.shape == tensor.shape:  # other buffers are caches
+            overwrite(tensor, values)
+            tensor.requires_grad_(name in state["trainable"])
+    optimizer.train()  # a schedule-free optimizer was sent in its other mode
+
+
+def _tensors(inventory: Inventory) -> Named:
+    found = inventory.shared() | inventory.untrained() | inventory.buffers()
+    return {name: tensor for name, tensor in found.items() if can_be_averaged(tensor)}
+
+
+def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
+    """Return worker 0's state, on the CPU, where it is wanted; a collective call.
+
+    A state that cannot be sent arrives as ``{"error": why}``, and ends no machine that trains.
+    """
+    tensors: list[Tensor] = []
+    try:
+        text = json.dumps(encode(state, tensors) if transport.rank == 0 else None).encode()
+    except TypeError as error:
+        text = json.dumps(encode({"error": str(error)}, [])).encode()
+    length = torch.tensor([len(text)], device="cpu")
+    transport.broadcast(length)
+    outline = bytearray(text.ljust(int(length)))
+    transport.broadcast(torch.frombuffer(outline, dtype=torch.uint8))
+    sent = iter(tensors)
+
+    def transfer(dtype: str, shape: list[int]) -> Tensor:
+        values = torch.empty(shape, dtype=_DTYPES[dtype], device="cpu")
+        if transport.rank == 0:
+            values.copy_(next(sent))
+        if values.numel():
+            transport.broadcast(values.view(-1))
+        return values if is_wanted else values.new_empty(0)
+
+    return decode(json.loads(outline), transfer)
+
+
+def encode(value: Any, tensors: list[Tensor]) -> Any:
+    """Return the outline of a value for JSON, and append its tensors to the list."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value
+    if isinstance(value, np.ndarray):
+        return ["array", encode(torch.from_numpy(value.copy()), tensors)]
+    if isinstance(value, Tensor):
+        tensors.append(value.detach().to_dense())
+        return ["sparse" if value.is_sparse else "tensor", [str(value.dtype), list(value.shape)]]
+    for name, kind in _CONTAINERS.items():
+        if isinstance(value, kind):
+            items: Any = value.items() if isinstance(value, dict) else value
+            return [name, [encode(each, tensors) for each in items]]
+    raise TypeError(
+        f"a state_dict() holds a {type(value).__name__}, which cannot be sent to a machine that "
+        "joins; take an optimizer, and give steps() objects, whose state is tensors, arrays, "
+        "numbers, strings, and lists and dicts of them"
+    )
+
+
+def decode(outline: Any, next_tensor: Callable[[str, list[int]], Tensor]) -> Any:
+    """Return the value of an outline, asking for its tensors in the order of :func:`encode`."""
+    if not isinstance(outline, list):
+        return outline
+    name, content = outline
+    if name in ("tensor", "sparse"):
+        tensor = next_tensor(*content)
+        return tensor.to_sparse(1) if name == "sparse" else tensor
+    if name == "array":
+        return decode(content, next_tensor).numpy()
+    kind: Any = _CONTAINERS[name]
+    items = [decode(each, next_tensor) for each in content]
+    return kind(dict(items) if issubclass(kind, dict) else items)

@@ -1,0 +1,251 @@
+"""A collective call counts on all members or on none: the vote, and the meeting after a failure.
+
+A member votes when it has the result of a call. Whoever receives all votes *commits*. Whoever does
+not asks for a new roster, and so does every other member at its next call. The roster says whether
+anybody has committed: then all have the result, and keep it. Otherwise all undo the call.
+
+The first rank of a machine votes and asks for all its ranks, so that they never part ways.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+
+from consensus_opt.elastic.membership import LOG, Membership
+from consensus_opt.elastic.roster import Progress, Record, Roster, Wish, read_roster
+from consensus_opt.elastic.store import Address
+from consensus_opt.elastic.transport import MemberTransport
+from consensus_opt.elastic.waiter import Interrupted
+from consensus_opt.errors import PeerError, RankMismatchError
+from consensus_opt.rounds.handshake import fingerprint
+from consensus_opt.transports.hierarchical import HierarchicalTransport
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.transport import SoloTransport, Transport
+
+_ATTEMPTS = 5
+"""Failures in a row among the same living machines, after which the network is to blame."""
+_SAVE = "This machine's state is whole: catch PeerError, and checkpoint.save() writes it"
+
+
+class Job:
+    """This machine's part in an elastic job; it is outside until ``meet("join")``.
+
+    Args:
+        address: Of the store.
+        local: Reaches the ranks of this machine, whatever happens to other machines.
+        timeout: Seconds to wait for the store, or for a member that is alive.
+
+    Attributes:
+        roster: The members; None while this machine is outside.
+        transport: Reaches the members, or this machine alone while it is outside.
+        error: Why this machine is outside for good; callers raise it when their state is whole.
+    """
+
+    def __init__(self, address: Address, local: Transport, timeout: float) -> None:
+        self.address, self.local, self._timeout = address, local, timeout
+        solo = SoloTransport()
+        self._alone = HierarchicalTransport(local, solo) if local.size > 1 else solo
+        self.transport: Transport = self._alone
+        self.roster: Roster | None = None
+        self.error: Exception | None = None
+        self.name = self._share(f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(2)}")
+        self._levels: list[MemberTransport] = []
+        self._run, self._failures, self._hopeful = "", 0, 0.0
+
+    def open(self, description: dict[str, str], clock: int, device: torch.device) -> None:
+        """Begin to send heartbeats."""
+        record = Record(fingerprint(json.dumps(description, sort_keys=True)), clock)
+        name, self._device = None if self.local.rank else self.name, device
+        self.membership = Membership(self.address, name, record, description, self._timeout)
+        atexit.register(self._leave, os.getpid())
+
+    @property
+    def progress(self) -> Progress:
+        """How far this member is."""
+        return self.membership.record.progress
+
+    def note(self, **fields: Any) -> None:
+        """Change fields of the progress."""
+        self.membership.say(progress=self.progress._replace(**fields))
+
+    # ------------------------------------------------------------------ a collective call
+
+    def attempt(self, call: Callable[[], object]) -> bool:
+        """Run a collective call; tell whether it has completed on all ranks of this machine."""
+        try:
+            call()
+        except Interrupted:
+            return self.is_complete(False)
+        return self.is_complete(True)
+
+    def is_complete(self, here: bool) -> bool:
+        """Compare among the ranks of this machine whether a call has completed."""
+        if not here:
+            _abandon(self._levels)  # the other ranks may still wait for this one
+        return here if self.local.size == 1 else bool(gather_numbers(self.local, [here]).all())
+
+    def commit(self, is_complete: bool) -> bool:
+        """Tell whether the attempted call counts; every member gets the same answer."""
+        commits = self.progress.commits + 1
+        has_newcomers = self._share(self._vote() if is_complete and not self.local.rank else None)
+        if has_newcomers is not None:
+            self.membership.say(progress=Progress(commits, has_newcomers))
+            self._failures = 0
+            return True
+        _abandon(self._levels)
+        self.meet("repair")
+        return self.roster is not None and self.progress.commits == commits
+
+    def _vote(self) -> bool | None:
+        """Return whether a member has seen a newcomer; None unless all votes arrive."""
+        view = self.membership.view
+        if self.membership.is_confirmed():
+            with suppress(Interrupted):
+                own = bool(view and view.asking("join"))
+                return bool(gather_numbers(self._levels[-1], [own]).any())
+        return None
+
+    def _share(self, value: Any) -> Any:
+        """Return the value of this machine's first rank."""
+        if self.local.size == 1:
+            return value
+        return json.loads(gather_texts(self.local, json.dumps(value))[0])
+
+    # ------------------------------------------------------------------ a meeting
+
+    def meet(self, wish: Wish) -> Roster | None:
+        """Wait for the next roster, and connect its members; or go outside."""
+        self.membership.ask(wish)
+        self._hopeful = time.monotonic()
+        while not (answer := self._share(None if self.local.rank else self._answer())):
+            pass
+        for level in self._levels:
+            level.close()
+        (kind, content), before = answer, self.roster
+        self.roster, self.transport = None, self._alone
+        if kind == "roster" and (roster := read_roster(content)):
+            self._log_changes(before, roster)
+            self._connect(roster)
+        elif kind == "left out":
+            self._log("the others have gone on without this machine")
+        else:
+            self.give_up((RankMismatchError if kind == "mismatch" else PeerError)(content))
+        return self.roster
+
+    def give_up(self, error: Exception) -> None:
+        """Go outside for good, and tell the others."""
+        self.roster, self.transport, self.error = None, self._alone, error
+        self._leave(os.getpid())
+
+    def _answer(self) -> tuple[str, Any] | None:
+        """Wait for one heartbeat; return the kind of answer and its content, if there is one."""
+        membership, where = self.membership, f"the job at {self.address}"
+        membership.changed.wait(0.5)
+        membership.changed.clear()
+        if view := membership.view:
+            roster = view.roster
+            if self._run not in ("", roster.run):
+                return "error", f"another job has taken the store at {self.address}. {_SAVE}"
+            if roster.fingerprint != membership.record.fingerprint:
+                return "mismatch", _mismatch(where, membership.description, membership.expected)
+            is_listed = roster.members.get(self.name) == membership.record.ticket
+            if is_listed or (self.roster and self.roster.key != roster.key):
+                answer = ("roster", roster) if is_listed else ("left out", None)
+                return self._count_failure(view.records.keys() - view.silent) or answer
+            if not self.roster and view.has_ended():
+                return "error", f"{where} has ended; for a new job start consensus-opt store again"
+            if view.holders():
+                self._hopeful = time.monotonic()
+        is_late = time.monotonic() - self._hopeful > self._timeout
+        return (
+            ("error", f"{self._stalled()}, or give a longer timeout=. {_SAVE}") if is_late else None
+        )
+
+    def _count_failure(self, living: set[str]) -> tuple[str, str] | None:
+        """Give up where calls fail again and again, although all members reach the store."""
+        if self.roster and self.membership.record.wish == "repair":
+            self._failures = self._failures + 1 if living >= self.roster.members.keys() else 0
+        if self._failures < _ATTEMPTS:
+            return None
+        return "error", (
+            f"the machines reach the store at {self.address} and not each other "
+            f"({self._levels[-1].failure}); give all the same address of the store, open the "
+            f"firewall between them, or name their network in GLOO_SOCKET_IFNAME. {_SAVE}"
+        )
+
+    def _stalled(self) -> str:
+        store = f"the store at {self.address} within {self._timeout:g} s"
+        if not self.membership.has_store:
+            return f"there was no answer from {store}; start consensus-opt store {self.address}"
+        if self.membership.view or self._run:
+            return (
+                f"too few machines that have the job's state came to {store}; start the store and "
+                "all machines again from the last checkpoint"
+            )
+        return (
+            f"fewer than {self.membership.settings.machines} machines came to {store}; start more"
+        )
+
+    def _connect(self, roster: Roster) -> None:
+        """Make the transport of a roster. If that fails, the next call fails and repairs it."""
+        rank, local = list(roster.members).index(self.name), self.local
+        across = MemberTransport(rank, len(roster.members), self._timeout)
+        levels = {f"across {local.rank}": across}
+        if local.size > 1:
+            inside = MemberTransport(local.rank, local.size, self._timeout)
+            levels = {f"inside {rank}": inside} | levels
+        self.roster, self._run, self.transport = roster, roster.run, across
+        self._levels = list(levels.values())
+        self.membership.watch(roster, partial(_abandon, self._levels))
+        try:
+            for name, level in levels.items():
+                level.connect(self.address, f"{roster.key}/{name}", self._device)
+            if local.size > 1:
+                self.transport = HierarchicalTransport(*self._levels)
+        except Interrupted:
+            _abandon(self._levels)
+
+    def _log_changes(self, before: Roster | None, roster: Roster) -> None:
+        now = f"machines now: {len(roster.members)}"
+        if before is None:
+            self._log(f"this machine joins as {self.name}; {now}")
+            return
+        for name in before.members.keys() - roster.members.keys():
+            self._log(f"{name} left; {now}")
+        for name in roster.joining or ():
+            self._log(f"{name} joins; {now}")
+
+    def _log(self, text: str) -> None:
+        if self.local.rank == 0:
+            LOG.warning("consensus-opt: %s", text)
+
+    def _leave(self, pid: int) -> None:
+        if os.getpid() == pid:
+            self.membership.leave()
+            for level in self._levels:
+                level.close()
+
+
+def _abandon(levels: list[MemberTransport]) -> None:
+    for level in levels:
+        level.abandon()
+
+
+def _mismatch(where: str, own: dict[str, str], expected: dict[str, str]) -> str:
+    name = next(name for name in expected | own if own.get(name) != expected.get(name))
+    return (
+        f"this machine does not belong to {where}: it has '{name}: {own.get(name)}' instead of "
+        f"'{name}: {expected.get(name)}'; start the same script with the same arguments on all "
+        "machines, and give each job a store of its own"
+    )

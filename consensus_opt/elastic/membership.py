@@ -1,0 +1,179 @@
+"""The thread that talks to the store: it sends heartbeats, proposes rosters, and raises the alarm.
+
+Training itself never waits for the store while all is well. No clocks are compared: a machine is
+silent when *this* one has seen the same heartbeat for long enough.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from consensus_opt.elastic import roster as rules
+from consensus_opt.elastic.roster import Record, Roster, View, Wish
+from consensus_opt.elastic.store import Address, Client, Settings
+from consensus_opt.elastic.waiter import Interrupted, Waiter
+
+LOG = logging.getLogger("consensus_opt.elastic")
+_BEATS = 10
+"""Heartbeats in the time after which a machine counts as dead, at least."""
+_CALM = 0.5
+"""Seconds between heartbeats at most: they also tell who joins and who has left."""
+_HURRIED = 0.03
+"""Seconds between heartbeats of a machine that waits for a roster."""
+
+
+class Membership:
+    """What one process knows of the job's machines.
+
+    Args:
+        address: Of the store.
+        name: Of this machine; None for its further ranks, which only read.
+        record: The first one of this machine.
+        description: What all members must have in common.
+        timeout: Seconds for which a meeting waits for a member that is alive.
+
+    Attributes:
+        view: What the store held at the last heartbeat; None without a store or a roster.
+        expected: The description of the job in the store.
+        changed: Set after each heartbeat.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        name: str | None,
+        record: Record,
+        description: dict[str, str],
+        timeout: float,
+    ) -> None:
+        self.address, self.name, self.record, self._timeout = address, name, record, timeout
+        self.expected = self.description = description
+        self.settings, self.has_store = Settings(), True
+        self.view: View | None = None
+        self._backup: Roster | None = None
+        self._watched: tuple[Roster, Callable[[], None]] | None = None
+        self._ages: dict[str, tuple[int, float]] = {}  # the last beat, and seconds since it came
+        self._is_asking, self._asked = False, 0.0  # and for how many seconds
+        self._beats, self._heard, self._confirmed = 0, 0.0, 0.0
+        self.changed, self._wake = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._run, name="consensus-opt store", daemon=True)
+        self._thread.start()
+
+    def say(self, **fields: Any) -> None:
+        """Change what the next heartbeats say."""
+        self.record = self.record._replace(**fields)
+
+    def ask(self, wish: Wish) -> None:
+        """Ask for a new roster."""
+        self.say(wish=wish, ticket=self.record.ticket + 1)
+        self._is_asking, self._asked = True, 0.0
+        self._wake.set()
+
+    def watch(self, roster: Roster, alarm: Callable[[], None]) -> None:
+        """Adopt a roster; ``alarm`` is called when a call among its members cannot complete."""
+        self.say(key=roster.key, progress=roster.progress._replace(in_flight=0))
+        self._confirmed = time.monotonic()
+        self._watched, self._backup, self._is_asking = (roster, alarm), roster, False
+
+    def is_confirmed(self) -> bool:
+        """Tell whether the store has shown the adopted roster lately."""
+        return time.monotonic() - self._confirmed < self.settings.silence
+
+    def leave(self) -> None:
+        """Send a last heartbeat, so that nobody waits for this machine."""
+        self.say(has_left=True)
+        self._wake.set()
+        self._thread.join(2 * self.settings.silence)
+
+    def _run(self) -> None:
+        while not self.record.has_left:
+            waiter = Waiter()
+            try:
+                self._stay_connected(waiter)
+            except Interrupted as error:
+                if self.has_store and self.name and not self.record.has_left:
+                    LOG.warning(
+                        "consensus-opt: waiting for the store at %s (%s)", self.address, error
+                    )
+                self.view, self.has_store = None, False
+                if self._watched and not self.is_confirmed():
+                    self._watched[1]()
+                time.sleep(self._pause())
+            waiter.close("the machine has left")
+            waiter.thread.join(_HURRIED)
+
+    def _stay_connected(self, waiter: Waiter) -> None:
+        def run(call: Callable[..., Any], *arguments: Any) -> Any:
+            return waiter.run(partial(call, *arguments), self.settings.silence)
+
+        # torch looks up the name of the store's address, which takes long without a name server.
+        connect = partial(Client, self.address, self.settings.silence)
+        client = waiter.run(connect, self.settings.silence + 30)
+        run(client.write, f"description/{self.record.fingerprint}", self.description)
+        self._ages, self.has_store = {}, True
+        while True:
+            self._wake.clear()
+            record, watched, begun = self.record, self._watched, time.monotonic()
+            self.settings, roster, records = run(self._beat, client, record)
+            if record.has_left:
+                return
+            silent = self._silent(records)
+            if roster and roster.fingerprint != record.fingerprint:
+                (self.expected,) = run(client.read, f"description/{roster.fingerprint}")
+            self._note(View(roster, records, silent) if roster else None, watched, begun)
+            if self.name:
+                run(client.update_names, self.name, silent - {*(roster.members if roster else ())})
+                if proposal := self._propose({n: r for n, r in records.items() if n not in silent}):
+                    run(client.replace, "roster", roster, proposal)
+                    continue
+            self._wake.wait(_HURRIED if self._is_asking else self._pause())
+
+    def _pause(self) -> float:
+        return min(self.settings.silence / _BEATS, _CALM)
+
+    def _beat(self, client: Client, record: Record) -> tuple[Any, ...]:
+        if self.name:
+            self._beats += 1
+            backup = None if self.view else self._backup
+            client.write(f"record/{self.name}", record._replace(beat=self._beats, backup=backup))
+        return client.read_all()
+
+    def _silent(self, records: dict[str, Record]) -> set[str]:
+        """Age the heartbeats, but not by time in which this process or the store stood still."""
+        now, silence, ages = time.monotonic(), self.settings.silence, {}
+        passed, self._heard = min(now - self._heard, 2 * silence / _BEATS), now
+        for name, record in records.items():
+            beat, age = self._ages.get(name, (None, 0.0))
+            ages[name] = record.beat, age + passed if beat == record.beat else 0.0
+        self._ages = ages
+        self._asked += passed
+        return {name for name, (_, age) in ages.items() if age > silence or records[name].has_left}
+
+    def _note(
+        self, view: View | None, watched: tuple[Roster, Callable[[], None]] | None, begun: float
+    ) -> None:
+        """Publish a view, and judge by it the roster that was adopted before it was read."""
+        if view and self._backup and view.roster.run == self._backup.run:
+            self._backup = view.roster
+        if watched:
+            roster, alarm = watched
+            if view and view.roster.key == roster.key and view.is_intact():
+                self._confirmed = begun
+            elif view or not self.is_confirmed():
+                alarm()
+        self.view = view
+        self.changed.set()
+
+    def _propose(self, living: dict[str, Record]) -> Roster | None:
+        if self.view:
+            is_asking = self.name in self.view.asking("admit", "repair")
+            has_waited = self._asked > self._timeout
+            return rules.following(self.view, has_waited) if is_asking else None
+        if self._backup:
+            return rules.restored(living, self.settings.is_settled)
+        return rules.first(living, self.settings.machines) if self.settings.is_settled else None

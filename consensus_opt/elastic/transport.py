@@ -1,0 +1,205 @@
+"""Process groups over the members of one roster: gloo, and beside it NCCL for tensors on a GPU.
+
+They are made without torch's default group, which spans one machine. The host waits for each
+operation, so that a vote after it tells the truth, and any thread can interrupt that wait.
+The part for NCCL has not run on a GPU yet; ``make gpu`` checks it.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from consensus_opt.backends import process_groups
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.elastic import store
+from consensus_opt.elastic.waiter import Interrupted, Waiter
+from consensus_opt.transports.point_to_point import Message
+from consensus_opt.transports.transport import Done, Pending, Then
+
+_DIST: Any = dist
+_CONNECTING = 60.0
+"""Seconds in which members that are all alive have to reach each other."""
+_SOON = timedelta(seconds=0.1)
+"""Most operations end within this time, and are spared the way through another thread."""
+_CLOSING = 0.5
+"""Seconds after which an operation of a closed group has ended, or waits for a lost message."""
+
+
+class MemberTransport(BackendTransport):
+    """A transport whose failures raise ``Interrupted``; it is of no use after the first one."""
+
+    takes_threads = True
+
+    def __init__(self, rank: int, size: int, timeout: float) -> None:
+        super().__init__(timeout, self.bucket_bytes)
+        self.rank, self.size, self._waiter = rank, size, Waiter()
+        # No other variable holds these: whoever frees a group waits for its operations.
+        self._groups: dict[str, Any] = {}
+        self._works: dict[object, list[Any]] = {}
+        self._using, self._closing = threading.Lock(), threading.Lock()
+        self._is_disconnected = threading.Event()
+        self._closer = threading.Thread(target=self._close, name="consensus-opt close", daemon=True)
+
+    @property
+    def failure(self) -> str:
+        """Why the transport was closed; empty while it is open."""
+        return self._waiter.reason
+
+    def connect(self, address: store.Address, prefix: str, device: torch.device) -> None:
+        """Make the groups, whose members meet under this prefix in the store; collective."""
+        if self.size > 1:
+            connect = partial(self._connect, address, prefix, device)
+            self._waiter.run(connect, min(self.timeout, _CONNECTING))
+
+    def _connect(self, address: store.Address, prefix: str, device: torch.device) -> None:
+        client, host = store.connect(address, min(self.timeout, _CONNECTING))
+        place = _DIST.PrefixStore(prefix, client), self.rank, self.size
+        self._groups["cpu"] = _gloo(place, timedelta(seconds=self.timeout), host)
+        if device.type == "cuda" and not self.failure:
+            torch.cuda.set_device(device)
+            self._groups["cuda"] = _nccl(place, timedelta(seconds=2 * self.timeout))
+            _wait(self._groups["cuda"].allreduce([torch.zeros(1, device=device)]), on_gpu=True)
+
+    def _needs_host(self, tensor: Tensor) -> bool:
+        return self.size > 1 and not tensor.is_cpu and tensor.device.type not in self._groups
+
+    def start_sum(self, flat: Tensor) -> Pending:
+        if self._needs_host(flat):
+            return Then(self.start_sum(host := flat.cpu()), partial(_copy, [flat], [host]))
+        return self._start(flat, lambda group: [group.allreduce([flat])])
+
+    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        if not sends and not receives:
+            return Done()
+        _, like = (sends or receives)[0]
+        if self._needs_host(like):
+            rooms = [(peer, torch.empty_like(data, device="cpu")) for peer, data in receives]
+            pending = self.post([(peer, data.cpu()) for peer, data in sends], rooms)
+            return Then(pending, partial(_copy, [t for _, t in receives], [t for _, t in rooms]))
+
+        def start(group: Any) -> list[Any]:
+            if like.is_cuda:  # one after the other, NCCL's messages would wait for each other
+                group._start_coalescing(like.device)
+            works = [group.recv([data], peer, 0) for peer, data in receives]
+            works += [group.send([data], peer, 0) for peer, data in sends]
+            return [group._end_coalescing(like.device)] if like.is_cuda else works
+
+        return self._start(like, start, is_collective=False)
+
+    def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        sent = flat.cpu() if self._needs_host(flat) else flat
+        self._start(sent, lambda group: [group.broadcast(sent.view(torch.uint8), source)]).wait()
+        if sent is not flat:
+            flat.copy_(sent)
+
+    def gather(self, values: Tensor) -> Tensor:
+        own = values.detach().cpu().contiguous()
+        with torch.inference_mode(False):  # gloo's thread writes to it
+            rows = torch.stack([own] * self.size)
+        self._start(own, lambda group: [group.allgather([list(rows)], [own])]).wait()
+        return rows
+
+    def _start(
+        self, like: Tensor, start: Callable[[Any], list[Any]], is_collective: bool = True
+    ) -> Pending:
+        key = object()
+        with self._using:
+            try:
+                if self.size > 1 and not self.failure:
+                    self._works[key] = start(self._groups[like.device.type])
+            except RuntimeError as error:
+                self._waiter.close(str(error).splitlines()[0])
+        if self.failure:
+            raise Interrupted(self.failure)
+        finish = partial(self._finish, key, like.is_cuda, is_collective)
+        return Then(Done(), finish) if self.size > 1 else Done()
+
+    def _finish(self, key: object, on_gpu: bool, is_collective: bool) -> None:
+        def wait() -> None:
+            for work in self._works[key]:
+                _wait(work, on_gpu)
+            del self._works[key]
+
+        with self.waiting():
+            if is_collective and not on_gpu:  # only these survive a wait that times out
+                with suppress(RuntimeError, KeyError):
+                    self._works[key][0].wait(_SOON)
+                    del self._works[key]
+                    return
+            self._waiter.run(wait, self.timeout)
+
+    def abandon(self) -> None:
+        """Interrupt this rank's wait and close its connections; from any thread, at once."""
+        self._waiter.close("a member or the store does not answer")
+        with self._closing:
+            if self._closer.ident is None:
+                self._closer.start()
+
+    def close(self) -> None:
+        """Abandon the transport, and wait until it writes to no tensor any more."""
+        self.abandon()
+        self._is_disconnected.wait(self.timeout)  # however busy the host is
+        self._closer.join(self.timeout if "cuda" in self._groups else _CLOSING)
+        self._scratch.clear()
+
+    def _close(self) -> None:
+        if "cuda" in self._groups:
+            with suppress(RuntimeError):
+                self._groups["cuda"].abort()
+        with self._using:
+            self._groups.pop("cuda", None)
+            if "cpu" in self._groups:
+                process_groups.disconnect(self._groups["cpu"])
+        self._is_disconnected.set()
+        self._waiter.thread.join()
+        self._groups.clear()
+        self._works.clear()
+
+
+def _copy(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
+def _wait(work: Any, on_gpu: bool) -> None:
+    while on_gpu and not work.is_completed():  # NCCL's wait() holds up a stream, and not the host
+        time.sleep(1e-4)
+    work.wait()
+
+
+def _gloo(place: tuple[Any, int, int], timeout: timedelta, host: str) -> Any:
+    """Make a group that listens where the store is reached, unless the user names an interface."""
+    if os.environ.get("GLOO_SOCKET_IFNAME"):
+        return _DIST.ProcessGroupGloo(*place, timeout)
+    options = _DIST.ProcessGroupGloo._Options()
+    options._devices = [_DIST.ProcessGroupGloo.create_device(hostname=host)]
+    options._timeout = timeout
+    return _DIST.ProcessGroupGloo(*place, options)
+
+
+def _nccl(place: tuple[Any, int, int], timeout: timedelta) -> Any:
+    """Make a group that can be aborted while it connects, and whose errors spare the process."""
+    options = _DIST.ProcessGroupNCCL.Options()
+    options.config.blocking, options._timeout = 0, timeout
+    handling = "TORCH_NCCL_ASYNC_ERROR_HANDLING"  # a group reads it when it is made
+    usual, os.environ[handling] = os.environ.get(handling), "0"
+    try:
+        backend = _DIST.ProcessGroupNCCL(_DIST.PrefixStore("nccl", place[0]), *place[1:], options)
+    finally:
+        del os.environ[handling]
+        os.environ.update({} if usual is None else {handling: usual})
+    group, kind = _DIST.ProcessGroup(*place), _DIST.ProcessGroup.BackendType.NCCL
+    group._register_backend(torch.device("cuda"), kind, backend)
+    group._set_default_backend(kind)
+    return group

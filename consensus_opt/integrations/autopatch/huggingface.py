@@ -1,0 +1,72 @@
+"""Makes Hugging Face's own Trainer and Accelerator follow the ``"consensus"`` block of DeepSpeed.
+
+``deepspeed.initialize`` reads the block by itself, but the frameworks would then evaluate and
+export one worker's model. So the one function with which each sets DeepSpeed up is wrapped: where
+the configuration has the block, the object gains the methods of our class.
+"""
+
+from __future__ import annotations
+
+import functools
+import warnings
+from typing import Any
+
+from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
+from consensus_opt.patching import after_import
+
+
+def _wrap_accelerator(module: Any) -> None:
+    original = getattr(getattr(module, "Accelerator", None), "_prepare_deepspeed", None)
+    if original is None:
+        return
+
+    @functools.wraps(original)
+    def prepare(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+        if deepspeed_config(accelerator).get(BLOCK) is not None:
+            from consensus_opt.integrations.accelerate import Accelerator
+
+            if not isinstance(accelerator, Accelerator):
+                Accelerator.adopt(accelerator, None)
+                return accelerator._prepare_deepspeed(*args, **kwargs)
+        return original(accelerator, *args, **kwargs)
+
+    module.Accelerator._prepare_deepspeed = prepare
+    _warn_of_unused_plugins(module.Accelerator)
+
+
+def _warn_of_unused_plugins(accelerator_class: Any) -> None:
+    """Warn where Accelerate drops a plugin with the block, as it does with ``cpu=True``."""
+    construct = accelerator_class.__init__
+
+    @functools.wraps(construct)
+    def checked(accelerator: Any, *args: Any, **kwargs: Any) -> None:
+        construct(accelerator, *args, **kwargs)
+        given = getattr(kwargs.get("deepspeed_plugin"), "deepspeed_config", {})
+        if BLOCK in given and not deepspeed_config(accelerator):
+            warnings.warn(
+                f"Accelerate runs without DeepSpeed ({accelerator.distributed_type.value}), so the "
+                f"{BLOCK!r} block is not read; leave cpu=True out, and start with a launcher",
+                stacklevel=2,
+            )
+
+    accelerator_class.__init__ = checked
+
+
+def _wrap_trainer(module: Any) -> None:
+    original = getattr(module, "deepspeed_init", None)
+    if original is None:
+        return
+
+    @functools.wraps(original)
+    def deepspeed_init(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if deepspeed_config(trainer.accelerator).get(BLOCK) is not None:
+            from consensus_opt.integrations.huggingface import adopt
+
+            adopt(trainer)
+        return original(trainer, *args, **kwargs)
+
+    module.deepspeed_init = deepspeed_init
+
+
+after_import("accelerate.accelerator", _wrap_accelerator)
+after_import("transformers.trainer", _wrap_trainer)

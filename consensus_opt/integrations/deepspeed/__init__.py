@@ -1,0 +1,199 @@
+"""DeepSpeed: ``initialize`` that reads a ``"consensus"`` block from the same configuration.
+
+Each worker is a replica on one or several ranks: an ``mpu`` tells DeepSpeed that the data-parallel
+group is these ranks alone, so that their engines train by themselves at every ZeRO stage. Rounds
+happen around them, after each of their steps, and move the fp32 master weights, each rank those
+that it holds; the weights that the model computes with are made from them anew, as the engine does
+after a step. A step that the engine skips (an overflow in fp16) counts too: the other workers do
+not know of it, and are in the round (contract C4).
+
+Every other name is DeepSpeed's own, so that one changed import is enough.
+"""
+
+from __future__ import annotations
+
+import importlib
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from consensus_opt.errors import TIMEOUT
+from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.deepspeed import _config as configuration
+from consensus_opt.integrations.deepspeed import _patches as surface
+from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
+from consensus_opt.integrations.deepspeed._export import mean_weights
+from consensus_opt.integrations.deepspeed._gathered import share_writes
+from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
+from consensus_opt.integrations.deepspeed._replica import Replica
+from consensus_opt.patching import patched
+
+_ATTRIBUTE = "_consensus_opt"
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("_") and not name.startswith("__"):  # a module of this package
+        raise AttributeError(name)
+    return getattr(importlib.import_module("deepspeed"), name)
+
+
+def initialize(
+    args: Any = None,
+    model: nn.Module | None = None,
+    optimizer: Any = None,
+    model_parameters: Any = None,
+    training_data: Any = None,
+    lr_scheduler: Any = None,
+    distributed_port: int = 29500,
+    mpu: Any = None,
+    dist_init_required: bool | None = None,
+    collate_fn: Callable[..., Any] | None = None,
+    config: Any = None,
+    mesh_param: Any = None,
+    config_params: Any = None,
+) -> tuple[Any, Any, Any, Any]:
+    """Make an engine as ``deepspeed.initialize`` does: one of several that average parameters.
+
+    The arguments are those of ``deepspeed.initialize``; the configuration has one block more::
+
+        "consensus": {"method": "streaming", "period": 4}
+
+    ``"method"`` names a recipe, whose arguments are further keys; so are ``"replica_size"``, the
+    number of ranks that hold one model (see ``deepspeed_config.replica_size``), ``"total_steps"``,
+    ``"timeout"``, ``"broadcast"`` and ``"telemetry"`` (the path of a file of JSON lines, which rank
+    0 writes, or a callable). ``"train_batch_size"`` is the batch of all workers, and
+    ``training_data`` is shared out among them. Without ``"gradient_clipping"`` DeepSpeed clips
+    each worker's gradients at norm 1. A collective call.
+
+    After ``import consensus_opt``, DeepSpeed's own ``initialize`` reads the block too. This one
+    also insists on the block, and links each worker's checkpoints from ``save_dir/replica_M``.
+
+    Returns:
+        The engine, its optimizer, data loader and scheduler, as ``deepspeed.initialize`` returns
+        them. What belongs to consensus is in ``consensus_of(engine)``.
+
+    Raises:
+        ImportError: If DeepSpeed is not installed.
+        ValueError: If the arguments or the configuration ask for what cannot work here.
+        RankMismatchError: On every rank, if ranks differ in method or parameters.
+    """
+    return start(dict(locals()), replica_links=True)
+
+
+def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, Any, Any, Any]:
+    """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here."""
+    _import()
+    config = block.read_config(arguments)
+    if block.is_disabled(config):
+        return _plain_engine(arguments, config)
+    if arguments.get("optimizer") is None and block.at(config, "optimizer.type") is None:
+        if block.BLOCK in config:
+            warnings.warn(
+                "there is no optimizer, so this engine can only evaluate, and the 'consensus' "
+                'block is not used; to train, pass optimizer= or write "optimizer": {"type": ...}',
+                stacklevel=3,
+            )
+        return _plain_engine(arguments, config)
+    method, options = block.consensus(config)
+    engine = _worker_engine(_checked(arguments, config), config, options.pop("replica_size", None))
+    sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
+    transport, shards = engine.mpu.transports(sharded, options.pop("timeout", TIMEOUT))
+    dist.barrier()  # or a rank that raises below closes groups to which others still connect
+    consensus = EngineOptimizer(engine, method, transport, shards, **options)
+    setattr(engine, _ATTRIBUTE, consensus)
+    keep_checkpoints(engine, consensus, replica_links)
+    share_writes(engine, consensus)
+    surface.count_steps(engine, consensus)
+    surface.count_whole_job(engine, transport.size)
+    surface.scale_loss(engine)
+    surface.share_data(engine)
+    if arguments.get("training_data") is not None:
+        engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
+    return engine, engine.optimizer, engine.training_dataloader, engine.lr_scheduler
+
+
+def consensus_of(engine: Any) -> EngineOptimizer:
+    """Return the ConsensusOptimizer of an engine that ``initialize`` made.
+
+    ``with consensus_of(engine).averaged():`` evaluates the mean model, at every ZeRO stage.
+
+    Raises:
+        TypeError: If the engine is another one.
+    """
+    found = vars(engine).get(_ATTRIBUTE) if hasattr(engine, "__dict__") else None
+    if not isinstance(found, EngineOptimizer):
+        raise TypeError(
+            f"{type(engine).__name__} has no consensus; pass the engine that "
+            'deepspeed.initialize(...) returned for a configuration with a "consensus" block'
+        )
+    return found
+
+
+def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:
+    """Return the mean of all workers' weights in a checkpoint; ``zero_to_fp32`` gives worker 0's.
+
+    It runs in one process, without an engine, and needs the memory of two models in fp32. Like
+    DeepSpeed's own tools it unpickles the files: use it on checkpoints that you trust.
+
+    Args:
+        checkpoint_dir: What ``engine.save_checkpoint`` was given.
+        tag: Which checkpoint; the latest by default.
+
+    Raises:
+        FileNotFoundError: If there is no such checkpoint, or a worker's files are missing.
+        ValueError: If the model has experts, which ``zero_to_fp32`` cannot put together either.
+    """
+    return mean_weights(Path(checkpoint_dir), tag)
+
+
+def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
+    """Check the arguments, and return them with the optimizer made."""
+    optimizer, parameters = arguments.get("optimizer"), arguments.get("model_parameters")
+    configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
+    if callable(optimizer):  # called by DeepSpeed, its class would be known too late
+        parameters = list(parameters or arguments["model"].parameters())
+        optimizer = optimizer(parameters)
+    configuration.check_optimizer(optimizer, arguments.get("lr_scheduler"), config)
+    return arguments | {"optimizer": optimizer, "model_parameters": parameters}
+
+
+def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int | None) -> Any:
+    """Return an engine that trains on the ranks of this worker alone."""
+    deepspeed, model = _import(), arguments["model"]
+    deepspeed.init_distributed(
+        dist_backend=deepspeed.get_accelerator().communication_backend_name(),
+        **{k: v for k, v in arguments.items() if k in ("distributed_port", "dist_init_required")},
+    )
+    world = dist.get_world_size()
+    size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
+    config = configuration.engine_config(config, world // size, arguments["optimizer"])
+    replica = Replica(size)
+    data_first = bool(config.get("use_data_before_expert_parallelism"))
+    replica.place_experts(configuration.expert_sizes(model), data_first)
+    with replica.in_charge():
+        replica.reshard(model, config)
+        engine = _plain_engine(arguments | {"mpu": replica, "training_data": None}, config)[0]
+    replica.keep(engine, *surface.INSIDE_REPLICA)
+    return engine
+
+
+def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[Any, Any, Any, Any]:
+    """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
+    config = {key: value for key, value in config.items() if key != block.BLOCK}
+    with patched(arguments.get("args"), deepspeed_config=None, deepscale_config=None):
+        return tuple(_import().initialize(**arguments | {"config": config}))
+
+
+def _import() -> Any:
+    try:
+        import deepspeed
+    except ImportError as error:
+        raise ImportError(
+            "consensus_opt.integrations.deepspeed needs DeepSpeed, which is not installed; write "
+            "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'"
+        ) from error
+    return deepspeed

@@ -1,0 +1,194 @@
+"""Saving and loading the checkpoints of DeepSpeed engines that are workers.
+
+Workers differ between rounds, so each engine saves its own files; ``deepspeed_layout`` says where.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import warnings
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from consensus_opt.checkpoint.files import read, write
+from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed._legacy_links import link_worker
+from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
+from consensus_opt.optimizer import KEY
+from consensus_opt.patching import patched
+
+
+def keep_checkpoints(engine: Any, consensus: EngineOptimizer, replica_links: bool = True) -> None:
+    """Make the engine save and load its own worker, with the state of consensus."""
+    checkpoints = _Checkpoints(engine, consensus, replica_links)
+    engine.save_checkpoint, engine.load_checkpoint = checkpoints.save, checkpoints.load
+    if engine.use_node_local_storage() and engine.mpu.get_data_parallel_rank() == 0:
+        engine.save_non_zero_checkpoint = True  # DeepSpeed would save one model for each machine
+
+
+class _Checkpoints:
+    """``save_checkpoint`` and ``load_checkpoint`` of one worker's engine."""
+
+    def __init__(self, engine: Any, consensus: EngineOptimizer, replica_links: bool) -> None:
+        self._engine, self._consensus = engine, consensus
+        self._save, self._load = engine.save_checkpoint, engine.load_checkpoint
+        self._worker, self._rank = consensus.transport.rank, engine.mpu.get_data_parallel_rank()
+        self._links = replica_links and self._rank == 0
+        self._leads_machine = engine.local_rank <= 0 or dist.get_rank() == 0
+
+    def save(
+        self,
+        save_dir: str | Path,
+        tag: Any = None,
+        client_state: dict[str, Any] | None = None,
+        save_latest: bool = True,
+        exclude_frozen_parameters: bool = False,
+    ) -> bool:
+        """Save all workers in ``save_dir/tag``, and then name it in ``latest``; collective."""
+        self._check(save_dir, client_state or {})
+        engine, root = self._engine, Path(save_dir)
+        tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
+        engine._checkpoint_tag_validation(tag)
+        tag = _of_all_ranks(tag)[0]
+        in_background = engine.checkpoint_engine.is_decoupled()  # it writes "latest" itself, later
+        folder = root / tag
+        target = folder if in_background or folder == root else self._unused(folder)
+        own = layout.worker_folder(target, self._worker)
+        own.mkdir(parents=True, exist_ok=True)
+        write(layout.state_file(own, self._rank), self._consensus.state_dict())
+        if self._leads_machine:
+            layout.write_text(target / layout.COUNT, f"{self._consensus.transport.size}\n")
+        own_tag = os.path.relpath(own, root if target == folder else root.resolve())
+        options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
+        with patched(engine, _checkpoint_tag_validation=lambda tag: None):
+            self._save(str(root), own_tag, *options)  # ends with a barrier of all ranks
+        if engine.zero_optimization_stage() in (1, 2) and self._leads_machine and not in_background:
+            layout.add_prefixes(target)
+        if target != folder and self._leads_machine:
+            layout.replace_by_draft(folder)
+        self._publish(root, tag, save_latest and not in_background, not in_background)
+        return True
+
+    def _check(self, save_dir: str | Path, client_state: dict[str, Any]) -> None:
+        self._consensus.mean_model.check_absent("engine.save_checkpoint()")
+        if not save_dir:
+            raise ValueError(f"save_dir is {save_dir!r}; write a folder, such as 'checkpoints'")
+        if KEY in client_state:
+            raise ValueError(
+                f"client_state has the key {KEY!r}, which is reserved for the state of consensus; "
+                "name it otherwise, for example 'my_consensus'"
+            )
+
+    def _unused(self, folder: Path) -> Path:
+        """Return the folder, or its draft if it holds a checkpoint that a kill must not destroy."""
+        if self._leads_machine:
+            layout.clean(folder)
+        used = any(_of_all_ranks(self._leads_machine and layout.holds_checkpoint(folder)))
+        return layout.draft(folder) if used else folder
+
+    def _publish(self, root: Path, tag: str, is_latest: bool, is_complete: bool) -> None:
+        dist.barrier()
+        if is_latest and self._leads_machine:
+            layout.write_text(root / "latest", tag)
+        if self._links and root / tag != root and not Path(tag).is_absolute():
+            link_worker(root, tag, self._worker, self._consensus.transport.size, is_complete)
+            if is_latest:
+                layout.write_text(root / f"replica_{self._worker}" / "latest", tag)
+        dist.barrier()
+
+    def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Load this worker; where fewer workers saved, worker m loads number m modulo them.
+
+        A checkpoint of DeepSpeed alone is loaded by all workers.
+        """
+        self._consensus.mean_model.check_absent("engine.load_checkpoint()")
+        given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
+        tag = self._own_tag(Path(load_dir), tag)
+        path, client_state = self._load_files(load_dir, tag, *args, **kwargs)
+        if path is None:
+            return path, client_state
+        embedded = client_state.pop(KEY, None)
+        if not given.get("load_module_only"):
+            if self._engine.load_universal_checkpoint():
+                self._start_from_universal()
+            elif embedded is None:
+                self._load_state(Path(path).parent)
+            else:
+                self._load_first_release(embedded)
+        if given.get("load_module_only") or not given.get("load_optimizer_states", True):
+            if hasattr(self._engine.optimizer, "refresh_fp32_params"):  # stage 0 omits it
+                self._engine.optimizer.refresh_fp32_params()
+            self._consensus.reset_memory()
+        self._consensus.loaded_weights.clear()
+        self._consensus.workers.engine.optimizer.written.mark()
+        return path, client_state
+
+    def _load_files(self, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any) -> Any:
+        from deepspeed.runtime import engine as module
+
+        folder = Path(load_dir, str(tag))
+        with layout.without_prefixes(folder) as plain:
+            tag = tag if plain == folder else str(plain)
+            # For the weights alone, stage 3 would read the tag in "latest" whatever it is given.
+            export = functools.partial(module.get_fp32_state_dict_from_zero_checkpoint, tag=tag)
+            with patched(module, get_fp32_state_dict_from_zero_checkpoint=export):
+                path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
+            return os.readlink(path) if path and plain != folder else path, client_state
+
+    def _own_tag(self, root: Path, tag: Any) -> Any:
+        """Return the tag that leads DeepSpeed to this worker's files."""
+        if self._engine.load_universal_checkpoint():
+            return tag
+        if tag is None:
+            tag = layout.latest(root, self._worker)
+            if self._engine.use_node_local_storage():  # a kill may have left the disks different
+                tag = next((each for each in _of_all_ranks(tag) if each is not None), None)
+        if tag is None:
+            return None
+        folders = layout.worker_folders(root, str(tag))
+        own = folders[self._worker % len(folders)]
+        if len(folders) > 1:
+            layout.check_present(own)
+        return str(own.relative_to(root) if own.is_relative_to(root) else own)
+
+    def _load_state(self, folder: Path) -> None:
+        """Load the state of consensus; without ZeRO a smaller replica may have saved it."""
+        files = (layout.state_file(folder, rank) for rank in (self._rank, 0))
+        self._consensus.load_state_dict(next((read(each) for each in files if each.is_file()), {}))
+
+    def _start_from_universal(self) -> None:
+        """Go on at the engine's step: the conversion keeps no state of consensus."""
+        self._consensus.reset_memory()
+        state = self._consensus.state_dict()
+        state[KEY]["clock"] = self._engine.global_steps
+        self._consensus.load_state_dict(state)
+        warnings.warn(
+            "a universal checkpoint holds one model, from which all workers start; of a run with "
+            "consensus it is worker 0's. For the mean, call consensus_of(engine).synchronize() "
+            "before engine.save_checkpoint()",
+            stacklevel=3,
+        )
+
+    def _load_first_release(self, state: dict[str, Any]) -> None:
+        """Release 0.1.0 kept the state in ``client_state``, and counted one worker's samples."""
+        engine, consensus = self._engine, self._consensus
+        consensus.load_state_dict({KEY: state})
+        engine.global_samples *= state["workers"]
+        remembers = any(state["history"][part] for part in ("kept", "outer", "compressed"))
+        if remembers and consensus.workers.shards.size > 1 and engine.zero_optimization_stage() < 3:
+            consensus.reset_memory()
+            warnings.warn(
+                "this checkpoint holds the method's memory (outer optimizer, centre, compression) "
+                "only for the first shard of each worker; it starts again from the loaded weights",
+                stacklevel=3,
+            )
+
+
+def _of_all_ranks(value: Any) -> list[Any]:
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values

@@ -1,0 +1,201 @@
+"""The master weights of a DeepSpeed engine, wherever its ZeRO stage has them: rounds move these."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from consensus_opt.integrations.deepspeed._writes import WrittenWeights
+from consensus_opt.patching import patched
+from consensus_opt.rounds.engine import Engine
+
+
+class Masters:
+    """The engine as ConsensusOptimizer sees it: an optimizer over the master weights.
+
+    Attributes:
+        engine: The engine.
+        lr: Learning rate of the last step that ended an accumulation of gradients, or of the one
+            that is being taken; the engine's scheduler moves on in it.
+        gradient_norm: Norm of that step's gradients before clipping, where it is wanted; infinite
+            after an overflow.
+        optimizer_step: The step of the engine's optimizer, while a script calls it in place of
+            ``engine.step()``.
+        applied: Whether the last step changed parameters.
+        around_update: Returns the block in which the engine's optimizer steps, and no scheduler.
+        written: What a script has written to the model, and not to the masters.
+    """
+
+    def __init__(self, engine: Any, wants_norm: bool = False) -> None:
+        self.engine = engine
+        self.gradient_norm: float | None = None
+        self.optimizer_step: Callable[..., Any] | None = None
+        self.applied = False
+        self._wants_norm = wants_norm
+        self._step = engine.step
+        self._beside: dict[str, Any] = {}  # one dict, for a scheduler writes to it and reads it
+        self.lr = self.current_lr()
+        self.around_update: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.written = WrittenWeights(engine.optimizer, Engine(self).parameters)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The parameter groups of the engine's optimizer; stage 3 keeps the masters beside them."""
+        groups: list[dict[str, Any]] = self.engine.optimizer.param_groups
+        if not self._is_stage_3():
+            return groups
+        masters = list(self.engine.optimizer.fp32_partitioned_groups_flat)
+        self._beside.update(params=masters, lr=groups[0]["lr"])
+        return [*groups, self._beside]
+
+    @property
+    def state(self) -> Any:
+        return self.engine.optimizer.state
+
+    @property
+    def steps_next(self) -> bool:
+        """Whether the next ``step()`` will end an accumulation of gradients."""
+        managed = getattr(self.engine._config, "managed_gradient_accumulation", True)  # 0.19.4
+        if self.optimizer_step is not None or not managed:
+            return True
+        return bool(self.engine.is_gradient_accumulation_boundary())
+
+    def step(self, *args: Any, **kwargs: Any) -> Any:
+        """Take the engine's step, which may skip the update or only accumulate."""
+        updates = self.steps_next
+        norm_of = self._norm_before() if self._wants_norm and updates else None
+        loss = (self.optimizer_step or self._step)(*args, **kwargs)
+        self.gradient_norm = None if norm_of is None else norm_of()
+        self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
+        if self.applied:
+            self.written.mark()
+        return loss
+
+    def zero_grad(self) -> None:
+        """Do nothing: the engine clears gradients itself, where their accumulation ends."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return nothing: the engine saves its optimizer itself."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load nothing."""
+
+    @torch.no_grad()
+    def clear_padding(self) -> None:
+        """Set to zero what lies after the last value of a parameter on the last rank of stage 3.
+
+        It is whatever was in memory, and would be in norms and distances.
+        """
+        optimizer = self.engine.optimizer
+        if not self._is_stage_3():
+            return
+        rank = dist.get_rank(optimizer.dp_process_group)
+        groups = zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True)
+        for weights, flat in groups:
+            end = 0
+            for weight in weights:
+                size = weight.ds_tensor.numel()
+                held = min(size, max(0, weight.ds_numel - rank * size))
+                flat[end + held : end + size].zero_()
+                weight.ds_tensor.data.view(-1)[held:].zero_()
+                end += size
+            flat[end:].zero_()
+
+    @torch.no_grad()
+    def refresh(self) -> None:
+        """Make the weights that the model computes with from the masters."""
+        optimizer = self.engine.optimizer
+        if self._is_stage_3():
+            optimizer.checkpoint_event_prologue()  # releases what is gathered
+            for piece in range(len(optimizer.fp16_groups)):
+                optimizer._reassign_or_swap_out_partitioned_parameters(piece)
+            optimizer.checkpoint_event_epilogue()  # gathers what always is, and waits for that
+            if not optimizer.persistent_parameters and torch.cuda.is_available():
+                torch.cuda.current_stream().synchronize()  # gathers in the next pass would not wait
+        elif hasattr(optimizer, "update_lp_params"):
+            optimizer.update_lp_params()
+        elif hasattr(optimizer, "fp16_groups"):
+            groups = zip(optimizer.fp16_groups, optimizer.param_groups, strict=True)
+            for weights, group in groups:
+                _copy(group["params"], weights)
+        self.written.mark()
+
+    def _norm_before(self) -> Callable[[], float]:
+        """Return what tells the norm of this step's gradients after the step.
+
+        ZeRO and 16-bit optimizers compute it, but the one that keeps each weight's master by itself
+        in fp16 does not take the scale out, which the step may change. A plain optimizer computes
+        none, and its gradients are cleared in the step.
+        """
+        optimizer = self.engine.optimizer
+        if not hasattr(optimizer, "_global_grad_norm"):
+            gradients = [p.grad for p in self.engine.module.parameters() if p.grad is not None]
+            norm = float(torch.nn.utils.get_total_norm(gradients))
+            return lambda: norm
+        scaled = type(optimizer).__name__ == "FP16_UnfusedOptimizer"
+        scale = float(optimizer.loss_scale) if scaled else 1.0
+        return lambda: float(optimizer._global_grad_norm) / scale
+
+    def current_lr(self) -> float:
+        return max(float(g.get("lr", 0.0)) for g in self.engine.optimizer.param_groups)
+
+    def _is_stage_3(self) -> bool:
+        return int(self.engine.zero_optimization_stage()) == 3
+
+
+class DeepSpeedEngine(Engine):
+    """The seam between rounds and an engine: they average its master weights."""
+
+    def __init__(self, masters: Masters) -> None:
+        super().__init__(masters)
+        self._masters = masters
+
+    def start_values(self) -> list[Tensor]:
+        """Return the masters, and the weights that the model computes with."""
+        weights = (getattr(weight, "ds_tensor", weight) for weight in self.weights())
+        masters = super().start_values()
+        known = {id(master) for master in masters}
+        return [*masters, *(weight for weight in weights if id(weight) not in known)]
+
+    def weights(self) -> list[Tensor]:
+        return list(self._masters.engine.module.parameters())
+
+    def is_private(self, tensor: Tensor) -> bool:
+        """Return False: each replica has all experts, and a round joins copies of the same one."""
+        return False
+
+    def lr(self) -> float:
+        return self._masters.lr
+
+    def gradient_norm(self) -> float | None:
+        return self._masters.gradient_norm
+
+    def begin_step(self) -> bool:
+        """Take note of the learning rate, unless gradients only accumulate."""
+        if self._masters.steps_next:
+            self._masters.lr, self._masters.gradient_norm = self._masters.current_lr(), None
+        return self._masters.steps_next and super().begin_step()
+
+    def around_update(
+        self, change: Callable[[Any], AbstractContextManager[None]]
+    ) -> AbstractContextManager[None]:
+        block = partial(change, self._masters.engine.basic_optimizer)
+        return patched(self._masters, around_update=block)
+
+    def refresh(self) -> None:
+        self._masters.refresh()
+
+
+def _copy(masters: list[Tensor], weights: list[Tensor]) -> None:
+    """Copy masters, one for each weight or one flat tensor for all, to the weights."""
+    if len(masters) < len(weights):
+        masters = list(torch.split(masters[0], [weight.numel() for weight in weights]))
+    for master, weight in zip(masters, weights, strict=True):
+        weight.copy_(master.view(weight.shape))

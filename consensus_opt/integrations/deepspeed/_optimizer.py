@@ -1,0 +1,119 @@
+"""The ConsensusOptimizer of a DeepSpeed engine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
+from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights
+from consensus_opt.integrations.deepspeed._writes import WrittenWeights
+from consensus_opt.methods import Method
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers
+from consensus_opt.rounds.monitoring.telemetry import JsonLines
+from consensus_opt.transports import Transport
+
+
+class EngineOptimizer(ConsensusOptimizer):
+    """The ConsensusOptimizer of a DeepSpeed engine, over the engine's master weights.
+
+    Its ``step()`` is ``engine.step()``. Its state dict holds the state of consensus alone, because
+    the engine saves its optimizer itself. ``initialize`` makes it.
+    """
+
+    def __init__(
+        self,
+        engine: Any,
+        method: Method,
+        transport: Transport,
+        shards: Transport | None = None,
+        telemetry: Any = None,
+        **options: Any,
+    ) -> None:
+        wants_norm = method.uses_gradients
+        if wants_norm and engine.zero_optimization():
+            _check_norm(engine)
+        if isinstance(telemetry, str | Path):
+            telemetry = JsonLines(telemetry) if dist.get_rank() == 0 else None
+        masters: Any = Masters(engine, wants_norm)
+        masters.clear_padding()
+        super().__init__(
+            masters,
+            method,
+            model=engine.module,
+            transport=transport,
+            shards=shards,
+            telemetry=telemetry,
+            engine=DeepSpeedEngine(masters),
+            **options,
+        )
+        self.loaded_weights = LoadedWeights(engine, self)
+        self._evaluated = ExitStack()
+        masters.written.mark()
+
+    @contextmanager
+    def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
+        with self._model_in_masters(), super().averaged(buffers):
+            yield
+
+    def eval(self, buffers: Buffers = "average") -> None:
+        with ExitStack() as stack:
+            stack.enter_context(self._model_in_masters())
+            super().eval(buffers)
+            self._evaluated.enter_context(stack.pop_all())
+
+    def train(self) -> None:
+        with self._evaluated:
+            super().train()
+
+    def synchronize(self, buffers: Buffers = "average") -> None:
+        with self._model_in_masters(keep=True):
+            super().synchronize(buffers)
+
+    def consensus_distance(self) -> float:
+        with self._model_in_masters():
+            return super().consensus_distance()
+
+    def consensus_distances(self) -> dict[str, float]:
+        with self._model_in_masters():
+            return super().consensus_distances()
+
+    def _model_in_masters(self, keep: bool = False) -> AbstractContextManager[Any]:
+        """Return a block in which the masters hold what a script has loaded or written."""
+        inner: Any = self.inner
+        offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())
+        if any(each.name.endswith("_params") for each in offloaded):
+            raise RuntimeError(
+                "engine.offload_states() has moved away the weights, of which the mean is formed; "
+                "call engine.reload_states() first"
+            )
+        self.loaded_weights.before_mean()
+        if self.mean_model.in_place is not None:
+            return ExitStack()
+        written: WrittenWeights = inner.written
+        dtypes = {weight.dtype for weight in inner.engine.parameters() if weight.requires_grad}
+        writes = written.find(min(dtypes or [torch.float32], key=lambda dtype: dtype.itemsize))
+        if self.method.delay:  # the mean would apply the round to masters that are then undone
+            self._rounds.apply_flight()
+        return written.in_masters(writes, keep)
+
+    @property
+    def step_applied(self) -> bool:
+        """Whether the last step changed parameters: False after an overflow."""
+        inner: Any = self.inner
+        return bool(inner.applied)
+
+
+def _check_norm(engine: Any) -> None:
+    if not getattr(engine._config.zero_config, "compute_grad_norm", True):  # 0.19.6 lacks it
+        raise ValueError(
+            "'zero_optimization.compute_grad_norm' is false, and the target of the distance "
+            "follows the gradients' norm; write true, or a number as the target, for example "
+            '"target": 0.5'
+        )

@@ -1,0 +1,172 @@
+"""Horovod's ``DistributedOptimizer`` with a consensus method inside.
+
+The one line that a user changes is the import: ``import consensus_opt.integrations.horovod as hvd``
+in place of ``import horovod.torch as hvd``. Whatever this module does not define is Horovod's own.
+
+``hvd.shutdown()`` on one rank fails what the others still wait for: call ``hvd.barrier()`` before.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
+from consensus_opt.errors import TIMEOUT
+from consensus_opt.integrations.horovod._engine import HorovodEngine
+from consensus_opt.integrations.horovod._join import join
+from consensus_opt.integrations.horovod._state import broadcast_parameters, follow
+from consensus_opt.methods import Method
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers
+from consensus_opt.patching import find_caller
+
+__all__ = [
+    "DistributedOptimizer",
+    "HorovodPeerError",
+    "HorovodTransport",
+    "broadcast_parameters",
+    "join",
+]
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("__"):
+        raise AttributeError(name)
+    return getattr(hvd, name)
+
+
+class DistributedOptimizer(ConsensusOptimizer):
+    """Takes the place of ``horovod.torch.DistributedOptimizer``: averages models, not gradients.
+
+    What differs for who comes from Horovod:
+
+    - Gradients stay local, so ``synchronize()`` before clipping has nothing to do and
+      ``skip_synchronize()`` nothing to skip; both may stay where they are. To make all models
+      equal to their mean, call ``synchronize_models()``.
+    - ``zero_grad()`` is legal at any time, and gradients may accumulate over any number of backward
+      passes: the method's period counts calls of ``step()``.
+    - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
+      ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter sends the clock too, and
+      changes no parameter.
+    - A rank in ``hvd.join()`` answers rounds with the model that it has.
+    - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
+      latest clock, and begins the topology's cycle and the control anew over the workers that there
+      are; starting from equal models is left to ``TorchState``. A failed peer raises an error that
+      ``hvd.elastic.run`` handles.
+
+    Args:
+        optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
+            which averages gradients inside a node while the models meet over ``process_set``.
+        named_parameters: Ranks match parameters by these names, in whatever order they hold them.
+        backward_passes_per_step: Accepted and not needed, like ``num_groups``, ``groups`` and
+            ``sparse_as_dense``.
+        compression: Only ``Compression.none``.
+        op: Only ``Average``.
+        gradient_predivide_factor: Only 1.
+        process_set: The ranks that average; all if not given. Any other rank trains alone.
+        method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
+        timeout: Seconds to wait for a peer.
+        options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
+
+    Raises:
+        ValueError: If an argument asks for what only makes sense for gradients that travel.
+    """
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        named_parameters: Iterable[tuple[str, Tensor]] | None = None,
+        compression: Any = hvd.Compression.none,
+        backward_passes_per_step: int = 1,
+        op: Any = hvd.Average,
+        gradient_predivide_factor: float = 1.0,
+        num_groups: int = 0,
+        groups: Any = None,
+        sparse_as_dense: bool = False,
+        process_set: Any = hvd.global_process_set,
+        *,
+        method: Method,
+        timeout: float = TIMEOUT,
+        **options: Any,
+    ) -> None:
+        _refuse_gradient_options(compression, op, gradient_predivide_factor)
+        engine = HorovodEngine(optimizer, named_parameters or ())
+        transport = engine.first_transport(process_set, timeout)
+        super().__init__(
+            optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
+        )
+        vars(self)["process_set"] = process_set
+        for name, value in {
+            "backward_passes_per_step": backward_passes_per_step,
+            "op": op,
+            "gradient_predivide_factor": gradient_predivide_factor,
+            "sparse_as_dense": sparse_as_dense,
+        }.items():
+            if not hasattr(optimizer, name):  # an inner optimizer of Horovod keeps its own
+                setattr(self, name, value)
+        follow(self)
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Set the attribute, and tell an inner optimizer of Horovod."""
+        self.backward_passes_per_step = passes
+        getattr(self.inner, "set_backward_passes_per_step", lambda _: None)(passes)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state; to ``broadcast_optimizer_state`` none, after loading the root's.
+
+        Horovod would take a step to have state to send, which moves parameters by their weight
+        decay, and wait for ever where ranks have state of different parameters.
+        """
+        code = hvd.broadcast_optimizer_state.__code__
+        asking = find_caller(lambda frame: frame.f_code is code)
+        if asking is None:
+            return super().state_dict()
+        root, file = asking.f_locals["root_rank"], io.BytesIO()
+        if hvd.rank() == root:
+            torch.save(super().state_dict(), file)
+        length = hvd.broadcast_object(file.tell(), root)
+        file = file if hvd.rank() == root else io.BytesIO(bytes(length))
+        for part in torch.split(torch.frombuffer(file.getbuffer(), dtype=torch.uint8), 1 << 30):
+            hvd.broadcast_(part, root, "consensus_opt state")
+        if hvd.rank() != root:
+            self.load_state_dict(torch.load(file, map_location="cpu", weights_only=False))
+        return {"state": {None: {}}, "param_groups": []}
+
+    def synchronize(self) -> None:  # type: ignore[override]
+        """Let an inner optimizer of Horovod finish its gradients; otherwise nothing is to do."""
+        getattr(self.inner, "synchronize", lambda: None)()
+
+    def skip_synchronize(self) -> AbstractContextManager[None]:
+        """Hold around ``step()`` after ``synchronize()``, as with Horovod's own optimizer."""
+        skip: AbstractContextManager[None] = getattr(self.inner, "skip_synchronize", nullcontext)()
+        return skip
+
+    def synchronize_models(self, buffers: Buffers = "average") -> None:
+        """Make all workers equal to the mean, parameters and floating-point buffers; collective."""
+        super().synchronize(buffers)
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = super().__getstate__()
+        return state | {"held": (*state["held"], self.workers.engine)}
+
+
+def _refuse_gradient_options(compression: Any, op: Any, predivide_factor: float) -> None:
+    for name, is_set, advice in (
+        (
+            "compression",
+            compression is not hvd.Compression.none,
+            ", and write method=local_sgd(4, compress='bf16') to halve the bytes",
+        ),
+        ("op", op != hvd.Average, "; in place of hvd.Sum, multiply the loss by hvd.size()"),
+        ("gradient_predivide_factor", predivide_factor != 1.0, ""),
+    ):
+        if is_set:
+            raise ValueError(
+                f"{name} is for sending gradients, and here models are sent; leave it out{advice}"
+            )

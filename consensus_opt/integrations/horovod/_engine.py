@@ -1,0 +1,78 @@
+"""What rounds ask of an optimizer in a Horovod job: names, and who the workers are now."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends.horovod import HorovodTransport, initialization
+from consensus_opt.rounds.engine import Engine
+from consensus_opt.transports import SoloTransport, Transport
+
+
+class HorovodEngine(Engine):
+    """An optimizer in a Horovod job, whose workers may come and go.
+
+    Args:
+        optimizer: The inner optimizer.
+        named_parameters: Horovod's argument.
+    """
+
+    _initialization: object = None
+
+    def __init__(self, optimizer: Any, named_parameters: Iterable[Any]) -> None:
+        super().__init__(optimizer)
+        self._named = [pair for pair in named_parameters if isinstance(pair, tuple)]
+        self._versions: list[tuple[Tensor, int]] = []
+
+    def names(self) -> dict[int, str]:
+        """Return the names that the script gave to Horovod, by ``id``."""
+        return super().names() | {id(parameter): name for name, parameter in self._named}
+
+    def first_transport(self, process_set: Any, timeout: float) -> Transport:
+        """Return the transport to begin with."""
+        self._process_set, self._timeout, self._initialization = process_set, timeout, object()
+        # Under elastic, others may be elsewhere now: the workers meet in the first step.
+        elastic = os.environ.get("HOROVOD_ELASTIC") == "1"
+        return SoloTransport() if elastic else self._connect()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the transport was made after the last ``hvd.init()``."""
+        return self._initialization is None or self._initialization is initialization()
+
+    def new_transport(self) -> Transport | None:
+        """Return a transport where ``hvd.init()`` was called again since."""
+        return None if self.is_current else self._connect()
+
+    def _connect(self) -> Transport:
+        self._initialization, ranks = initialization(), self._process_set
+        if getattr(ranks, "process_set_id", None) and not ranks.included():
+            return SoloTransport()
+        transport = HorovodTransport(ranks, self._timeout)
+        with suppress(AttributeError, IndexError):  # the wrapper refuses what is no optimizer
+            transport.device = self.parameters()[0].device
+        return transport
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def watch(self, on: bool) -> None:
+        """Begin to notice writes to the parameters, or stop."""
+        self._versions = [(p, p._version) for p in self.parameters()] if on else []
+
+    def written(self) -> list[Tensor]:
+        """Return the watched parameters that something else than the optimizer has written."""
+        return [p for p, version in self._versions if p._version != version]
+
+    def refresh(self) -> None:
+        """Take what the optimizer has just written for its own."""
+        self.watch(bool(self._versions))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give a copy the names of the optimizer's parameters; it finds the workers by itself."""
+        held = set(map(id, self.parameters()))
+        return type(self), (self.optimizer, [(n, p) for n, p in self._named if id(p) in held])

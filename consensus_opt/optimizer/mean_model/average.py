@@ -1,0 +1,266 @@
+"""The mean of all workers, put in place for a while or for good (contract C11).
+
+Beside the parameters that are trained, a model has others: frozen layers, BatchNorm statistics, an
+exponential moving average of the parameters. They are averaged where ranks differ in them, and left
+alone elsewhere, so that a frozen base is never sent.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from itertools import chain, compress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt.optimizer import means
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, check_buffers
+from consensus_opt.optimizer.mean_model.buffers import (
+    common_buffers,
+    fit_spectral_norms,
+    without_mean,
+    without_nan,
+)
+from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
+from consensus_opt.optimizer.mean_model.writes import Writes
+from consensus_opt.rounds.agree import layouts
+from consensus_opt.rounds.extensions.optimizer_state import averaged_state
+from consensus_opt.rounds.handshake import Call, common
+from consensus_opt.rounds.parameters import Named
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.transports.pipeline import Stream, broadcast, transfers
+from consensus_opt.transports.tensors import checksum, distinct, has_mean
+from consensus_opt.transports.transport import Transport
+
+
+class MeanModel:
+    """Collective calls that form the mean model: ``ConsensusOptimizer`` describes them.
+
+    Attributes:
+        models: Modules that are averaged beside what is trained.
+        in_place: The ``buffers`` of the mean model while the parameters are its own, else None.
+    """
+
+    def __init__(self, inner: Any, rounds: Rounds) -> None:
+        self._inner, self._rounds, self.models = inner, rounds, rounds.context.inventory.models
+        # A schedule-free optimizer evaluates other parameters than it trains.
+        self._has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
+        self.in_place: Buffers | None = None
+        self._evaluation = ExitStack()
+
+    def check_absent(self, what: str) -> None:
+        """Raise ``RuntimeError`` where the parameters are not this worker's own."""
+        if self.in_place is not None:
+            raise RuntimeError(
+                f"{what} was called inside 'with optimizer.averaged():' or after optimizer.eval(), "
+                "where the parameters are the mean model's; leave the block, or write "
+                "optimizer.train() first, to have this worker's own back (until then "
+                "checkpoint.save_mean() and model.state_dict() save the mean model)"
+            )
+
+    def eval(self, buffers: Buffers) -> None:
+        if self.in_place is None:
+            self.put_in_place(buffers, self._evaluation)
+
+    def train(self) -> None:
+        self._evaluation.close()
+        if self.in_place is None and self._has_modes:
+            self._inner.train()
+
+    def put_in_place(self, buffers: Buffers, stack: ExitStack, warns: bool = True) -> None:
+        """Put the mean model in place until the stack ends, and restores every bit.
+
+        With ``warns``, the user hears of writes that are undone then.
+        """
+        if buffers == "average" == self.in_place:
+            return  # another mean would round anew
+        own = stack.enter_context(ExitStack())
+
+        def put() -> None:
+            self._open(Call.AVERAGED, buffers)
+            self._enter(buffers, own, warns)
+
+        self._rounds.atomically(put, lambda: own.close)
+
+    def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
+        modes, context = Modes(self.models), self._rounds.context
+        at_first = Snapshot([], modes.written)
+        with ExitStack() as undo:
+            undo.callback(setattr, self, "in_place", self.in_place)
+            with modes.training():
+                snapshot = Snapshot(self.models)
+                undo.callback(self._restore, modes, snapshot, at_first)
+                self._average(buffers, snapshot)
+                self.in_place = buffers
+                trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
+                if trains and self._has_modes:
+                    self._inner.eval()  # of the mean of its state
+                    undo.callback(self._inner.train)
+                self._recompute(buffers)
+                if warns:
+                    undo.callback(Writes(context.inventory, modes, at_first, snapshot).warn)
+            if modes.modules:  # their eval() may have put in other weights, such as an EMA
+                self._average_again()
+            stack.callback(undo.pop_all().close)
+
+    def synchronize(self, buffers: Buffers) -> None:
+        self.check_absent("synchronize()")
+
+        def replace() -> None:
+            self._open(Call.SYNCHRONIZE, buffers)
+            self._replace(buffers)
+
+        self._rounds.atomically(replace, self._keep_own)
+
+    def _keep_own(self) -> Callable[[], None]:
+        """Copy what ``synchronize()`` overwrites, and return what restores it."""
+        if self._rounds.context.method.delay:
+            self._rounds.apply_flight()
+        return Snapshot(self.models, [*self._trained(), *self._untrained().values()]).restore
+
+    def distances(self) -> dict[int, float]:
+        """Return the exact consensus distance of each parameter, by its ``id``."""
+        self.check_absent("consensus_distance()")
+        self._open(Call.DISTANCE)
+        return self._measure()
+
+    def answer(self, call: Call) -> None:
+        """Take part, without data, in a call of the others, after their handshake."""
+        if call is Call.AVERAGED:
+            with ExitStack() as stack:
+                self._enter("average", stack, warns=False)
+        elif call is Call.SYNCHRONIZE:
+            self._replace("average")
+        elif call is Call.DISTANCE:
+            self._measure()
+
+    def _open(self, call: Call, buffers: Buffers = "average") -> None:
+        """Apply the round of a step that was taken already, and compare the ranks."""
+        rounds, context = self._rounds, self._rounds.context
+        if buffers != "average":
+            context.check_outside_join(f"buffers={buffers!r}")
+        check_buffers(buffers, self.models)
+        if context.method.delay:
+            rounds.apply_flight()
+        with context.guard.hold():
+            untrained = self._frozen() if call is Call.DISTANCE else self._untrained()
+            policy = {"buffers": buffers if isinstance(buffers, str) else "Recompute"}
+            rounds.handshake(call, layouts(context, "untrained parameter", untrained) | policy)
+
+    def _replace(self, buffers: Buffers) -> None:
+        with Modes(self.models).training():
+            make_writable(self.models)
+            self._average(buffers)
+            self._rounds.drop_flight()
+            self._recompute(buffers)
+
+    def _recompute(self, buffers: Buffers) -> None:
+        if isinstance(buffers, Recompute):
+            for model in self.models:
+                buffers.run(model, self._rounds.context.transport)
+
+    def _measure(self) -> dict[int, float]:
+        with self._rounds.context.guard.hold():
+            return means.distances(self._rounds.context, self._parameters(self._frozen()))
+
+    def _restore(self, modes: Modes, in_training: Snapshot, at_first: Snapshot) -> None:
+        if sys.is_finalizing():  # a block that was never left ends with Python
+            return
+        modes.restore(in_training.restore, at_first.restore)
+        self._rounds.context.refresh()
+        self._rounds.accept_writes()
+
+    # ------------------------------------------------------------------ what is averaged
+
+    def _trained(self) -> list[Tensor]:
+        return self._rounds.context.trained(self._rounds.state.moved)
+
+    def _frozen(self) -> Named:
+        """Return the optimizer's parameters that rounds leave out."""
+        context, trained = self._rounds.context, set(map(id, self._trained()))
+        context.engine.refresh()  # modules may hold what was made from them, in their place
+        found = context.inventory.shared().items()
+        return {name: p for name, p in found if id(p) not in trained and has_mean(p)}
+
+    def _untrained(self) -> Named:
+        """Return all that is averaged like parameters, and is in no round."""
+        context, found = self._rounds.context, self._frozen()
+        if self._has_modes:  # what it evaluates is made from parameters and state
+            state = chain(*averaged_state(context.engine.state, self._trained()))
+            found |= {f"state {i}": tensor for i, tensor in enumerate(state)}
+        others = context.inventory.untrained().items()
+        return found | {f"{name} of the models": p for name, p in others if has_mean(p)}
+
+    def _parameters(self, untrained: Named) -> list[Tensor]:
+        """Return the trained parameters, and the others in which workers differ; collective."""
+        levels = self._rounds.context.transport.levels()
+        found = [untrained[name] for name in common(levels, untrained)] if untrained else []
+        return distinct([*self._trained(), *self._differing(found, levels)])
+
+    def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
+        """Return the tensors whose bits are not the same on all these ranks; a collective call."""
+        if not tensors or not (levels := [level for level in levels if level.size > 1]):
+            return []
+        sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
+        own = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+        low, high = own, own
+        for level in levels:
+            low, high = level.gather(low).amin(0), level.gather(high).amax(0)
+        differ = self._rounds.context.shards.gather((low != high).long()).any(0)  # in any piece
+        return distinct(compress(tensors, differ.tolist()))
+
+    @torch.no_grad()
+    def _average(self, buffers: Buffers, snapshot: Snapshot | None = None) -> None:
+        """Write the mean model; the snapshot first gets what is overwritten.
+
+        Every rank of a sharded replica has its own piece of parameters, and whole buffers.
+        """
+        context = self._rounds.context
+        ranks = [*context.transport.levels(), context.shards]
+        with context.guard.hold():
+            parameters = self._parameters(self._untrained())
+            if snapshot is not None:
+                snapshot.add(parameters)
+            self._mean(parameters, [context.transport])
+            found = common_buffers(context, ranks) if buffers != "local" else []
+            differing = without_nan(context, self._differing(found, ranks), ranks)
+            borrowed = without_mean(differing, ranks)
+            self._mean([b for b in differing if id(b) not in borrowed], ranks)
+            for level in ranks:
+                broadcast(level, context.cut(list(borrowed.values())))
+            context.refresh()
+        if borrowed and context.shards.size == 1:
+            fit_spectral_norms(self.models)
+
+    @torch.no_grad()
+    def _average_again(self) -> None:
+        context = self._rounds.context
+        with context.guard.hold():
+            if differing := self._differing(self._trained(), context.transport.levels()):
+                self._mean(differing, [context.transport])
+                context.refresh()
+
+    @torch.no_grad()
+    def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
+        """Return the state dict of the mean in place, with that of other optimizers' parameters."""
+        context, state = self._rounds.context, model.state_dict()
+        levels, held = context.transport.levels(), model.state_dict(keep_vars=True)
+        names = [name for name, tensor in held.items() if id(tensor) in context.inventory.foreign]
+        with context.guard.hold():
+            shared = context.inventory.named(held[name] for name in common(levels, names))
+            differing = self._differing([p for p in shared.values() if has_mean(p)], levels)
+            copies = {id(p): p.detach().clone() for p in differing}
+            self._mean(list(copies.values()), [context.transport])
+        state.update({name: copies[id(held[name])] for name in names if id(held[name]) in copies})
+        return state
+
+    def _mean(self, tensors: Sequence[Tensor], transports: Sequence[Transport]) -> None:
+        buckets = self._rounds.context.cut(tensors)
+        for transport in transports:
+            if transport.size > 1:
+                Stream(transfers(transport, buckets, None), transport.window).land()
+        buckets.store()

@@ -1,0 +1,87 @@
+"""Notices what the user writes to the mean model, so that nothing is undone silently (C11)."""
+
+from __future__ import annotations
+
+import math
+import sys
+import warnings
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.optimizer.mean_model.snapshot import Snapshot
+from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.transports.tensors import checksum, local
+
+
+class Writes:
+    """Compares the tensors that snapshots will restore with the mean model, in training mode."""
+
+    def __init__(self, inventory: Inventory, modes: Modes, *snapshots: Snapshot) -> None:
+        self._inventory, self._modes, self._snapshots = inventory, modes, snapshots
+        self._before, self._merged = self._marks(), self._merged_adapters()
+
+    def warn(self) -> None:
+        """Warn of changes since this object was made."""
+        if sys.is_finalizing():
+            return
+        with self._modes.training():
+            now, merged = self._marks(), self._merged_adapters()
+        both = [key for key in now if key in self._before]
+        if changed := [key[0] for key in both if _differs(now[key], self._before[key], key[1])]:
+            warnings.warn(
+                f"{len(changed)} tensors of the mean model were changed after optimizer.eval() or "
+                f"inside averaged() ({', '.join(changed[:3])}), and this worker's own values now "
+                "replace them. To keep a change, such as loaded weights, make it after "
+                "optimizer.train(); to change nothing, call model.eval()",
+                stacklevel=1,
+            )
+        if any(self._merged.get(key, flag) != flag for key, flag in merged.items()):
+            warnings.warn(
+                "adapters are merged with one of the mean model and this worker's own, and "
+                "unmerged with the other, which changes frozen weights; call both merge_adapter() "
+                "and unmerge_adapter() between optimizer.eval() and optimizer.train()",
+                stacklevel=1,
+            )
+
+    def _modules(self) -> Iterator[nn.Module]:
+        return (module for model in self._inventory.models for module in model.modules())
+
+    def _merged_adapters(self) -> dict[int, bool]:
+        layers = (m for m in self._modules() if "merged_adapters" in vars(m))  # of PEFT
+        return {id(layer): bool(layer.merged_adapters) for layer in layers}
+
+    def _watched(self) -> list[Tensor]:
+        """Return what is restored, without caches, observers, and what other optimizers write."""
+        skipped = {key for later in self._snapshots[-1].later for key in later.values}
+        for module in self._modules():
+            observes = type(module).__module__.startswith("torch.ao.quantization")
+            for name, buffer in module.named_buffers(recurse=False):
+                if observes or name in module._non_persistent_buffers_set:
+                    skipped.add(id(buffer))
+        skipped -= set(map(id, self._inventory.engine.parameters()))
+        found = [tensor for each in self._snapshots for tensor, _, _ in each.values.values()]
+        found += [weight for weight in self._inventory.engine.weights() if weight.requires_grad]
+        return [tensor for tensor in found if id(tensor) not in skipped and local(tensor).numel()]
+
+    @torch.no_grad()
+    def _marks(self) -> dict[tuple[str, torch.dtype], float]:
+        """Return a checksum of each tensor; a norm where a change of mode may round its values."""
+        rounded = set(map(id, self._modes.written))
+        marks = {
+            (name, t.dtype): _norm(local(t)) if id(t) in rounded else checksum(t)
+            for name, t in self._inventory.named(self._watched(), private=True).items()
+        }
+        return {key: mark.item() for key, mark in marks.items()}  # all are queued before one waits
+
+
+def _norm(tensor: Tensor) -> Tensor:
+    return tensor.abs().double().square_().sum().sqrt()
+
+
+def _differs(mark: float, before: float, dtype: torch.dtype) -> bool:
+    if isinstance(mark, int):
+        return mark != before
+    return not math.isclose(mark, before, rel_tol=4 * torch.finfo(dtype).eps)

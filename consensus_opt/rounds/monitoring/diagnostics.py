@@ -1,0 +1,178 @@
+"""Detects misconfiguration that only shows when workers train, and warns once of each."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from statistics import median
+
+import torch
+from torch import Tensor
+
+from consensus_opt.methods.force import Force
+from consensus_opt.methods.schedules import Schedule
+from consensus_opt.rounds.handshake import Header
+from consensus_opt.rounds.step_timer import Pace
+from consensus_opt.transports.tensors import checksum
+
+SLOW = 1.3
+"""Times the median, beyond which a rank is named."""
+PATIENCE = 10
+"""Rounds that it has to stay there."""
+NOISE = 0.005
+"""Seconds by which steps differ on any machine."""
+_LARGE = 0.2
+"""Share of the parameters' norm beyond which a radius ruins many networks."""
+_SOON = 1000
+"""Steps in which a learning rate that changes at all has changed."""
+
+_STEPS_ELSEWHERE = (
+    "ranks have different parameters, and step() of the ConsensusOptimizer was not called yet: the "
+    "loop steps the optimizer inside it, and no round comes. Give the ConsensusOptimizer to all "
+    "that calls step(), such as a trainer or GradScaler. SAM with first_step() and second_step() "
+    "has it inside: optimizer.base_optimizer = ConsensusOptimizer(optimizer.base_optimizer, ...)"
+)
+
+
+class Diagnostics:
+    """Compares the headers of rounds, and the force with the network.
+
+    Attributes:
+        pace: Measures this rank's time per step.
+        paces: Seconds per step of each rank in the last handshake.
+        watched: A :func:`sample` of the parameters, for as long as all ranks have the same ones.
+    """
+
+    def __init__(self) -> None:
+        self.pace, self.paces = Pace(), dict[int, float]()
+        self.watched: int | None = None
+        self._warned: set[str] = set()
+        self._slow = SlowRanks()
+        self._first_lr = 0.0
+
+    def watch(self, rows: Sequence[Tensor] | None) -> None:
+        """Watch whether these parameters come to differ between ranks; None stops watching."""
+        self.watched = None if rows is None else sample(rows)
+
+    def changed(self, rows: Sequence[Tensor]) -> int:
+        """Return a sample of the parameters if local steps have changed it, and 0 otherwise."""
+        now = sample(rows)
+        return 0 if now == self.watched else now
+
+    def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
+        """Compare this rank's header with those of others, by rank."""
+        self.paces = {m: header.pace for m, header in headers.items() if header.pace}
+        peers = {
+            m: other
+            for m, other in headers.items()
+            if m != rank and (other.call, other.clock) == (own.call, own.clock)
+        }
+        if not peers:
+            return
+        waits = self.pace.given is None
+        if rank == 0 and waits and self.paces and (text := self._slow.find(self.paces)):
+            warnings.warn(text, stacklevel=2)
+        samples = {own.sample, *(other.sample for other in peers.values())}
+        if samples != {0}:  # a rank has moved
+            self.watch(None)
+            if len(samples) == 1:
+                warnings.warn(_same_parameters(rank, own, list(peers)), stacklevel=2)
+        rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
+        if len(set(rates.values())) > 1:
+            self.warn_once("rates", _different_rates(own, rates))
+
+    def check_schedules(self, force: Force, clock: int, lr: float, peak: float) -> None:
+        """Look for schedules that stand still, because the length of training is not known."""
+        self._first_lr = self._first_lr or lr
+        moves = clock < _SOON or not lr == self._first_lr == peak  # a resumed run begins below it
+        for name in ("radius", "push", "pull"):
+            schedule = getattr(force, name)
+            changes = hasattr(schedule, "follows_lr") and len(set(schedule.bounds)) > 1
+            if changes and not (schedule.follows_lr and moves):
+                self.warn_once("schedule", _constant_schedule(name, schedule))
+
+    def check_steps(self, own: Header, headers: Mapping[int, Header]) -> None:
+        """Look for parameters that have parted before the first step was counted."""
+        if own.clock == 0 and {header.sample for header in headers.values()} - {own.sample}:
+            self.warn_once("steps", _STEPS_ELSEWHERE)
+
+    def check_radius(self, force: Force, norm: float) -> None:
+        """Compare the radius that a push leads to with the norm of x_C."""
+        pull, push = force.pull.bounds[1], force.push.bounds[1]
+        if push / pull > _LARGE * norm:
+            self.warn_once("large radius", _large_radius(pull, push, norm))
+
+    def warn_once(self, what: str, text: str) -> None:
+        """Warn, unless there was a warning about ``what`` before."""
+        if what not in self._warned:
+            self._warned.add(what)
+            warnings.warn(text, stacklevel=3)
+
+
+class SlowRanks:
+    """Counts for how many rounds each rank has been slow."""
+
+    def __init__(self) -> None:
+        self._rounds: dict[int, int] = {}
+
+    def find(self, paces: Mapping[int, float]) -> str:
+        """Return a warning about a rank that stays slow, once; else an empty text."""
+        usual = median(paces.values())
+        for rank, seconds in paces.items():
+            slow = seconds > SLOW * usual + NOISE and len(paces) > 1
+            self._rounds[rank] = self._rounds.get(rank, 0) + 1 if slow else 0
+            if self._rounds[rank] == PATIENCE:
+                return (
+                    f"rank {rank} takes {seconds:.3g} s for a step, and the median rank "
+                    f"{usual:.3g} s: the others wait for it in each round. Look at its machine "
+                    "(other jobs, clocks, disk), or at the size of its batches"
+                )
+        return ""
+
+
+@torch.no_grad()
+def sample(rows: Sequence[Tensor]) -> int:
+    """Return a number of 52 bits that follows from up to 64 values of each tensor; not 0."""
+    parts = [row[:: max(1, len(row) // 64)][:64] for row in rows if len(row)]
+    if not parts:
+        return 1
+    values = torch.cat([part.to(parts[0].device, torch.float64) for part in parts])
+    return int(checksum(values.cpu())) % ((1 << 52) - 1) + 1
+
+
+def _same_parameters(rank: int, own: Header, peers: list[int]) -> str:
+    return (
+        f"ranks {sorted([rank, *peers])} have the same parameters, bit for bit, after {own.clock} "
+        "steps of their own: there is nothing to average. Either their gradients are averaged "
+        "already, by DistributedDataParallel, all_reduce or another optimizer: leave that away, or "
+        "write consensus_opt.integrations.ddp.local_gradients(ddp_model). Or they read the same "
+        "batches: give each rank its own, with a DistributedSampler"
+    )
+
+
+def _different_rates(own: Header, rates: Mapping[int, float]) -> str:
+    each = ", ".join(f"rank {m}: {rate:g}" for m, rate in sorted(rates.items()))
+    return (
+        f"ranks have different learning rates at step {own.clock} ({each}), as happens where a "
+        "scheduler follows a local loss, or steps with each of unequally many batches; write "
+        "scheduler.step(optimizer.mean_of(loss)), or let it step by epochs, to give all the same, "
+        "or silence this warning if it is meant"
+    )
+
+
+def _constant_schedule(name: str, schedule: Schedule) -> str:
+    return (
+        f"the {name} is {schedule!r}, which changes over training, and the number of steps is not "
+        f"known: it stays at {schedule.at(0, None):g}. Write optimizer.total_steps = "
+        "epochs * len(loader) before the first step, or give it as Constant(...) of "
+        "consensus_opt.methods.schedules"
+    )
+
+
+def _large_radius(pull: float, push: float, norm: float) -> str:
+    return (
+        f"workers are pushed to a radius of lam / alpha = {push:g} / {pull:g} = {push / pull:g} "
+        f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a fifth of it, "
+        "the mean of many networks is a poor model. Leave lam out, and the radius fits yours: "
+        f"write dppf(); or write a lam below {_LARGE * norm * pull:.2g}"
+    )
