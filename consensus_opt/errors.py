@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import math
 import numbers
+from datetime import timedelta
 
 from consensus_opt.deprecation import moved
 
 TIMEOUT = 600.0
-"""Seconds to wait for a peer by default: as long as torch waits with NCCL."""
+"""Seconds to wait for a peer where the job has no timeout: as long as torch waits with NCCL."""
 
 
 class EndOfDataError(RuntimeError):
@@ -95,7 +96,8 @@ def not_negative(value: object, name: str, example: str) -> float:
 
 
 def seconds(value: object) -> float:
-    """Return a timeout as a plain float."""
+    """Return a timeout, which may be a ``timedelta`` as in torch, as a plain float."""
+    value = value.total_seconds() if isinstance(value, timedelta) else value
     return positive(value, "timeout", f"timeout={TIMEOUT}, in seconds")
 
 

@@ -7,7 +7,7 @@ from abc import abstractmethod
 import torch
 from torch import Tensor
 
-from consensus_opt.errors import integer, seconds
+from consensus_opt.errors import TIMEOUT, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Then, arithmetic_dtype
@@ -21,9 +21,9 @@ class BackendTransport(PointToPoint):
         bucket_bytes: Size of a message.
     """
 
-    def __init__(self, timeout: float, bucket_bytes: int) -> None:
+    def __init__(self, timeout: float | None, bucket_bytes: int) -> None:
         super().__init__()
-        self.timeout = seconds(timeout)
+        self.timeout = TIMEOUT if timeout is None else seconds(timeout)
         self.bucket_bytes = integer(bucket_bytes, "bucket_bytes", "bucket_bytes=8 << 20")
 
     @abstractmethod

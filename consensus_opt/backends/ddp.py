@@ -56,7 +56,7 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 
 
 def between_workers(
-    model: nn.Module | None, size: int | None, timeout: float
+    model: nn.Module | None, size: int | None, timeout: float | None
 ) -> HierarchicalTransport | None:
     """Let DDP average gradients inside each worker alone; collective.
 

@@ -24,7 +24,7 @@ class Candidate(NamedTuple):
     rank: int
     size: int
 
-    def connect(self, timeout: float) -> Transport:
+    def connect(self, timeout: float | None) -> Transport:
         """Return a transport over all ranks of the engine."""
         adapter = import_module(f"consensus_opt.backends.{self.module}")
         transport: Transport = getattr(adapter, self.transport)(timeout=timeout)
@@ -32,7 +32,7 @@ class Candidate(NamedTuple):
 
 
 def find_transport(
-    timeout: float, model: nn.Module | None = None, replica_size: int | None = None
+    timeout: float | None, model: nn.Module | None = None, replica_size: int | None = None
 ) -> Transport:
     """Return a transport over what runs in this process.
 
@@ -104,7 +104,7 @@ def _mpi() -> Candidate | None:
     return Candidate("MPI", "mpi.transport", "MPITransport", rank, size)
 
 
-def _over_mpi(here: Place, timeout: float) -> Transport:
+def _over_mpi(here: Place, timeout: float | None) -> Transport:
     try:
         from consensus_opt.backends.mpi.runtime import MPI
         from consensus_opt.backends.mpi.transport import MPITransport

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import RollCall, failure
-from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.errors import PeerError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
@@ -76,7 +76,7 @@ class HorovodTransport(BackendTransport):
     """Of the model: a rank in ``hvd.join(device)`` can answer all-reduces only there."""
 
     def __init__(
-        self, process_set: Any = None, timeout: float = TIMEOUT, bucket_bytes: int = 8 << 20
+        self, process_set: Any = None, timeout: float | None = None, bucket_bytes: int = 8 << 20
     ) -> None:
         super().__init__(timeout, bucket_bytes)
         self.process_set = hvd.global_process_set if process_set is None else process_set

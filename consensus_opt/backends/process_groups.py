@@ -18,14 +18,24 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from consensus_opt.errors import PeerError
+from consensus_opt.errors import TIMEOUT, PeerError
 
 _TORCH: Any = distributed_c10d
 _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
 """False in torch 2.6, where freeing a gloo group may deadlock: unused ones stay until the end."""
 
 
-def make(ranks: Sequence[int], timeout: float, backend: str | None = None) -> tuple[Any, Any]:
+def job_timeout() -> float:
+    """Return the seconds that the default process group waits for a peer."""
+    world: Any = dist.group.WORLD
+    backends = (world._get_backend(device) for device in world._device_types)
+    options = [backend.options for backend in backends if getattr(backend, "options", None)]
+    return max((each._timeout.total_seconds() for each in options), default=TIMEOUT)
+
+
+def make(
+    ranks: Sequence[int], timeout: float | None = None, backend: str | None = None
+) -> tuple[Any, Any]:
     """Make a process group over these ranks, of which this is one; collective over them.
 
     Returns:
@@ -34,6 +44,7 @@ def make(ranks: Sequence[int], timeout: float, backend: str | None = None) -> tu
     Raises:
         PeerError: If a rank does not come within ``timeout`` seconds.
     """
+    timeout = job_timeout() if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     with _fresh_store() as store:
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
@@ -52,7 +63,7 @@ def make(ranks: Sequence[int], timeout: float, backend: str | None = None) -> tu
     return group, own
 
 
-def of_replica(size: int, timeout: float) -> tuple[Any, Any]:
+def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
     """Make the groups of this replica, and of the ranks with this one's place in all; collective.
 
     The ``size`` ranks of a replica follow each other.

@@ -24,7 +24,7 @@ from torch.distributed import distributed_c10d
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import RollCall, failure
-from consensus_opt.errors import TIMEOUT, PeerError, RankMismatchError
+from consensus_opt.errors import PeerError, RankMismatchError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
@@ -62,17 +62,17 @@ class TorchTransport(BackendTransport):
     def __init__(
         self,
         group: dist.ProcessGroup | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
         bucket_bytes: int = 32 << 20,
     ) -> None:
-        super().__init__(timeout, bucket_bytes)
         _check(group)
+        super().__init__(process_groups.job_timeout() if timeout is None else timeout, bucket_bytes)
         self.group = group or dist.group.WORLD
         backend = dist.get_backend_config(group)
         self._ranks: list[int] = dist.get_process_group_ranks(self.group)
         if "cpu:" not in backend:  # what is decided on the host travels there, beside NCCL
             backend = f"cpu:gloo,{backend}"
-        self._group, store = process_groups.make(self._ranks, timeout, backend)
+        self._group, store = process_groups.make(self._ranks, self.timeout, backend)
         self._pid = os.getpid()
         self._finalizer = weakref.finalize(self, process_groups.release, self._group, self._pid)
         self._finalizer.atexit = False
@@ -85,7 +85,7 @@ class TorchTransport(BackendTransport):
         _LIVE.add(self)
         self.rank, self.size = dist.get_rank(self._group), len(self._ranks)
         roll = distributed_c10d.PrefixStore("roll call", store)
-        self._roll_call = RollCall(roll, self.rank, self.size, timeout)
+        self._roll_call = RollCall(roll, self.rank, self.size, self.timeout)
 
     def start_sum(self, flat: Tensor) -> Pending:
         with self.naming():

@@ -18,7 +18,7 @@ from consensus_opt.elastic import handover, machine
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
-from consensus_opt.errors import PeerError
+from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.methods import Method
 from consensus_opt.rounds.buffers import Kept
 from consensus_opt.rounds.context import Context
@@ -52,8 +52,9 @@ class ElasticRounds(Rounds):
         self._backups: list[tuple[Buckets, Buckets]] = []  # what a round overwrites, and its copy
         self._has_entered = self._is_nested = self._has_raised = False
 
-    def find_transport(self, timeout: float, replica_size: int | None) -> Transport:
+    def find_transport(self, timeout: float | None, replica_size: int | None) -> Transport:
         """Connect the ranks of this machine; the other machines are met in the loop."""
+        timeout = TIMEOUT if timeout is None else timeout
         local = machine.connect_ranks(self.context, replica_size, timeout)
         self._job = Job(self._address, local, timeout)
         return self._job.transport

@@ -41,7 +41,6 @@ from torch.distributed.tensor import DTensor, Shard
 
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, model_state
-from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
@@ -77,7 +76,7 @@ def consensus(
     *,
     replicate: str = "replica",
     shard: str = "shard",
-    timeout: float = TIMEOUT,
+    timeout: float | None = None,
     **options: Any,
 ) -> ConsensusOptimizer:
     """Wrap the optimizer of a sharded model; a collective call.

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.errors import TIMEOUT, integer, seconds
+from consensus_opt.errors import integer
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
@@ -33,7 +33,7 @@ class Replicas:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self.group: Any = None
-        self._timeout = seconds(options.get("timeout", TIMEOUT))
+        self._timeout = options.get("timeout")
         given = options.get("replica_size")
         size = 1 if given is None else integer(given, "replica_size", _EXAMPLE)
         world = dist.get_world_size() if dist.is_initialized() else 1
@@ -44,7 +44,7 @@ class Replicas:
                 f"replica_size is {size}, and has to divide the number of ranks, {world}; write "
                 f"{_EXAMPLE}"
             )
-        self.group, self._across = process_groups.of_replica(size, self._timeout)
+        self.group, self._across = process_groups.of_replica(size)
 
     def ddp_options(self, given: Mapping[str, Any], has_hook: bool) -> dict[str, Any]:
         """Return the user's arguments of DistributedDataParallel, limited to this worker."""

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from consensus_opt.backends.detect import find_transport
 from consensus_opt.elastic import find_rounds
-from consensus_opt.errors import TIMEOUT, integer, seconds
+from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer.arguments import (
@@ -74,7 +74,8 @@ class ConsensusOptimizer(Collectives):
             be set later, before the first step: ``optimizer.total_steps = epochs * len(loader)``.
         broadcast: Start all workers from rank 0's parameters and buffers; False keeps their own.
         telemetry: Called with a ``RoundRecord`` after each round; one callable or several.
-        timeout: Seconds to wait for a peer, for a transport that is found.
+        timeout: Seconds to wait for a peer, for a transport that is found. By default the job's
+            own, as given to ``init_process_group``; 600 where it has none.
         engine: What holds the parameters, where it is not ``optimizer`` alone; for adapters.
 
     Attributes:
@@ -103,7 +104,7 @@ class ConsensusOptimizer(Collectives):
         total_steps: int | None = None,
         broadcast: bool = True,
         telemetry: Sink | Sequence[Sink] | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
         engine: Engine | None = None,
     ) -> None:
         if isinstance(optimizer, ConsensusOptimizer):
@@ -118,7 +119,8 @@ class ConsensusOptimizer(Collectives):
         self._hold(optimizer, method, [] if model is None else [model], engine or Engine(optimizer))
         if total_steps is not None:
             self.total_steps = total_steps
-        self._timeout, self._replica_size = seconds(timeout), replica_size
+        self._timeout = None if timeout is None else seconds(timeout)
+        self._replica_size = replica_size
         self._broadcast, self._rounds.sinks = broadcast, as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards)
         context = self._rounds.context

@@ -15,7 +15,7 @@ Undo = Callable[[], Callable[[], object]]
 class FixedWorkers:
     """What an ordinary job does; the rounds of an elastic job override each of these."""
 
-    def find_transport(self, timeout: float, replica_size: int | None) -> Transport | None:
+    def find_transport(self, timeout: float | None, replica_size: int | None) -> Transport | None:
         """Return a transport, where the rounds find the other workers themselves."""
         return None
 

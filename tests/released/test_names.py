@@ -47,7 +47,7 @@ def check_arguments(old: Any, now: inspect.Signature) -> None:
     assert all(bound.get(name, name) == name for name in ordered), "another order"
     now.bind(**dict.fromkeys([*ordered, *named]))
     now.bind(**{name: None for name in (*ordered, *named) if name not in defaults})
-    for name in defaults.keys() & now.parameters.keys():
+    for name in defaults.keys() & now.parameters.keys() - {"timeout"}:  # None follows the job's
         if isinstance(value := getattr(defaults[name], "value", None), int | float):
             assert now.parameters[name].default == value, f"another default for {name}"
 

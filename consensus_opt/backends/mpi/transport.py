@@ -28,7 +28,6 @@ from consensus_opt.backends.mpi.runtime import (
     drained_at_end,
     is_gpu_aware,
 )
-from consensus_opt.errors import TIMEOUT
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 
@@ -65,7 +64,7 @@ class MPITransport(BackendTransport):
     def __init__(
         self,
         comm: MPI.Intracomm | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
         bucket_bytes: int = 8 << 20,
         gpu_aware: bool | None = None,
     ) -> None:

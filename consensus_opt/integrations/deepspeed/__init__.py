@@ -21,7 +21,6 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import _patches as surface
@@ -101,7 +100,7 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
     method, options = block.consensus(config)
     engine = _worker_engine(_checked(arguments, config), config, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
-    transport, shards = engine.mpu.transports(sharded, options.pop("timeout", TIMEOUT))
+    transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
     dist.barrier()  # or a rank that raises below closes groups to which others still connect
     consensus = EngineOptimizer(engine, method, transport, shards, **options)
     setattr(engine, _ATTRIBUTE, consensus)

@@ -19,9 +19,6 @@ from consensus_opt.patching import patched
 from consensus_opt.transports import Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
-_WAIT = 1800.0
-"""Seconds that DeepSpeed's own calls wait for each other, torch's default."""
-
 _EXPERT_GROUPS = [
     f"_EXPERT_{kind}PARALLEL_GROUP{part}" for kind in ("", "DATA_") for part in ("", "_RANKS")
 ]
@@ -40,7 +37,7 @@ class Replica:
     """
 
     def __init__(self, size: int) -> None:
-        self._group, self._across = process_groups.of_replica(size, _WAIT)
+        self._group, self._across = process_groups.of_replica(size)
         self._expert_groups: dict[str, dict[str, Any]] = {name: {} for name in _EXPERT_GROUPS}
         answers = {
             "data_parallel_group": self._group,
@@ -49,7 +46,7 @@ class Replica:
             "data_parallel_world_size": size,
             "model_parallel_group": self._group
             if size == 1
-            else process_groups.make([dist.get_rank()], _WAIT)[0],
+            else process_groups.make([dist.get_rank()])[0],
             "model_parallel_rank": 0,
             "model_parallel_world_size": 1,
             "slice_parallel_world_size": 1,  # for universal checkpoints
@@ -59,7 +56,9 @@ class Replica:
         for name, answer in answers.items():  # what DeepSpeed asks an mpu for
             setattr(self, f"get_{name}", functools.partial(lambda each: each, answer))
 
-    def transports(self, sharded: bool, timeout: float) -> tuple[Transport, Transport | None]:
+    def transports(
+        self, sharded: bool, timeout: float | None
+    ) -> tuple[Transport, Transport | None]:
         """Return the way to the other replicas, and to the other pieces of this one if sharded.
 
         A replica of which every rank holds all is a node whose ranks share the messages.

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
-from consensus_opt.errors import TIMEOUT
 from consensus_opt.integrations.horovod._engine import HorovodEngine
 from consensus_opt.integrations.horovod._join import join
 from consensus_opt.integrations.horovod._state import broadcast_parameters, follow
@@ -92,7 +91,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         process_set: Any = hvd.global_process_set,
         *,
         method: Method,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
         **options: Any,
     ) -> None:
         _refuse_gradient_options(compression, op, gradient_predivide_factor)

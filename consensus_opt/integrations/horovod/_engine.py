@@ -34,7 +34,7 @@ class HorovodEngine(Engine):
         """Return the names that the script gave to Horovod, by ``id``."""
         return super().names() | {id(parameter): name for name, parameter in self._named}
 
-    def first_transport(self, process_set: Any, timeout: float) -> Transport:
+    def first_transport(self, process_set: Any, timeout: float | None) -> Transport:
         """Return the transport to begin with."""
         self._process_set, self._timeout, self._initialization = process_set, timeout, object()
         # Under elastic, others may be elsewhere now: the workers meet in the first step.
