@@ -6,6 +6,7 @@ Every launcher numbers its processes in variables of its own. Nothing here impor
 from __future__ import annotations
 
 import os
+import re
 import warnings
 from dataclasses import dataclass
 
@@ -48,6 +49,17 @@ _LOCAL_RANKS = (
     "SLURM_LOCALID",
 )
 """In the same order."""
+_LOCAL_SIZES = (
+    "LOCAL_WORLD_SIZE",
+    "LOCAL_SIZE",
+    "OMPI_COMM_WORLD_LOCAL_SIZE",
+    "MV2_COMM_WORLD_LOCAL_SIZE",
+    "MPI_LOCALNRANKS",
+    "HOROVOD_LOCAL_SIZE",
+    "PALS_LOCAL_SIZE",
+    "SLURM_STEP_TASKS_PER_NODE",
+)
+"""In the same order. Slurm writes 8 tasks on each of 2 nodes as ``8(x2)``."""
 
 
 def place() -> Place | None:
@@ -66,6 +78,13 @@ def local_rank() -> int:
     It chooses the GPU: ``torch.cuda.set_device(local_rank())``.
     """
     return next((int(os.environ[name]) for name in _LOCAL_RANKS if name in os.environ), 0)
+
+
+def local_size() -> int | None:
+    """Return the number of ranks on this node; None where no launcher tells it."""
+    text = next((os.environ[name] for name in _LOCAL_SIZES if name in os.environ), "")
+    found = re.fullmatch(r"(\d+)(\(x\d+\))?", text)
+    return int(found[1]) if found else None
 
 
 def _typed_into_slurm_shell() -> bool:

@@ -1,0 +1,42 @@
+"""How ``replica_size`` divides the ranks of a job into workers, under every backend."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from consensus_opt.backends.launcher import local_size
+from consensus_opt.errors import integer
+
+ReplicaSize: TypeAlias = int | Literal["node"] | None
+
+
+def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}") -> int:
+    """Return the number of consecutive ranks that are one worker.
+
+    Args:
+        given: The user's ``replica_size``: a number, "node" for the ranks of a node, or None for 1.
+        world: Number of ranks in the job.
+        spelling: How the user sets it, with ``{}`` for the value; errors give advice in this form.
+
+    Raises:
+        TypeError: If it is none of these.
+        ValueError: If it does not divide the ranks, or the launcher does not tell a node's ranks.
+    """
+    by_node = spelling.replace("{}", '"node"')
+    if given is None:
+        return 1
+    if given != "node":
+        size = integer(given, "replica_size", f"{spelling.replace('{}', '8')} or {by_node}")
+    elif not (size := 1 if world == 1 else local_size() or 0):
+        raise ValueError(
+            'replica_size is "node", and the launcher does not tell one number of ranks per node; '
+            f"start equally many on each node, and write {spelling.replace('{}', '8')} for 8"
+        )
+    if world % size:
+        divisors = ", ".join(str(each) for each in range(1, world + 1) if world % each == 0)
+        raise ValueError(
+            f"replica_size is {size}{' (the ranks of this node)' * (given == 'node')}, and the job "
+            f"has {world} ranks; it must divide that number: {divisors}; start equally many ranks "
+            f"on each node, and write {by_node}"
+        )
+    return size
