@@ -1,4 +1,4 @@
-"""What goes wrong, and how it is said: errors between ranks, and checks of arguments.
+"""Errors between ranks, and checks of arguments.
 
 Bad arguments raise ``ValueError`` or ``TypeError`` where they are given. What a single process
 cannot know has errors of its own: that ranks disagree, and that a peer is gone.
@@ -24,7 +24,15 @@ class EndOfDataError(RuntimeError):
 
 
 class RankMismatchError(RuntimeError):
-    """Ranks were started with different parameters, methods or clocks."""
+    """Ranks have different parameters, methods or clocks, or are in different calls.
+
+    Attributes:
+        ranks: The workers that differ from the majority, as far as they are known.
+    """
+
+    def __init__(self, *args: object, ranks: tuple[int, ...] = ()) -> None:
+        super().__init__(*args)
+        self.ranks = ranks
 
 
 class PeerError(RuntimeError):
@@ -40,7 +48,7 @@ class PeerError(RuntimeError):
 
 
 class NotFiniteError(RuntimeError):
-    """A worker's parameters hold NaN or infinity; no round has spread them.
+    """A worker's parameters hold NaN or infinity; no other worker has applied them.
 
     Attributes:
         ranks: The workers whose parameters are not finite.

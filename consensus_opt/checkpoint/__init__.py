@@ -7,11 +7,11 @@
     FOLDER/step-00001200/complete.pt         the number of workers, written last
 
 Each file is written under a temporary name and then renamed, so that a process that dies leaves no
-half file; and what a state is without its ``complete.pt`` is not loaded. The folder may lie on a
+half file; and what a state is without its ``complete.pt`` is not loaded. The folder may be on a
 disk that all workers share, or on each node's own.
 
-Frozen tensors that all workers have alike are in ``mean.pt`` alone. A node that does not see that
-file has them in a ``frozen.pt``.
+Frozen tensors that are identical on all workers are in ``mean.pt`` alone. A node that does not see
+that file has them in a ``frozen.pt``.
 
 The functions are collective: call them on all ranks. When they return, all ranks are done.
 """
@@ -31,6 +31,7 @@ from torch import nn
 from consensus_opt.checkpoint import model_state
 from consensus_opt.checkpoint.files import check_readable, read, write
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.transport import SoloTransport, Transport
 
@@ -68,7 +69,7 @@ def save(
 def _save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, extra: Any) -> Path:
     if optimizer.workers.is_left_out:
         return _place(folder, optimizer.clock)
-    transport, others = optimizer.connect(), _others(model, optimizer)
+    transport, others = _open(optimizer, Call.SAVE), _others(model, optimizer)
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
@@ -95,10 +96,10 @@ def load(
 ) -> Any:
     """Load the latest complete state, or that of a step, and return this worker's ``extra``.
 
-    With as many workers as saved it, each gets its own state, and training continues with the same
-    bits. With another number, n instead of n', every worker starts from the mean model, and worker
-    m takes the optimizer state and the ``extra`` of worker ``m mod n'``; the clock continues, the
-    cycle of a time-varying topology and the control's memory start anew.
+    With as many workers as saved it, each gets its own state, and training continues bitwise
+    identically. With another number, n instead of n', every worker starts from the mean model, and
+    worker m takes the optimizer state and the ``extra`` of worker ``m mod n'``; the clock
+    continues, the cycle of a time-varying topology and the state of the control start anew.
 
     Args:
         folder: What was given to :func:`save`, or the folder of one state, by any name.
@@ -117,11 +118,11 @@ def load(
 def _load(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None
 ) -> Any:
-    transport = optimizer.connect()
+    transport = _open(optimizer, Call.LOAD)
     state, (number, files) = _find(folder, step, transport), _file(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
-        if optimizer.workers.is_elastic:  # ranks change, and a machine's own disk has one file
+        if optimizer.workers.is_elastic:  # ranks change, and a node's own disk has one file
             there = (m for m in (number, *range(saved)) if (state / worker_name(m, saved)).exists())
             number = next(there, number)
         worker = _read_worker(state, number % saved, saved)
@@ -174,13 +175,20 @@ def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer)
 
 
 def _save_mean(path: Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
-    transport = optimizer.connect()
+    transport = _open(optimizer, Call.SAVE_MEAN)
     with optimizer.averaged():
         mean = optimizer.mean_model.state_dict_of(model)
         with raise_on_all_ranks(transport, f"write {path}"):
             if transport.rank == 0 and not optimizer.workers.is_left_out:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 write(path, mean)
+
+
+def _open(optimizer: ConsensusOptimizer, call: Call) -> Transport:
+    """Check that all ranks are in this call, and return their transport."""
+    optimizer.connect()
+    optimizer.workers.handshake(call)
+    return optimizer.transport
 
 
 def _write_shared(
@@ -199,7 +207,7 @@ def _write_shared(
             write(state / _MEAN, mean)
     with raise_on_all_ranks(transport, f"write {state}"), suppress(FileExistsError):
         lacks_mean = _MEAN not in os.listdir(state)  # NFS would answer exists() from its cache
-        if lacks_mean and optimizer.workers.is_elastic:  # any machine may start the next job
+        if lacks_mean and optimizer.workers.is_elastic:  # any node may start the next job
             write(state / _MEAN, mean)
         elif lacks_mean and frozen:
             (state / _FROZEN).touch(exist_ok=False)  # the first rank of a node writes it
@@ -215,7 +223,7 @@ def _read_worker(state: Path, worker: int, workers: int) -> Any:
         if wrong := model_state.fill(saved["model"], read(path) if path.exists() else {}):
             raise RuntimeError(
                 f"{path} is missing or was replaced, and held frozen tensors of all workers, such "
-                f"as {wrong[0]!r}; copy or move the folder of a state as a whole"
+                f"as {wrong[0]!r}; copy or move the folder of a state with all its files"
             )
     return saved
 
@@ -288,7 +296,7 @@ def _check(optimizer: ConsensusOptimizer, call: str) -> None:
         optimizer.mean_model.check_absent(f"checkpoint.{call}()")
     if workers.shards.size > 1 or not (call == "save_mean" or optimizer.inner.state_dict()):
         raise ValueError(
-            "consensus_opt.checkpoint takes whole replicas and optimizers, and here the engine "
+            "consensus_opt.checkpoint takes unsharded replicas and optimizers, and here the engine "
             "holds them; write engine.save_checkpoint(folder) with DeepSpeed, and "
             "consensus_opt.integrations.fsdp.save(folder, model, optimizer) with fully_shard"
         )

@@ -1,6 +1,6 @@
-"""A model's state dict on its way into a worker's file, and back into a model.
+"""Prepares a model's state dict for a worker's file, and loads it back into a model.
 
-A tensor that does not train and has the same bits on all workers is not written by each of them:
+A tensor that does not train and is bitwise identical on all workers is not written by each:
 its fingerprint stands in its place. Everything else is written, whatever ``requires_grad`` says.
 """
 
@@ -27,7 +27,7 @@ _SMALL = 1024
 
 
 def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
-    """Return the fingerprints of the tensors that all workers have alike, by name; collective.
+    """Return by name the fingerprints of tensors that are identical on all workers; collective.
 
     Args:
         state: This worker's state dict; its names and shapes may differ from the others'.
@@ -79,15 +79,15 @@ def load_into(model: nn.Module, state: State) -> None:
 
 
 def resize_buffers(model: nn.Module, state: State) -> None:
-    """Make room for saved buffers that have grown, or were None, since the model was built."""
+    """Resize the buffers that had grown, or were no longer None, when they were saved."""
     device = next((parameter.device for parameter in model.parameters()), None)
-    places = {
+    owners = {
         f"{prefix}.{name}".lstrip("."): (module, name, buffer)
         for prefix, module in model.named_modules()
         for name, buffer in module._buffers.items()
     }
-    for key, found in _match(places, state).items():
-        (module, name, buffer), saved = places[key], state.get(found)
+    for key, found in _match(owners, state).items():
+        (module, name, buffer), saved = owners[key], state.get(found)
         if not isinstance(saved, Tensor):
             continue
         if buffer is None:

@@ -2,7 +2,7 @@
 
 Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the top down:
 
-- ``rounds``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
+- ``workers``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
 - ``machine``: what a machine must be, and must have in common with the others.
 - ``handover``: sends the state of training to newcomers.
 - ``job``: the vote that ends each collective call, and the meeting after a failure.
@@ -24,9 +24,10 @@ from consensus_opt.rounds.rounds import Rounds
 
 
 def find_rounds(inventory: Inventory, method: Method) -> Rounds:
-    """Return the rounds of an elastic job where the environment names a store, else plain ones."""
-    if not (address := os.environ.get(STORE)):
-        return Rounds(inventory, method)
-    from consensus_opt.elastic.rounds import ElasticRounds
+    """Return rounds, among the members of an elastic job where the environment names a store."""
+    rounds = Rounds(inventory, method)
+    if address := os.environ.get(STORE):
+        from consensus_opt.elastic.workers import ElasticWorkers
 
-    return ElasticRounds(inventory, method, address)
+        rounds.workers = ElasticWorkers(rounds, address)
+    return rounds

@@ -16,7 +16,7 @@ from consensus_opt.backends.launcher import place
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import STORE
-from consensus_opt.rounds.agree import layouts
+from consensus_opt.rounds.alignment import layouts
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import describe
 from consensus_opt.transports.transport import SoloTransport, Transport
@@ -38,8 +38,7 @@ def check(context: Context) -> None:
     if len(context.inventory.shared()) < len(parameters):
         refuse("parameters that one rank alone has, such as experts", "give them to all ranks")
     method = context.method
-    pushes = method.force.radius is not None or method.force.push.bounds[1] > 0
-    if pushes and method.weighs_by and method.compress and (method.overlap or method.delay):
+    if method.pushes and method.weighs_by and method.compress and (method.overlap or method.delay):
         refuse("a push from a weighted mean in the background", "leave compress out")
     try:
         for size in range(1, 9):
@@ -90,6 +89,6 @@ def description(context: Context, job: Job, stop: int, stateful: Sequence[Any]) 
         "sizes of parameter groups": [len(group["params"]) for group in optimizer.param_groups],
         "total_steps": context.total_steps,
         "arguments of steps()": [stop, *(type(each).__name__ for each in stateful)],
-        "by_time": context.diagnostics.pace.given is not None,
+        "by_time": context.timer.given is not None,
     }
     return dict(json.loads(describe(same)))

@@ -40,6 +40,7 @@ class MemberTransport(BackendTransport):
     """A transport whose failures raise ``Interrupted``; it is of no use after the first one."""
 
     takes_threads = True
+    backend = "elastic"
 
     def __init__(self, rank: int, size: int, timeout: float) -> None:
         super().__init__(timeout, self.bucket_bytes)

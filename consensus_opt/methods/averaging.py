@@ -1,7 +1,7 @@
 """How the consensus variable x_C is formed from the other workers.
 
-Each way is a value that names the mixing matrices of a round; all of them are elementwise, so that
-every bucket of the model can go through them by itself.
+Each average is a value that names the mixing matrices of a round; all of them are elementwise, so
+that every bucket is averaged by itself.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class MovingCentre(AllReduce):
         return centre
 
     def update(self, mean: Tensor, centre: Tensor) -> None:
-        """Change the kept values in place, after the workers have moved."""
+        """Update those buffers in place, after the workers have moved."""
         centre.lerp_(mean, self.rate)
 
     def __post_init__(self) -> None:

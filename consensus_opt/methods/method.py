@@ -1,4 +1,4 @@
-"""A method: a value made of orthogonal parts.
+"""A method: a value made of independent components.
 
 *When* a round is due (timing), *what* the workers form together (average), *how* they move with
 regard to it (force), and *how much* they exchange (control). A method has no code of its own: a new
@@ -7,23 +7,37 @@ recipe is a new combination.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 from consensus_opt.errors import integer_field
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
+    FlatMean,
+    Leader,
+    MovingCentre,
 )
-from consensus_opt.methods.control import Control, Fixed
+from consensus_opt.methods.control import Control, Fixed, GradientNorm, KeepBelow
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.parts import Parts
-from consensus_opt.methods.timing import Every, Timing
+from consensus_opt.methods.schedules import Constant, LrPower
+from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync, Timing
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.transports.compression import KINDS
+from consensus_opt.transports.compressors import KINDS
 
-_PARTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
+_COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
 POLICIES = ("local", "average", "quasi_global", "control_variates")
+_RECIPES = {
+    KeepBelow: "consensus_control",
+    Leader: "lsgd",
+    FlatMean: "mgrawa",
+    MovingCentre: "easgd",
+    LrPower: "dsgd_ac",
+    PostLocal: "post_local",
+    QuadraticSync: "quadratic_sync",
+}
+"""Components that only one recipe has."""
 
 
 @dataclass(frozen=True)
@@ -35,21 +49,21 @@ class Method:
         average: How the consensus variable x_C is formed.
         force: Pull toward x_C and push away from it.
         control: How many exchanges a round makes.
-        state: Whether optimizer state (momentum, moments) stays "local", is taken to its own
+        state: Whether optimizer state (momentum, moments) stays "local", becomes its own
             "average" in the same exchanges as the parameters, or, for momentum, is "quasi_global":
-            it follows the way that the parameters went in step and round. With "control_variates"
+            it follows the change of the parameters in step and round. With "control_variates"
             state is local, and gradients are corrected by how those of the workers differ. The last
             two are for data that differ between workers.
         mix_first: Make a due round before the local step, so that gradients are applied where the
             workers have mixed: ``x <- mix(x) - update(x)``.
-        overlap: Let a round that comes before the local step travel while the model computes that
-            step's gradients: the same bits as ``mix_first``, which it implies. Memory: one model.
-        delay: Let a round travel while this many local steps are taken, up to the period, and add
-            then what it changed. Memory: one model, from 2 steps on two.
+        overlap: Run a round that comes before the local step while that step's gradients are
+            computed. It implies ``mix_first``, and is bitwise identical to it. Memory: one model.
+        delay: Keep a round in flight for this many local steps, up to the period, and then add
+            what it changed. Memory: one model, from 2 steps on two.
         compress: Send "bf16", "fp16" or "int8" instead of fp32; see
-            :mod:`consensus_opt.transports.compression`. Over a graph, half precision leaves workers
+            :mod:`consensus_opt.transports.compressors`. Over a graph, half precision leaves workers
             as far apart as it rounds: "bf16" a thousandth of the parameters' norm.
-        outer: An optimizer that steps once a round, along the way that all have gone since the
+        outer: An optimizer that steps once a round, along the change of the average since the
             last one.
         parts: Let a round average one part of the parameters. Memory: two such parts.
         translate: Fit the settings of Adam and AdamW, which were chosen for the batch of all
@@ -76,7 +90,7 @@ class Method:
 
     @property
     def weighs_by(self) -> str | None:
-        """What the average weighs workers by: "loss", "gradients", or None if all count alike."""
+        """What the average weighs workers by: "loss", "gradients", or None for equal weights."""
         return getattr(self.average, "by", None)
 
     @property
@@ -85,19 +99,75 @@ class Method:
         return self.control.uses_gradients or self.weighs_by == "gradients"
 
     @property
+    def topology(self) -> Topology | None:
+        """The graph of the average; None for an all-reduce."""
+        return getattr(self.average, "topology", None)
+
+    @property
+    def average_keeps(self) -> tuple[str, ...]:
+        """Names of the buffers that the average updates in each round, such as a moving centre."""
+        return tuple(getattr(self.average, "keeps", ()))
+
+    @property
     def keeps(self) -> list[str]:
-        """Names of what is kept of each parameter: the outer "start", and the average's memory."""
-        return [*(["start"] if self.outer else []), *getattr(self.average, "keeps", ())]
+        """Names of buffers of the model's size: the outer "start", and those of the average."""
+        return [*(["start"] if self.outer else []), *self.average_keeps]
 
     @property
     def compresses_over(self) -> Topology | None:
         """The graph whose neighbours keep references of each other for int8 messages, if any."""
-        return getattr(self.average, "topology", None) if self.compress == "int8" else None
+        return self.topology if self.compress == "int8" else None
 
     @property
     def remembers_others(self) -> bool:
         """Whether the state of one worker is of no use to another."""
         return self.compresses_over is not None or self.state == "control_variates"
+
+    @property
+    def cycle(self) -> int:
+        """Number of rounds in which each element of the model is averaged once."""
+        return self.parts.number if self.parts else 1
+
+    @property
+    def adds_differences(self) -> bool:
+        """Whether a round ends with ``x += pull * (average - x)``, for x as it was sent."""
+        return self.parts is not None
+
+    @property
+    def pushes(self) -> bool:
+        """Whether workers are pushed apart at any time of training."""
+        return max((self.force.radius or self.force.push).bounds) > 0
+
+    @property
+    def ignores_total_steps(self) -> bool:
+        """Whether results are the same with and without ``total_steps``, if it runs without."""
+        schedules = self.force.pull, self.force.push, self.force.radius or Constant(0.0)
+        target = getattr(self.control, "target", 0.0)
+        return (
+            all(type(each) in (Constant, LrPower) for each in schedules)
+            and type(self.timing) in (Every, PostLocal)
+            and type(self.control) in (Fixed, KeepBelow)
+            and type(target) in (float, GradientNorm)
+        )
+
+    @property
+    def name(self) -> str:
+        """The recipe that makes methods of this kind."""
+        if self.parts is not None:
+            return "streaming"
+        if self.pushes:
+            return "dppf"
+        if self.outer is not None:
+            return "slowmo" if self.outer.follows_lr else "diloco"
+        kinds = map(type, (self.control, self.average, self.force.pull, self.timing))
+        usual = "local_sgd" if self.topology is None else "gossip_sgd"
+        return next((_RECIPES[kind] for kind in kinds if kind in _RECIPES), usual)
+
+    def __str__(self) -> str:
+        """Return the recipe's name, with the fields that do not have their default."""
+        given = {each.name: getattr(self, each.name) for each in fields(self)}
+        changed = [f"{name}={v!r}" for name, v in given.items() if v != getattr(Method, name)]
+        return f"{self.name} [{', '.join(changed)}]" if changed else self.name
 
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the method does not fit this number of workers."""
@@ -110,10 +180,10 @@ class Method:
             )
 
     def __post_init__(self) -> None:
-        for part, needed in _PARTS.items():
-            if not hasattr(value := getattr(self, part), needed):
+        for component, needed in _COMPONENTS.items():
+            if not hasattr(value := getattr(self, component), needed):
                 raise TypeError(
-                    f"{part} is {value!r}, which has no {needed}; write for example "
+                    f"{component} is {value!r}, which has no {needed}; write for example "
                     "Method(Every(4), Gossip(Ring()), Force(), Fixed(1)), or gossip_sgd('ring')"
                 )
         if self.state not in POLICIES:
@@ -135,14 +205,14 @@ class Method:
         longest = getattr(self.timing, "period", self.delay)
         if self.delay and (self.mix_first or self.delay > longest):
             raise ValueError(
-                f"delay is {self.delay}, for rounds that come after the local step and travel no "
+                f"delay is {self.delay}, for rounds that come after the local step and last no "
                 f"longer than a period, and the method has {self.timing} and overlap="
                 f"{self.overlap}; write local_sgd(period=16, delay=4), or overlap=True alone"
             )
         if (self.overlap or self.delay) and self.state != "local":
             raise ValueError(
-                f"state is {self.state!r}, which local steps change while a round travels; write "
-                "state='local' with overlap or delay"
+                f"state is {self.state!r}, which local steps change while a round is in flight; "
+                "write state='local' with overlap or delay"
             )
         given = self.average, self.force, self.control, self.outer, self.overlap
         if self.parts is not None and (self.outer or not (self.takes_plain_mean and self.overlap)):

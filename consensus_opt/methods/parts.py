@@ -6,16 +6,19 @@ from dataclasses import dataclass
 
 from consensus_opt.errors import integer_field, positive
 
+MOST = 65536
+"""Largest number of parts: a rank keeps views of each."""
+
 
 @dataclass(frozen=True)
 class Parts:
     """A round moves one of ``number`` equal parts: ``x_m <- x_m + pull (x_A - x_m)``.
 
-    A pull above 1 takes a worker past the mean, and leaves the mean where it is. Momentum goes on
-    in the direction in which the worker had left the others, and so carries it back to them.
+    A pull above 1 takes a worker past the mean, and leaves the mean where it is. Momentum still
+    points away from where the others were, and so carries the worker back to them.
 
     Attributes:
-        number: Of parts, at least 1.
+        number: Of parts, from 1 to 65,536.
         pull: In (0, 2).
     """
 
@@ -24,6 +27,11 @@ class Parts:
 
     def __post_init__(self) -> None:
         integer_field(self, "number", "streaming(period=4)")
+        if self.number > MOST:
+            raise ValueError(
+                f"the period is {self.number}, which is the number of parts of the model; it must "
+                f"be at most {MOST}; write streaming(period=4), or local_sgd(period={self.number})"
+            )
         if positive(self.pull, "pull", "streaming(pull=1.5)") >= 2:
             raise ValueError(
                 f"pull is {self.pull!r}, with which workers would move apart; it must be below 2; "

@@ -1,4 +1,4 @@
-"""What ``ConsensusOptimizer`` and its calls take, checked by kind."""
+"""Checks of the arguments of ``ConsensusOptimizer`` and of its calls."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.methods.method import Method
+from consensus_opt.transports.compressors import compressor
 from consensus_opt.transports.transport import Transport
 
 
@@ -46,7 +47,7 @@ def check_kinds(
     if shards is not None and transport is None:
         raise TypeError(
             f"shards is {shards!r}, and transport is not given; say which ranks hold the same "
-            "piece of the other replicas; write transport=TorchTransport(group)"
+            "shard of the other replicas; write transport=TorchTransport(group)"
         )
 
 
@@ -57,29 +58,29 @@ def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
         warnings.warn(
             "model has SyncBatchNorm layers, which talk to all ranks in each forward and backward "
             "pass, so that little is saved, and ranks with fewer batches are waited for; leave "
-            "convert_sync_batchnorm (often an option --sync-bn) away: each worker then has "
+            "convert_sync_batchnorm (often an option --sync-bn) out: each worker then has "
             "statistics of its own, and averaged() those of the mean model",
             stacklevel=3,
         )
 
 
-def warn_of_pieces(parameters: Iterable[Tensor]) -> None:
-    """Warn of tensor-parallel pieces, where the transport was found and so spans all ranks."""
+def warn_of_tensor_parallelism(parameters: Iterable[Tensor]) -> None:
+    """Warn of tensor-parallel shards, where the transport was found and so spans all ranks."""
     if any(getattr(parameter, "tensor_model_parallel", False) for parameter in parameters):
         warnings.warn(
-            "parameters are marked tensor_model_parallel, and rounds span all ranks: pieces of a "
-            "weight would be averaged with its other pieces; write transport=TorchTransport("
+            "parameters are marked tensor_model_parallel, and rounds span all ranks: shards of a "
+            "weight would be averaged with its other shards; write transport=TorchTransport("
             "data_parallel_group), shards=TorchTransport(tensor_parallel_group)",
             stacklevel=3,
         )
 
 
 def warn_of_lost_state(method: Method) -> None:
-    """Warn where an optimizer was loaded before it was wrapped, and holds not all of the state."""
-    if method.keeps or (method.compress == "int8" if method.parts else method.compress):
+    """Warn where an optimizer was loaded before it was wrapped, and so lacks some state."""
+    if method.keeps or compressor(method.compress, method.adds_differences).is_stateful:
         warnings.warn(
             "the optimizer was loaded before ConsensusOptimizer was made: the clock goes on, and "
-            "the outer optimizer, the centre or compression begins anew; to keep it, write "
+            "the outer optimizer, the centre or error feedback begins anew; to keep it, write "
             "optimizer.load_state_dict(...) after ConsensusOptimizer(...)",
             stacklevel=3,
         )

@@ -30,6 +30,10 @@ class Collectives(Wrapper):
     def connect(self) -> Transport:
         """Find the other workers, where they are not known."""
 
+    @abstractmethod
+    def expect_steps(self, steps: int) -> None:
+        """Tell how long training is expected to be."""
+
     def steps(
         self, stop: int, *stateful: Any, by_time: bool | float = False, every: int | None = None
     ) -> Iterator[int]:
@@ -40,12 +44,12 @@ class Collectives(Wrapper):
             for step in optimizer.steps(total_steps, scheduler):
 
         In an ordinary job this is ``range(optimizer.clock, stop)``. Where ``CONSENSUS_OPT_STORE``
-        is set, the machine starts or joins an elastic job here, and admits others between steps.
+        is set, the node starts or joins an elastic job here, and admits others between steps.
 
         Args:
-            stop: The clock at which training ends.
+            stop: The clock at which training ends; consensus control takes it for ``total_steps``.
             *stateful: Schedulers, a ``GradScaler``, and whatever else has a ``state_dict()`` that a
-                machine needs when it joins.
+                node needs when it joins.
             by_time: True ends a period when the fastest worker has taken its steps, and a number
                 after about so many seconds at the latest. A slower worker skips steps; its clock,
                 and the schedulers that the loop advances in each step, count them all the same.
@@ -56,11 +60,13 @@ class Collectives(Wrapper):
             RankMismatchError: If the elastic job has another name, model or method.
             PeerError: If that job has ended, or its store does not answer in time.
         """
-        return steps(self._rounds, self, stop, stateful, by_time, every)
+        clocks = steps(self._rounds, self, stop, stateful, by_time, every)
+        self.expect_steps(stop)
+        return clocks
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
-        """Put the mean model in place, and restore every bit of this worker's own afterwards.
+        """Put the mean model in place, and restore this worker's own exactly afterwards.
 
         A collective call: enter it on all ranks. What the block writes to the mean model is
         undone, with a warning. Memory: one more model while it lasts.
@@ -103,13 +109,13 @@ class Collectives(Wrapper):
         self.mean_model.synchronize(buffers)
 
     def mean_of(self, value: float | Tensor) -> float:
-        """Return the mean of a number over the workers, with the same bits on all; collective.
+        """Return the mean of a number over the workers, bitwise identical on all; collective.
 
         ``scheduler.step(optimizer.mean_of(loss))`` keeps ReduceLROnPlateau, and so the learning
         rate, the same on all ranks; a decision to stop early is one too.
         """
         self.connect()
-        return self._rounds.atomically(lambda: means.of_number(self._rounds, value))
+        return self._rounds.workers.atomically(lambda: means.of_number(self._rounds, value))
 
     def ensemble(self, outputs: Tensor) -> Tensor:
         """Return the mean over the workers of what their own models say; a collective call.
@@ -125,12 +131,12 @@ class Collectives(Wrapper):
         """
         self.connect()
         self.mean_model.check_absent("ensemble()")
-        return self._rounds.atomically(lambda: means.of_outputs(self._rounds, outputs))
+        return self._rounds.workers.atomically(lambda: means.of_outputs(self._rounds, outputs))
 
     def consensus_distance(self) -> float:
         """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
         self.connect()
-        return math.hypot(*self._rounds.atomically(self.mean_model.distances).values())
+        return math.hypot(*self._rounds.workers.atomically(self.mean_model.distances).values())
 
     def consensus_distances(self) -> dict[str, float]:
         """Return Xi of each parameter by its name, exactly; a collective call.
@@ -146,7 +152,7 @@ class Collectives(Wrapper):
         for model in self.mean_model.models[:1]:
             names |= {id(p): name for name, p in model.named_parameters()}
         self.connect()
-        found = self._rounds.atomically(self.mean_model.distances)
+        found = self._rounds.workers.atomically(self.mean_model.distances)
         return {name: found[key] for key, name in names.items() if key in found}
 
     @contextmanager
@@ -156,8 +162,8 @@ class Collectives(Wrapper):
         All ranks enter it, also one that has no batch at all. A rank that leaves the loop waits
         inside until the others have left theirs. They may call ``averaged()``, ``synchronize()``
         and ``consensus_distance()`` meanwhile. Each round opens with a header among all ranks, and
-        none runs in the background; otherwise, with equally many batches, the result has the
-        same bits as without.
+        none runs in the background; otherwise, with equally many batches, the result is
+        bitwise identical to that without.
 
         - "continue": the others go on. A worker without data answers their rounds with the model
           that it has, as DistributedDataParallel answers with gradients of zero.

@@ -1,8 +1,8 @@
 """ConsensusOptimizer: the optimizer that the user holds.
 
-It is a ``torch.optim.Optimizer`` in every habit (hooks, schedulers, checkpoints, AMP, pickle), and
-keeps nothing of its own that the inner optimizer has. What it adds is one thing: after the inner
-step it lets :class:`~consensus_opt.rounds.rounds.Rounds` count and, when due, communicate.
+It is a ``torch.optim.Optimizer`` in every respect (hooks, schedulers, checkpoints, AMP, pickle),
+and keeps nothing of its own that the inner optimizer has. What it adds is one thing: after the
+inner step it lets :class:`~consensus_opt.rounds.rounds.Rounds` count and, when due, communicate.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.backends.detect import find_transport
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
@@ -23,8 +24,8 @@ from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer.arguments import (
     check_kinds,
     warn_of_lost_state,
-    warn_of_pieces,
     warn_of_sync_batch_norm,
+    warn_of_tensor_parallelism,
 )
 from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import PlainStep
@@ -55,7 +56,7 @@ class ConsensusOptimizer(Collectives):
     from the mean x_A: ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``.
 
     Constructing it is a collective call: all ranks construct it with the same method and the same
-    model. A world of one worker runs the inner optimizer, bit for bit.
+    model. A world of one worker is bitwise identical to the inner optimizer.
 
     Args:
         optimizer: Any optimizer; its ``step`` stays local. Do not average gradients as well.
@@ -64,12 +65,13 @@ class ConsensusOptimizer(Collectives):
             are local in training; ``averaged()`` and ``synchronize()`` average them.
             Where it is in DistributedDataParallel over all ranks, that no longer averages
             gradients, except among the ranks of one worker.
-        replica_size: Number of ranks that are one worker, for example the GPUs of a machine:
-            ``model``, in DistributedDataParallel, averages gradients among them. 1 if not given.
+        replica_size: Number of ranks that are one worker, or "node" for the ranks of a node.
+            They average gradients among themselves, under torch.distributed through the
+            DistributedDataParallel in ``model``. 1 if not given.
             With NCCL set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
         transport: How to reach the other workers; found from what is initialised if not given.
-        shards: How to reach the ranks that hold the other pieces of this replica, where it is
-            sharded; ``transport`` then reaches the same piece of the other replicas.
+        shards: How to reach the ranks that hold the other shards of this replica;
+            ``transport`` then reaches the same shard of the other replicas.
         total_steps: Number of steps that training will take, for schedules over training. It may
             be set later, before the first step: ``optimizer.total_steps = epochs * len(loader)``.
         broadcast: Start all workers from rank 0's parameters and buffers; False keeps their own.
@@ -98,7 +100,7 @@ class ConsensusOptimizer(Collectives):
         method: Method,
         *,
         model: nn.Module | None = None,
-        replica_size: int | None = None,
+        replica_size: ReplicaSize = None,
         transport: Transport | None = None,
         shards: Transport | None = None,
         total_steps: int | None = None,
@@ -121,15 +123,15 @@ class ConsensusOptimizer(Collectives):
             self.total_steps = total_steps
         self._timeout = None if timeout is None else seconds(timeout)
         self._replica_size = replica_size
-        self._broadcast, self._rounds.sinks = broadcast, as_sinks(telemetry)
+        self._broadcast, self._rounds.monitor.sinks = broadcast, as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards)
         context = self._rounds.context
-        if self._pieces > 1 or (transport is not None and not context.inventory.shared()):
-            context.inventory.share_all()  # this transport connects equal pieces, or equal experts
+        if self._shards > 1 or (transport is not None and not context.inventory.shared()):
+            context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
-            warn_of_pieces(context.engine.parameters())
+            warn_of_tensor_parallelism(context.engine.parameters())
         warn_of_sync_batch_norm(self.models)
-        if method.parts and model is not None and not context.engine.weights():
+        if context.write_back.allows_writes and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
@@ -145,7 +147,7 @@ class ConsensusOptimizer(Collectives):
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         is_copy = engine is None  # and so no member of an elastic job
         self._rounds = Rounds(inventory, method) if is_copy else find_rounds(inventory, method)
-        self._is_connected, self._pieces, self._overwritten = False, 1, Overwritten()
+        self._is_connected, self._shards, self._overwritten = False, 1, Overwritten()
         vars(self).update(
             workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
         )
@@ -188,10 +190,10 @@ class ConsensusOptimizer(Collectives):
     def connect(
         self, transport: Transport | None = None, shards: Transport | None = None
     ) -> Transport:
-        """Reach the other workers, and the other pieces of this replica, by these from now on.
+        """Reach the other workers, and the other shards of this replica, through these.
 
-        Without arguments, workers are looked for where they are not known: by a copy from pickle,
-        and after a restart of elastic training.
+        Without arguments, it finds the workers if they are not known: in an unpickled copy, and
+        after a restart of elastic training.
         """
         self._connect(transport, shards)
         if self.transport.drain is not None:  # the caller's messages would meet those in flight
@@ -202,22 +204,23 @@ class ConsensusOptimizer(Collectives):
         rounds = self._rounds
         if transport is not None:
             rounds.connect(transport, shards)
-            self._is_connected, self._pieces = True, rounds.context.shards.size
+            self._is_connected, self._shards = True, rounds.context.shards.size
         elif (new := rounds.context.engine.new_transport()) is not None:
             rounds.connect(new, restarted=True)
             rounds.start([])
         elif not self._is_connected:
-            if self._pieces > 1:
+            if self._shards > 1:
                 raise RuntimeError(
-                    f"this is a copy of the optimizer of a replica in {self._pieces} pieces, and "
+                    f"this is a copy of the optimizer of a replica in {self._shards} shards, and "
                     "does not know their ranks; write optimizer.connect(transport, shards)"
                 )
             self._connect(self._find_transport())
 
     def _find_transport(self) -> Transport:
-        if own := self._rounds.find_transport(self._timeout, self._replica_size):
+        if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
             return own
-        return find_transport(self._timeout, next(iter(self.models), None), self._replica_size)
+        size: Any = self._replica_size
+        return find_transport(self._timeout, next(iter(self.models), None), size)
 
     @property
     def total_steps(self) -> int | None:
@@ -231,6 +234,20 @@ class ConsensusOptimizer(Collectives):
     def total_steps(self, steps: int) -> None:
         example = "total_steps=epochs * len(loader)"
         self._rounds.configure(total_steps=integer(steps, "total_steps", example))
+        self._rounds.monitor.expected_steps = None
+
+    def expect_steps(self, steps: int) -> None:
+        """Tell how long a scheduler or a framework expects training to be; on all ranks.
+
+        That becomes ``total_steps``, unless the user has set it or the method's schedules would
+        change by it. In any case, a period that is too long gets a warning.
+        """
+        monitor = self._rounds.monitor
+        if steps < 1 or (self.total_steps is not None and monitor.expected_steps is None):
+            return
+        if self.method.ignores_total_steps:
+            self.total_steps = steps
+        monitor.expected_steps = steps
 
     @property
     def clock(self) -> int:
@@ -245,7 +262,25 @@ class ConsensusOptimizer(Collectives):
     @property
     def bytes_sent(self) -> int:
         """Payload bytes that this process has sent in rounds so far."""
-        return self._rounds.bytes_sent
+        return self._rounds.monitor.log.bytes_sent
+
+    def summary(self) -> dict[str, float]:
+        """Return the figures of the log's summary, for this process since its first step.
+
+        They are ``rounds``; ``bytes_sent``; ``ddp_bytes``, which an all-reduce of the gradients
+        between the workers would have sent; ``wait_share``, the share of the time spent waiting in
+        rounds; and the last ``distance``, ``target`` and ``push``, where the method has them. It
+        sends no message.
+        """
+        return self._rounds.monitor.log.figures()
+
+    def log_summary(self) -> None:
+        """Print now what rank 0 otherwise prints when the program ends."""
+        self._rounds.monitor.log.finish()
+
+    def __repr__(self) -> str:
+        workers = self._rounds.state.workers
+        return f"{type(self).__name__}({self.method}, workers={workers}) around {self._inner!r}"
 
     # ------------------------------------------------------------------ the step
 
@@ -364,8 +399,8 @@ class ConsensusOptimizer(Collectives):
     def reset_memory(self) -> None:
         """Go on from weights that were loaded without this optimizer's state; on all ranks.
 
-        The method drops what it remembers of the weights before: the outer optimizer and its
-        start, the centre, references of compression, control variates, and a round in flight.
+        The method drops its state of the earlier weights: the outer optimizer and its start, the
+        centre, error feedback, control variates, and a round in flight.
         The clock and the inner optimizer stay. It sends no message.
         """
         self._rounds.reset_memory()
@@ -376,17 +411,19 @@ class ConsensusOptimizer(Collectives):
             "held": (self._inner, self.method, list(self.models)),
             "settings": (self._timeout, self._replica_size, self._broadcast),
             "rounds": self._rounds.save(),
-            "workers": (context.total_steps, self._pieces),
-            "agreed": {"order": context.order, "whole": context.whole},
+            "workers": (context.total_steps, self._shards),
+            "agreed": {"order": context.order, "whole": context.replicated},
             "has private": context.inventory.has_private,
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._hold(*state["held"])
         self._timeout, self._replica_size, self._broadcast = state["settings"]
-        total_steps, self._pieces = state["workers"]
-        self._rounds.configure(total_steps=total_steps, **state.get("agreed", {}))
-        if not state.get("has private", self._pieces == 1):
+        total_steps, self._shards = state["workers"]
+        self._rounds.configure(total_steps=total_steps)
+        if agreed := state.get("agreed"):
+            self._rounds.configure(order=agreed["order"], replicated=agreed["whole"])
+        if not state.get("has private", self._shards == 1):
             self._rounds.context.inventory.share_all()
         self._rounds.load(state["rounds"])
 

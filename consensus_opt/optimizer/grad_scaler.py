@@ -14,6 +14,9 @@ from torch.amp.grad_scaler import GradScaler, OptState
 
 from consensus_opt.patching import find_caller
 
+SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
+"""What GradScaler sets on an optimizer for one step."""
+
 
 class PlainStep:
     """A step without a scaler: the inner ``update`` as it is."""
@@ -76,12 +79,12 @@ class ScaledStep:
 
 def forget(optimizer: Any) -> None:
     """Delete what GradScaler, or a step here, has put on an optimizer: it would be used again."""
-    for name in ("grad_scale", "found_inf"):
+    for name in SCALER_ATTRIBUTES:
         vars(optimizer).pop(name, None)
 
 
 def refuse_inner_steps(wrapper: Any, inner: Any) -> None:
-    """Let the inner optimizer refuse a scaler that has unscaled gradients by way of the wrapper."""
+    """Let the inner optimizer refuse a scaler that has unscaled gradients through the wrapper."""
     with suppress(AttributeError):  # not every optimizer has hooks
         inner.register_step_pre_hook(partial(_refuse, ref(wrapper)))
 
@@ -94,6 +97,7 @@ def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
         and not wrapper._is_stepping
         and _is_unscaled(id(wrapper), stepping=inner)
     ):
+        forget(inner)
         raise RuntimeError(
             "scaler.unscale_() was given the ConsensusOptimizer, and scaler.step() the optimizer "
             "inside it: gradients would be divided twice, and no round would come; write "
@@ -105,7 +109,7 @@ def _is_unscaled(optimizer: int, stepping: Any = None) -> bool:
     """Tell whether the GradScaler that is calling ``step`` has unscaled an optimizer's gradients.
 
     It knows an optimizer by its ``id``, so that after ``scaler.unscale_(wrapper.inner)`` it takes
-    those of the wrapper for scaled ones. And it does not say who it is.
+    those of the wrapper for scaled ones. Only the call stack tells which scaler is calling.
 
     Args:
         optimizer: The ``id``.

@@ -35,6 +35,7 @@ def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
             "loop. With several optimizers a rank without data would not know whose round is next: "
             "give all ranks equally many batches, DistributedSampler(dataset, drop_last=True)"
         )
+    rounds.workers.check(Call.ENDED)
     _OPEN.block = True
     rounds.configure(join=uneven)
     try:

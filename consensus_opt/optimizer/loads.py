@@ -1,6 +1,6 @@
 """Notices weights that a script loads into the model without the optimizer's state.
 
-What a method remembers of the earlier weights would pull the loaded ones away, so it is reset. That
+The method's state of the earlier weights would pull the loaded ones away, so it is reset. That
 is decided at the next step: a script may load other weights to evaluate them, and then load its own
 again, which must change nothing.
 """
@@ -42,16 +42,17 @@ class Loads:
             self._weights = self._checksums()
 
     def clear(self) -> None:
-        """Take the present weights for those that the method's memory belongs to."""
+        """Take the present weights for those that the method's state belongs to."""
         self._weights, self._has_state = None, False
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         if self._mean_model.in_place is not None:
             return
         if self._changed() and not self._has_state:
-            parts, clock = optimizer.method.parts, optimizer.clock
+            clock = optimizer.clock
             # A loop that clips its weights by loading them would leave a part without rounds.
-            if parts is None or self._loaded_at < 0 or clock > self._loaded_at + parts.number:
+            is_repeated = self._loaded_at >= 0 and clock <= self._loaded_at + optimizer.method.cycle
+            if not (is_repeated and optimizer.workers.write_back.allows_writes):
                 optimizer.reset_memory()
             self._loaded_at = clock
         self.clear()
@@ -80,6 +81,6 @@ class _Hook:
 
 
 def checksums(tensors: Iterable[Tensor]) -> list[int]:
-    """Return a checksum of this rank's part of each tensor that trains."""
+    """Return a checksum of this rank's shard of each tensor that trains."""
     held = (getattr(each, "ds_tensor", each) for each in tensors if each.requires_grad)
     return [int(checksum(each.detach())) for each in held if each.numel()]

@@ -12,7 +12,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.pipeline import Stream
+from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.tensors import layout
 from consensus_opt.transports.transport import Pending, Transport, total
 
@@ -52,13 +52,13 @@ def distances(context: Context, tensors: Sequence[Tensor]) -> dict[int, float]:
         return {}
     x, transport = context.cut(tensors), context.transport
     squared = torch.zeros(*x.batch, len(tensors), dtype=torch.float64, device="cpu")
-    Stream((_compare(transport, x, i, squared) for i in range(len(x))), transport.window).land()
+    Pipeline((_compare(transport, x, i, squared) for i in range(len(x))), transport.window).wait()
     rows = transport.gather(total(squared, context.shards))
     return dict(zip(map(id, tensors), rows.mean(0).sqrt().tolist(), strict=True))
 
 
 def _compare(transport: Transport, x: Buckets, number: int, squared: Tensor) -> Iterator[Pending]:
-    """Add to ``squared`` how far the parts of a bucket are from their mean."""
+    """Add to ``squared`` how far the tensors of a bucket are from their mean."""
     values = x.read(number)
     mean = torch.empty_like(values)
     yield transport.start_mean(values, mean)

@@ -1,4 +1,4 @@
-"""How the state of rounds lies in the state dict of an optimizer."""
+"""How the state of rounds is stored in the state dict of an optimizer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.rounds.state_dict import format as saved
+from consensus_opt.rounds.state_dict.format import without_tensors
 
 KEY = "consensus"
 """Where the wrapper's own state lies in ``state_dict()``, and in its first parameter group."""
@@ -21,7 +21,7 @@ def with_rounds(inner: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
     if not inner.get("param_groups"):
         return {**inner, KEY: own}
     groups = [{name: _plain(value) for name, value in g.items()} for g in inner["param_groups"]]
-    carried = saved.without_tensors(own)
+    carried = without_tensors(own)
     if rounds.context.inventory.is_named:
         carried["names"] = _names(rounds)
     groups[0][KEY] = json.dumps(carried, default=float)

@@ -20,7 +20,7 @@ from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _EQUAL = 0.9
-"""Share of the steps from which a worker takes all: equal machines differ by that much."""
+"""Share of the steps from which a worker takes all: equal nodes differ by that much."""
 
 
 def steps(
@@ -40,7 +40,7 @@ def steps(
                 f"steps() was given a {type(each).__name__}, and takes objects with state_dict() "
                 "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
             )
-    clocks = rounds.loop(optimizer, stop, stateful)
+    clocks = rounds.workers.loop(optimizer, stop, stateful)
     if by_time is False:
         return clocks
     seconds = None if by_time is True else positive(by_time, "by_time", "by_time=True, or seconds")
@@ -74,8 +74,8 @@ class _ByTime:
 
     def loop(self, clocks: Iterator[int]) -> Iterator[int]:
         """Yield the steps that this worker takes."""
-        pace = self._rounds.context.diagnostics.pace
-        pace.given = 0.0
+        timer = self._rounds.context.timer
+        timer.given = 0.0
         try:
             for clock in clocks:
                 if clock >= self._end:
@@ -84,9 +84,9 @@ class _ByTime:
                     self._skip()
                 else:
                     yield from self._take(clock)
-                    pace.given = median(self._durations or [0.0])
+                    timer.given = median(self._durations or [0.0])
         finally:
-            pace.given = None
+            timer.given = None
 
     def _take(self, clock: int) -> Iterator[int]:
         before, begun = self._rounds.state, time.perf_counter()
@@ -120,7 +120,7 @@ class _ByTime:
     def _share(self, steps: int) -> float:
         """Return the share of a period's steps that fits; the same on all ranks of a worker."""
         context = self._rounds.context
-        paces, share = context.diagnostics.paces, 1.0
-        if steps > 0 and (own := paces.get(context.transport.rank)):
-            share = (self._seconds / steps if self._seconds else min(paces.values())) / own
+        step_times, share = context.timer.of_workers, 1.0
+        if steps > 0 and (own := step_times.get(context.transport.rank)):
+            share = (self._seconds / steps if self._seconds else min(step_times.values())) / own
         return float(gather_numbers(context.shards, [share if share < _EQUAL else 1.0]).min())

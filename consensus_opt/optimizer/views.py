@@ -9,6 +9,7 @@ from weakref import WeakMethod
 from torch import nn
 
 from consensus_opt.rounds.fixed_workers import Result
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
 
@@ -53,13 +54,19 @@ class Workers:
 
     def __getattr__(self, name: str) -> Any:
         context, state = self._rounds.context, self._rounds.state
-        known = {"size": state.workers, "rank": state.worker, "pieces": context.shards.size}
-        known |= state._asdict() | {"is_left_out": self._rounds.is_left_out}
+        known = {"size": state.workers, "rank": state.worker}
+        known |= state._asdict() | {"is_left_out": self._rounds.workers.is_left_out}
         return known[name] if name in known else getattr(context, name)
 
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
-        return self._rounds.atomically(call)
+        return self._rounds.workers.atomically(call)
+
+    def handshake(self, call: Call) -> None:
+        """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective."""
+        self._rounds.drain()
+        with self._rounds.context.guard.hold():
+            self._rounds.handshake(call)
 
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""

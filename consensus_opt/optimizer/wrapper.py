@@ -1,4 +1,4 @@
-"""A wrapper with every habit of a ``torch.optim.Optimizer``, and nothing of consensus.
+"""A wrapper that behaves as a ``torch.optim.Optimizer`` in every respect, without consensus logic.
 
 What the inner optimizer has is looked up each time, never copied (contract C5).
 """
@@ -12,7 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.optimizer.grad_scaler import ScaledStep, forget, refuse_inner_steps
+from consensus_opt.optimizer.grad_scaler import (
+    SCALER_ATTRIBUTES,
+    ScaledStep,
+    forget,
+    refuse_inner_steps,
+)
 from consensus_opt.rounds.extensions.extension import Step
 
 _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
@@ -77,10 +82,10 @@ class Wrapper(torch.optim.Optimizer):
         """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
 
         Raises:
-            AttributeError: For other methods and objects, which would go past the communication.
+            AttributeError: For other methods and objects, which would bypass the communication.
         """
         inner, hint = vars(self).get("_inner"), ""
-        if not name.startswith("_") and hasattr(inner, name):
+        if not _is_own(name) and hasattr(inner, name):
             value = getattr(inner, name)
             if name == "sync_lookahead" or value is None or isinstance(value, _SETTINGS):
                 return value
@@ -95,8 +100,13 @@ class Wrapper(torch.optim.Optimizer):
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set what only the inner optimizer has on that one."""
-        own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
+        own = _is_own(name) or name in vars(self) or hasattr(type(self), name)
         if not own and hasattr(vars(self).get("_inner"), name):
             setattr(self._inner, name, value)
         else:
             super().__setattr__(name, value)
+
+
+def _is_own(name: str) -> bool:
+    """Tell whether an attribute is never taken from the inner optimizer, where it may be stale."""
+    return name.startswith("_") or name in SCALER_ATTRIBUTES

@@ -1,16 +1,19 @@
-"""Agree: ranks compare headers before each collective call (contract C3). It assigns nothing."""
+"""The consistency check between ranks before each collective call (contract C3).
+
+A check sends messages in ``start``, ``wait`` and ``end``, and gives its verdict in ``result``. In a
+streamed round the first three run in the background with the payload; see ``ahead.py``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import replace
+import json
+from collections.abc import Sequence
 from itertools import chain
 from typing import cast
 
+import torch
 from torch import Tensor
 
-from consensus_opt.errors import RankMismatchError
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds import finite
 from consensus_opt.rounds.context import Context, Participants
@@ -18,154 +21,207 @@ from consensus_opt.rounds.handshake import (
     CALLS,
     Agreement,
     Call,
+    Difference,
     Header,
-    common,
-    compare_all,
-    compare_neighbours,
+    agreement,
     describe,
+    explain,
     fingerprint,
+    first_difference,
 )
-from consensus_opt.rounds.monitoring.diagnostics import sample
-from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.point_to_point import PointToPoint
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
-from consensus_opt.transports.tensors import has_mean, in_memory_order, layout, probes
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.tensors import probes
+from consensus_opt.transports.transport import Done, Pending
 
 _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
 
 
-def agree(
-    context: Context,
-    state: State,
-    call: Call,
-    parts: Participants,
-    beside: str,
-    sends: Sequence[list[Tensor]],
-    has_agreed: bool,
-) -> Agreement:
-    """Compare the ranks, and return what all go on with.
+class Check:
+    """Compares this rank with all others. It assigns no state.
 
     Args:
         context: Of this worker.
         state: Of this worker, with the clock of the call.
         call: What this rank is about to do.
-        parts: The parameters that take part.
-        beside: Describes what else has to be the same.
+        parameters: Those that take part.
+        extra: Describes what else has to be identical.
         sends: What extensions send with each parameter.
-        has_agreed: Whether this rank's clock is known to equal the others'.
+        lr: The learning rate that this rank proposes.
+        is_ahead: Whether the payload is sent without waiting for the check.
 
-    Raises:
-        RankMismatchError: On all ranks, if they differ.
-        NotFiniteError: On all ranks, if one would spoil the others.
+    Attributes:
+        own: The header of this rank.
+        headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
     """
-    transport, diagnostics, is_step = context.transport, context.diagnostics, call is Call.STEP
-    watches = diagnostics.watched is not None and (is_step or state.clock == 0)
-    not_finite, sent = 0, list(chain(*sends))
-    if call in (*_AVERAGING, Call.ENDED) and transport.size > 1:
-        not_finite = finite.count(parts.x.tensors + sent, parts.probes + (sent and probes(sent)))
-    own = Header(
-        fingerprint(parts.text),
-        CALLS.index(call),
-        state.clock,
-        state.exchanges,
-        context.engine.lr(),
-        fingerprint(beside),
-        diagnostics.changed(parts.x.rows) if watches else 0,
-        diagnostics.pace.take(state.clock) if is_step else 0.0,
-        not_finite,
-    )
-    may_be_local = is_step and has_agreed and not context.takes_plain_mean
-    mixing = _neighbourhood(context, state) if may_be_local else None
-    with _with_pieces(context, own) if context.shards.size > 1 else nullcontext():
-        if mixing is None:
-            agreed = compare_all(transport, own, parts.text, beside)
+
+    def __init__(
+        self,
+        context: Context,
+        state: State,
+        call: Call,
+        parameters: Participants,
+        extra: str,
+        sends: Sequence[list[Tensor]],
+        lr: float,
+        is_ahead: bool = False,
+    ) -> None:
+        self._context, self._call, self._x = context, call, parameters.x
+        self._levels = [*reversed(context.transport.levels())]
+        self._levels += [context.shards] if context.shards.size > 1 else []
+        self._texts = {"fingerprint": parameters.text, "extra": extra, "replica": self._replica()}
+        self.headers: list[Header] = []
+        self._difference: Difference | None = None
+        self._their_texts: list[str] = []
+        self._not_finite = finite.start_count([], [])
+        if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
+            sent = list(chain(*sends))
+            searched = parameters.probes + probes(sent)
+            self._not_finite = finite.start_count(parameters.x.tensors + sent, searched)
+        diagnostics, is_step = context.diagnostics, call is Call.STEP
+        is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
+        self.own = Header(
+            call=CALLS.index(call),
+            clock=state.clock,
+            exchanges=state.exchanges,
+            lr=lr,
+            sample=diagnostics.changed(parameters.x.rows) if is_watched else 0,
+            step_time=context.timer.seconds if is_step else 0.0,
+            is_ahead=is_ahead,
+            fingerprint=fingerprint(parameters.text),
+            extra=fingerprint(extra),
+            replica=fingerprint(self._texts["replica"]),
+        )
+
+    def _replica(self) -> str:
+        if len(self._levels) == 1:
+            return ""
+        context = self._context
+        return describe(
+            {"worker": context.transport.rank, "method": context.method_text, "join": context.join}
+        )
+
+    def _own_row(self) -> Tensor:
+        self.own = self.own._replace(not_finite=self._not_finite())
+        return torch.tensor(self.own, dtype=torch.float64, device="cpu")
+
+    def start(self) -> None:
+        """Start to gather one header of each worker."""
+        across = self._levels[0]
+        own = self._own_row().expand(*across.batch, -1).contiguous()
+        self._pending: Pending = Done()
+        if self.own.is_ahead:
+            self._rows = own.new_empty(across.size, len(self.own))
+            self._pending = across.start_gather(own, self._rows)
         else:
-            agreed = compare_neighbours(cast(PointToPoint, transport), own, mixing)
-        headers = {transport.rank: own} | agreed.headers
-        if agreed.call in _AVERAGING and any(each.not_finite for each in headers.values()):
-            finite.name_workers(context, headers, parts.x, all_know=mixing is None)
-    if is_step and not transport.batch:
-        diagnostics.compare(transport.rank, own, agreed.headers)
-    elif call is not Call.START:
-        diagnostics.check_steps(own, agreed.headers)
-    return agreed
+            self._rows = across.gather(own)
+
+    def wait(self) -> None:
+        """Complete that, and gather what the other ranks of this worker have received."""
+        if self.headers:
+            return
+        self._pending.wait()
+        rows = self._rows
+        for level in self._levels[1:]:
+            rows = level.gather(rows.flatten())
+        self.headers = [Header(*row) for row in rows.reshape(-1, len(self.own)).tolist()]
+        self._difference = first_difference(self.headers, self._context.transport.size)
+
+    def end(self) -> None:
+        """Gather the descriptions, if their hashes differ."""
+        if self._difference is not None and self._difference.field != "call":
+            texts = [self._texts[self._difference.field]]
+            for level in self._levels:
+                texts = list(chain(*map(json.loads, gather_texts(level, json.dumps(texts)))))
+            self._their_texts = texts
+
+    def is_void(self) -> bool:
+        """Tell, after ``wait``, whether a payload that was sent ahead has to be discarded."""
+        ahead = next((header for header in self.headers if header.is_ahead), None)
+        if ahead is None:
+            return False
+        if self._difference is not None:
+            return True
+        has_state = bool(self._context.transport.agreed.compressors)
+        for workers in self._by_rank():
+            agreed = agreement(workers)
+            fits = agreed.extras_match and agreed.exchanges == ahead.exchanges
+            is_finite = len({header.not_finite for header in workers}) == 1
+            if not (fits and is_finite) or (has_state and not agreed.clocks_match):
+                return True
+        return False
+
+    def result(self) -> Agreement:
+        """Return what all ranks go on with; it sends no message.
+
+        Raises:
+            RankMismatchError: On all ranks, if they differ.
+            NotFiniteError: On all ranks, if one would corrupt the others.
+        """
+        if self._difference is not None:
+            raise explain(self._difference, self.headers, self._their_texts)
+        by_rank = self._by_rank()
+        # The ranks of a node follow its first one, and each shard decides for itself.
+        workers = by_rank[self._context.shards.rank * len(by_rank) // self._context.shards.size]
+        agreed = agreement(workers)._replace(is_void=self.is_void())
+        for headers in by_rank if agreed.call in _AVERAGING else ():
+            finite.check(self._context, dict(enumerate(headers)), self._x, all_know=True)
+        self._monitor(dict(enumerate(workers)))
+        return agreed
+
+    def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
+        """Check with the neighbours alone, in place of all the methods above.
+
+        Raises:
+            RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
+        """
+        transport = cast(PointToPoint, self._context.transport)
+        rows = transport.gather_neighbours(self._own_row(), mixing).tolist()
+        own, peers = self.own, (peer for peer, _ in mixing.receives(transport.rank))
+        headers = {peer: Header(*row) for peer, row in zip(peers, rows, strict=True)}
+        for peer, header in headers.items():
+            if header.fingerprint != own.fingerprint:
+                transport.give_up(
+                    f"rank {peer} has other parameters or another method than rank "
+                    f"{transport.rank}; call add_param_group and change requires_grad in the same "
+                    "step on all ranks"
+                )
+            if header.clock != own.clock:
+                transport.give_up(
+                    f"rank {peer} is at step {int(header.clock)} and rank {transport.rank} at step "
+                    f"{own.clock}; load the same step on all ranks, and call step() equally often"
+                )
+        finite.check(self._context, {transport.rank: own} | headers, self._x, all_know=False)
+        self._monitor(headers)
+        return agreement([own])
+
+    def _by_rank(self) -> list[list[Header]]:
+        """Return for each rank of a worker the headers of that rank in all workers."""
+        size = self._context.transport.size
+        return [self.headers[start : start + size] for start in range(0, len(self.headers), size)]
+
+    def _monitor(self, headers: dict[int, Header]) -> None:
+        context = self._context
+        if self._call is Call.STEP and not context.transport.batch:
+            timer = context.timer
+            timer.of_workers = {m: each.step_time for m, each in headers.items() if each.step_time}
+            context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
+        elif self._call is not Call.START:
+            context.diagnostics.check_steps(self.own, headers)
 
 
-def _neighbourhood(context: Context, state: State) -> MixingMatrix | None:
+def neighbourhood(context: Context, state: State) -> MixingMatrix | None:
     """Return the round's graph, if a rank needs to know nothing of ranks beyond its neighbours."""
     method, transport = context.method, context.transport
-    if not (isinstance(transport, PointToPoint) and transport.local_headers):
+    if method.topology is None or context.join is not None or context.shards.size > 1:
         return None
-    matrices = method.average.matrices(transport.size, state.exchanges)
-    if matrices is None or context.join is not None or context.shards.size > 1:
+    if not (isinstance(transport, PointToPoint) and transport.local_headers):
         return None
     sends_state = method.state in ("average", "control_variates")  # which some rank may lack
     needs_all = method.timing.uses_lr or method.force != Force() or sends_state
-    is_by_time = context.diagnostics.pace.given is not None
-    return None if needs_all or is_by_time else matrices[0]
-
-
-@contextmanager
-def _with_pieces(context: Context, own: Header) -> Iterator[None]:
-    """Let the block fail on all pieces of a replica or on none; then compare the pieces."""
-    with raise_on_all_ranks(context.shards, "agree with the other replicas"):
-        yield
-    worker = context.transport.rank
-    same = describe({"worker": worker, "method": context.method, "join": context.join})
-    try:
-        compare_all(context.shards, Header(fingerprint(same), own.call, own.clock, 0, 0.0), same)
-    except RankMismatchError as error:
-        raise RankMismatchError(
-            f"among the {context.shards.size} ranks of one replica, {error}"
-        ) from error
-
-
-def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
-    """Describe tensors that all ranks must have, in any order."""
-    return {f"{kind} #{n}": layout(tensors[n], context.transport.batch) for n in sorted(tensors)}
-
-
-def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
-    """Leave out parameters for which some rank has no optimizer state yet; a collective call."""
-    rows = gather_numbers(context.transport, [len(each) for each in sends])
-    return [each for each, alike in zip(sends, (rows == rows[0]).all(0), strict=True) if alike]
-
-
-def with_order(context: Context, names: set[str]) -> Context:
-    """Return the context with one order of parameters for all ranks; a collective call."""
-    order = common(context.transport.levels(), context.inventory.shared())
-    if missing := names.difference(order):
-        context.transport.give_up(
-            f"some ranks of a worker lack the parameters {sorted(missing)}; build model and "
-            "optimizer from the same arguments on every rank"
-        )
-    return replace(context, order={name: i for i, name in enumerate(order)})
-
-
-def with_whole(context: Context) -> Context:
-    """Return the context with the parameters that are equal on all pieces; a collective call.
-
-    A constant tensor proves nothing: the pieces of a bias of zeros are equal too.
-    """
-    rows = _rows(context.inventory.shared())
-    marks = [f"{sample([row])} {name}" for name, row in rows.items() if (row != row[:1]).any()]
-    names = [mark.partition(" ")[2] for mark in common([context.shards], marks)]
-    return replace(context, whole=common([context.transport], names))
-
-
-def check_order(context: Context) -> None:
-    """Raise where ranks hold the same nameless parameters in different orders; collective."""
-    marks = [str(sample([row])) for row in _rows(context.inventory.shared()).values()]
-    levels = context.transport.levels()
-    if common(levels, [" ".join(sorted(marks))]) and not common(levels, [" ".join(marks)]):
-        raise RankMismatchError(
-            "ranks hold the same parameters in different orders, as when groups are built from a "
-            "set, and layers would be averaged with other layers; write ConsensusOptimizer(..., "
-            "model=model), which matches them by name, or build the groups from sorted(names)"
-        )
-
-
-def _rows(tensors: Named) -> Named:
-    return {name: in_memory_order(t).reshape(-1) for name, t in tensors.items() if has_mean(t)}
+    if needs_all or context.timer.given is not None:
+        return None
+    matrices = method.average.matrices(transport.size, state.exchanges)
+    return matrices[0] if matrices else None

@@ -1,8 +1,9 @@
-"""What a method remembers of each parameter from round to round."""
+"""Buffers of the model's size: a method's state for each parameter, and scratch space."""
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -13,16 +14,23 @@ Values: TypeAlias = dict[int, Any]
 """What belongs to parameters, by their ``id``."""
 
 
-class Kept:
-    """Values that are cut like the parameters, by name; rounds change them in place."""
+class Flat(NamedTuple):
+    """One contiguous buffer for each device and dtype, and views that cover them."""
+
+    buffers: list[Tensor]
+    views: list[Tensor]
+
+
+class BufferStore:
+    """Buffers with the layout of the parameters, by name; rounds change them in place."""
 
     def __init__(self, loaded: dict[str, Values] | None = None) -> None:
         self._found: dict[str, Buckets] = {}
         self._loaded = dict(loaded or {})
-        self._rooms: dict[object, Tensor] = {}
+        self._flat: dict[object, Tensor] = {}
 
     def get(self, name: str, start: Buckets) -> Buckets:
-        """Return the values of this name; those of ``start`` for parameters that have none yet."""
+        """Return the buffers of this name; new ones begin with the values of ``start``."""
         found = self._found.get(name)
         if found is None or found.owners is not start.owners:
             known, made = self.values().get(name, {}), []
@@ -34,27 +42,45 @@ class Kept:
         return found
 
     def copy_of(self, name: str, values: Buckets) -> Buckets:
-        """Overwrite the values of this name, and return them."""
+        """Overwrite the buffers of this name, and return them."""
         copy = self.get(name, values)
         copy.copy_(values)
         return copy
 
-    def room(self, name: str, x: Buckets, cast: torch.dtype | None = None) -> list[Tensor]:
-        """Return an empty tensor for each bucket, in memory that all calls with this name share."""
+    def flat(
+        self,
+        name: str,
+        groups: Sequence[Sequence[Tensor]],
+        cast: torch.dtype | None = None,
+        multiple: int = 1,
+    ) -> Flat:
+        """Return scratch space that all calls with this name share.
+
+        Args:
+            name: Of the space.
+            groups: Each gets one view, as large as its tensors together, with their batch shape.
+            cast: The dtype of the space; by default that of each group.
+            multiple: Each buffer is padded to a multiple of so many elements.
+        """
         sizes: dict[tuple[torch.device, torch.dtype], list[int]] = {}
-        for views in x.views:
-            sizes.setdefault((views[0].device, views[0].dtype), []).append(
-                sum(map(Tensor.numel, views))
-            )
-        pieces = {}
+        for group in groups:
+            kind = group[0].device, group[0].dtype
+            sizes.setdefault(kind, []).append(sum(map(Tensor.numel, group)))
+        buffers, splits = [], {}
         for (device, dtype), each in sizes.items():
-            if len(self._rooms.get(key := (name, device, dtype), ())) < sum(each):
-                self._rooms[key] = torch.empty(sum(each), dtype=cast or dtype, device=device)
-            pieces[device, dtype] = iter(torch.split(self._rooms[key][: sum(each)], each))
-        return [next(pieces[v.device, v.dtype]).view(*x.batch, -1) for v, *_ in x.views]
+            key, length = (name, device, dtype), -(-sum(each) // multiple) * multiple
+            if key not in self._flat or len(self._flat[key]) < length:
+                self._flat[key] = torch.zeros(length, dtype=cast or dtype, device=device)
+            buffers.append(self._flat[key][:length])
+            splits[device, dtype] = iter(torch.split(self._flat[key][: sum(each)], each))
+        firsts = (group[0] for group in groups)
+        views = [
+            next(splits[first.device, first.dtype]).view(*first.shape[:-1], -1) for first in firsts
+        ]
+        return Flat(buffers, views)
 
     def values(self) -> dict[str, Values]:
-        """Return the values by name and parameter."""
+        """Return the buffers by name and parameter."""
         return self._loaded | {
             name: dict(zip(map(id, found.owners), found.tensors, strict=True))
             for name, found in self._found.items()

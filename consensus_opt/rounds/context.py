@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -17,6 +18,8 @@ from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import describe
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.step_timer import StepTimer
+from consensus_opt.rounds.write_back import WriteBack, write_back_of
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import distinct, layout, local, probes
 from consensus_opt.transports.transport import Transport
@@ -42,20 +45,21 @@ class Participants(NamedTuple):
 
 @dataclass(frozen=True)
 class Context:
-    """The surroundings of one worker, or of all stacked workers.
+    """The context of one worker, or of all stacked workers.
 
     Attributes:
         engine: Holds the parameters.
         method: What the rounds do.
         inventory: Names the tensors.
         transport: Reaches the other workers.
-        shards: Reaches the other pieces of this replica (contract C7).
+        shards: Reaches the other shards of this replica (contract C7).
         guard: Lets one collective call run at a time.
         diagnostics: Watches and warns; no result depends on it.
+        timer: Measures the time of a step.
         total_steps: Number of steps that training will take, if it is known.
         join: What to do once a worker runs out of data, "continue" or "stop"; None: none may.
         order: The position of each parameter in a round, by name, as all ranks have agreed.
-        whole: Names of plain tensors that all pieces of the replica hold whole.
+        replicated: Names of plain tensors that are identical on all shards of the replica.
         is_elastic: Whether workers come and go; a single one then has rounds too.
     """
 
@@ -66,10 +70,11 @@ class Context:
     shards: Transport
     guard: Guard
     diagnostics: Diagnostics = field(default_factory=Diagnostics)
+    timer: StepTimer = field(default_factory=StepTimer)
     total_steps: int | None = None
     join: str | None = None
     order: Mapping[str, int] = field(default_factory=dict)
-    whole: Sequence[str] = ()
+    replicated: Sequence[str] = ()
     is_elastic: bool = False
     _cache: dict[object, Participants] = field(default_factory=dict, init=False)
 
@@ -78,6 +83,39 @@ class Context:
         """That of the method, which is not compared anew in each round."""
         return self.method.takes_plain_mean
 
+    @cached_property
+    def method_text(self) -> str:
+        """The method as ranks compare it."""
+        return repr(self.method)
+
+    @cached_property
+    def write_back(self) -> type[WriteBack]:
+        """How the method's rounds write their result, outside of ``join()``."""
+        return write_back_of(self.method, self.method.overlap or self.method.delay > 0)
+
+    @cached_property
+    def ranks_per_node(self) -> int:
+        """Number of ranks that hold the same parameters as one worker, and share its messages."""
+        return math.prod(level.size for level in self.transport.levels()[:-1])
+
+    @cached_property
+    def is_rank_0(self) -> bool:
+        """Whether this is the first rank of the first worker."""
+        return not any(level.rank for level in (*self.transport.levels(), self.shards))
+
+    @cached_property
+    def _weight_itemsize(self) -> int | None:
+        return min((weight.itemsize for weight in self.engine.weights()), default=None)
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether there are, or may come, other workers to average with."""
+        return self.transport.size > 1 or self.is_elastic
+
+    def gradient_bytes(self, x: Buckets) -> int:
+        """Return the size of the parameters' gradients, which have the dtype of the weights."""
+        return x.nbytes if self._weight_itemsize is None else x.numel * self._weight_itemsize
+
     def trained(self, moved: Container[int]) -> list[Tensor]:
         """Return the shared parameters that are trainable or have ``moved``, in agreed order."""
         shared, positions = self.inventory.shared(), self.inventory.positions
@@ -85,7 +123,7 @@ class Context:
         return [shared[n] for n in names if shared[n].requires_grad or positions[n] in moved]
 
     def participants(self, moved: Container[int]) -> Participants:
-        """Return the trained parameters in buckets, cut anew only when one has been replaced."""
+        """Return the trained parameters in buckets, which are cached until one is replaced."""
         trained = self.trained(moved)
         key = tuple([(id(p), local(p).data_ptr()) for p in trained])
         if key not in self._cache:
@@ -98,9 +136,9 @@ class Context:
         named = {name: p for name, p in self.inventory.shared().items() if id(p) in known}
         same = {
             "workers": self.transport.size,
-            **{f"method's {part}": value for part, value in vars(self.method).items()},
+            **{f"method's {name}": value for name, value in vars(self.method).items()},
             "bucket_bytes": self.transport.bucket_bytes,
-            "piece": f"{self.shards.rank} of {self.shards.size}",
+            "shard": f"{self.shards.rank} of {self.shards.size}",
             **{f"parameter #{name}": layout(named[name], shape) for name in sorted(named)},
             "tied parameters": len(trained) - len(x.tensors),
             "total_steps": self.total_steps,
@@ -110,7 +148,7 @@ class Context:
         return Participants(x, set(named), is_ordered, describe(same), probes(x.tensors))
 
     def cut(self, tensors: Sequence[Tensor]) -> Buckets:
-        """Cut tensors into messages of the transport."""
+        """Split tensors into buckets of the transport's size."""
         for tensor in tensors:
             mesh = getattr(tensor, "device_mesh", None)
             if mesh is not None and mesh.size() != self.shards.size:
@@ -124,22 +162,25 @@ class Context:
         return Buckets(tensors, self.transport.batch, self.transport.bucket_bytes, uncounted)
 
     def uncounted(self, tensors: Sequence[Tensor]) -> set[int]:
-        """Return the numbers of tensors that all pieces hold whole, and piece 0 counts in norms.
+        """Return the indices of replicated tensors, which only shard 0 counts in norms.
 
-        Tensor parallelism leaves norms and biases whole. DTensors say what is split, and so does
-        Megatron's mark ``tensor_model_parallel``; without either, ranks have compared their values.
+        Tensor parallelism replicates norms and biases. DTensors say what is sharded, and so does
+        Megatron's ``tensor_model_parallel``; without either, ranks have compared their values.
         """
         if self.shards.rank == 0:
             return set()
         shared = self.inventory.shared()
-        if any(_is_split(p) is not None for p in shared.values()):
-            return {i for i, tensor in enumerate(tensors) if not _is_split(tensor)}
-        whole = {id(shared.get(name)) for name in self.whole}
-        return {i for i, tensor in enumerate(tensors) if id(tensor) in whole}
+        if any(_is_sharded(p) is not None for p in shared.values()):
+            return {i for i, tensor in enumerate(tensors) if not _is_sharded(tensor)}
+        replicated = {id(shared.get(name)) for name in self.replicated}
+        return {i for i, tensor in enumerate(tensors) if id(tensor) in replicated}
 
-    def refresh(self) -> None:
+    def refresh(self, before_step: bool = False) -> None:
         """Drop what the engine and torch have computed from parameters that were just written."""
-        self.engine.refresh()
+        if before_step:
+            self.engine.refresh_before_step()
+        else:
+            self.engine.refresh()
         torch.clear_autocast_cache()
         parametrize._cache.clear()
 
@@ -149,7 +190,7 @@ class Context:
         return sent + more, waited + longer
 
     def own(self, rows: Tensor) -> Tensor:
-        """Return of gathered rows, one a worker, those of this process."""
+        """Select this process's rows from gathered ones, of which each worker has one."""
         return rows if self.transport.batch else rows[self.transport.rank]
 
     def check_outside_join(self, what: str) -> None:
@@ -161,7 +202,7 @@ class Context:
             )
 
 
-def _is_split(tensor: Tensor) -> bool | None:
+def _is_sharded(tensor: Tensor) -> bool | None:
     if hasattr(tensor, "placements"):
         return not all(each.is_replicate() for each in tensor.placements)
     return getattr(tensor, "tensor_model_parallel", None)

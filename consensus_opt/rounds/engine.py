@@ -1,4 +1,4 @@
-"""The seam between a round and whatever holds the parameters.
+"""The interface between rounds and whatever holds the parameters.
 
 A round asks where the tensors are, and for the learning rate and the norm of the gradients of the
 step. It says when it has changed parameters. An adapter derives from :class:`Engine` and answers
@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from consensus_opt.patching import find_caller
@@ -22,12 +23,15 @@ from consensus_opt.transports.transport import Transport
 class Engine:
     """A torch optimizer, which holds the parameters themselves.
 
-    What lies in ``param_groups`` is looked up each time, never copied (contract C5): engines,
+    What is in ``param_groups`` is looked up each time, never copied (contract C5): engines,
     frameworks and ``load_state_dict`` replace it.
 
     Attributes:
         optimizer: Any optimizer, or what has its attributes.
     """
+
+    _read: tuple[list[tuple[int, int]], float] = [], 0.0
+    """The versions of learning rates on a GPU, and their maximum."""
 
     def __init__(self, optimizer: Any) -> None:
         self.optimizer = optimizer
@@ -50,13 +54,13 @@ class Engine:
         return {id(p): name for each in pairs for p, name in each}
 
     def is_private(self, tensor: Tensor) -> bool:
-        """Tell whether a tensor is this rank's own, by the marks of DDP and of expert layers."""
-        marks = ("_ddp_ignored", "expert", "skip_allreduce")
-        marked = any(getattr(tensor, mark, False) for mark in marks)
-        return marked or not getattr(tensor, "allreduce", True)
+        """Tell whether a tensor is this rank's own, by the attributes that DDP and MoE set."""
+        flags = ("_ddp_ignored", "expert", "skip_allreduce")
+        is_flagged = any(getattr(tensor, flag, False) for flag in flags)
+        return is_flagged or not getattr(tensor, "allreduce", True)
 
     def start_values(self) -> list[Tensor]:
-        """Return what all workers have to start from alike."""
+        """Return the tensors that are broadcast from worker 0 at the start."""
         return [p for p in self.parameters() if p.requires_grad or can_be_averaged(p)]
 
     def weights(self) -> list[Tensor]:
@@ -65,7 +69,20 @@ class Engine:
 
     def lr(self) -> float:
         """Return the largest learning rate; some optimizers find it by themselves and have None."""
-        return max(float(group.get("lr") or 0.0) for group in self.optimizer.param_groups)
+        rates = [group.get("lr") for group in self.optimizer.param_groups]
+        on_gpu = [rate for rate in rates if getattr(rate, "is_cuda", False)]
+        versions = [(id(rate), rate._version) for rate in on_gpu]
+        if on_gpu and versions != self._read[0]:  # reading makes the host wait: once a step
+            self._read = (
+                versions,
+                float(torch.stack([r.reshape(()).to(on_gpu[0]) for r in on_gpu]).max()),
+            )
+        others = [float(rate or 0.0) for rate in rates if not getattr(rate, "is_cuda", False)]
+        return max([*others, self._read[1]] if on_gpu else others)
+
+    def spell(self, name: str, value: object) -> str:
+        """Return how the user sets an option here; warnings give their advice in this form."""
+        return f"{name}={value!r}"
 
     def gradient_norm(self) -> float | None:
         """Return the norm of the whole replica's gradients in the last step; None to measure it."""
@@ -77,6 +94,7 @@ class Engine:
         ``torch.distributed.checkpoint`` calls it on any rank whose optimizer has no state yet, so
         that there is some to save or to load, at learning rate 0 with gradients of 0.
         """
+        self._read = Engine._read  # a CUDA graph or ``.data`` changes no version
         module = sys.modules.get("torch.distributed.checkpoint.state_dict")
         if module is None or self.state:
             return True
@@ -93,8 +111,12 @@ class Engine:
         return change(self.optimizer)
 
     def new_transport(self) -> Transport | None:
-        """Return a transport where the workers are others than before (elastic training)."""
+        """Return a transport if the workers have changed (elastic training)."""
         return None
 
     def refresh(self) -> None:
-        """Make anew, or drop, what the engine has made from its parameters: they have changed."""
+        """Rebuild or drop what the engine derives from its parameters: they have changed."""
+
+    def refresh_before_step(self) -> None:
+        """The same just before the inner update, which may do it anyway."""
+        self.refresh()

@@ -1,9 +1,11 @@
-"""A worker that holds NaN or infinity is named before it spoils the others (contract C12)."""
+"""Names a worker with NaN or infinity before it corrupts the others (contract C12)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,30 +23,51 @@ _NAN = 1 << 20
 def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
     """Return the number of tensors with an infinity; one with a NaN counts ``_NAN`` times.
 
-    Where the ``probes``, views of the tensors, are finite, it is 0 after one wait for the device.
+    The tensors are only searched if their views ``probes`` are not all finite.
     """
-    if not probes:
-        return 0
-    norms, device = torch._foreach_norm(list(probes)), probes[0].device
-    if torch.stack([n if n.device == device else n.to(device) for n in norms]).isfinite().all():
+    if not probes or _norms(probes, 2).isfinite().all():
         return 0
     return sum(_NAN if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
 
 
-def name_workers(
-    context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool
-) -> None:
+@torch.no_grad()
+def start_count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> Callable[[], int]:
+    """Start :func:`count` without waiting for a GPU; return what waits for it, in any thread."""
+    on_gpu = [probe for probe in probes if probe.is_cuda and probe.numel()]
+    if not on_gpu:
+        return count(tensors, probes).__int__
+    others = [tensor for tensor in tensors if not tensor.is_cuda]
+    on_host = count(others, [probe for probe in probes if not probe.is_cuda])
+    largest = _norms(on_gpu, math.inf)
+    found = (largest.isnan() * _NAN + largest.isinf()).sum().to("cpu", non_blocking=True)
+    stream: Any = torch.cuda.current_stream(largest.device)
+    is_copied = stream.record_event()
+
+    def result() -> int:
+        is_copied.synchronize()
+        return on_host + int(found)
+
+    return result
+
+
+def _norms(tensors: Sequence[Tensor], order: float) -> Tensor:
+    norms, device = torch._foreach_norm(list(tensors), order), tensors[0].device
+    return torch.stack([norm if norm.device == device else norm.to(device) for norm in norms])
+
+
+def check(context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool) -> None:
     """Raise ``NotFiniteError`` if some workers have more values that are not finite than others.
 
     It only warns where nothing is lost by going on: all workers are hit, they are simulated, or
     the average weighs them by their loss. Unless ``all_know`` the headers, the others are told.
     """
-    counts = {rank: header.not_finite for rank, header in headers.items()}
-    transport, least = context.transport, min(counts.values())
+    transport, counts = context.transport, {m: each.not_finite for m, each in headers.items()}
+    if not any(counts.values()):
+        return
     if transport.batch:
         rows = {m: [tensor[m] for tensor in x.tensors] for m in counts}
         counts = {m: count(own, own) for m, own in rows.items()}
-        least = min(counts.values())
+    least = min(counts.values())
     ranks = sorted(rank for rank, number in counts.items() if number > least)
     if not ranks and least < _NAN:  # the model has infinities on purpose, as in a mask
         return
@@ -60,4 +83,4 @@ def name_workers(
         text += ", after optimizer.connect() with a new transport, such as TorchTransport()"
         with suppress(RankMismatchError):
             transport.give_up(text)
-    raise NotFiniteError(f"{text}. No other worker has received these values", tuple(ranks))
+    raise NotFiniteError(f"{text}. No other worker has applied these values", tuple(ranks))

@@ -1,10 +1,12 @@
-"""The calls of ``Rounds`` that have nothing to do unless workers come and go (contract C16)."""
+"""How ``Rounds`` runs collective calls: directly, unless workers come and go (contract C16)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports.transport import Transport
 
 Result = TypeVar("Result")
@@ -13,22 +15,37 @@ Undo = Callable[[], Callable[[], object]]
 
 
 class FixedWorkers:
-    """What an ordinary job does; the rounds of an elastic job override each of these."""
+    """The workers of an ordinary job. ``elastic.workers.ElasticWorkers`` is their counterpart."""
 
-    def find_transport(self, timeout: float | None, replica_size: int | None) -> Transport | None:
-        """Return a transport, where the rounds find the other workers themselves."""
+    @property
+    def is_left_out(self) -> bool:
+        """Whether the others train without this worker, which must not overwrite their files."""
+        return False
+
+    def find_transport(self, timeout: float | None, replica_size: Any) -> Transport | None:
+        """Return a transport, or None to use the backend that runs in this process."""
         return None
+
+    def check(self, what: Transport | Call) -> None:
+        """Raise if these workers cannot use a transport, take a ``STEP``, or outlast ``ENDED``."""
 
     def loop(self, optimizer: Any, stop: int, stateful: Sequence[Any]) -> Iterator[int]:
         """Yield the clock until it is ``stop``; an elastic job admits newcomers in between."""
         while optimizer.clock < stop:
             yield optimizer.clock
 
-    def atomically(self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
-        """Run a collective call; an elastic job undoes and repeats one in which a worker died."""
-        return call()
+    def run_round(self, run: Callable[[], Call], clock: int, background: bool) -> Call:
+        """Run or launch a round; an elastic job rolls it back and repeats it after a failure."""
+        return run()
 
-    @property
-    def is_left_out(self) -> bool:
-        """Whether the others train without this worker, which must not write over their files."""
-        return False
+    def commit(self, wait: Callable[[], None], background: bool) -> None:
+        """Wait for a round's messages; an elastic job then votes on whether the round counts."""
+        wait()
+
+    def applying(self, transport: Transport) -> AbstractContextManager[object]:
+        """Return the block in which a committed round is written to the parameters."""
+        return nullcontext()
+
+    def atomically(self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
+        """Run another collective call; an elastic job undoes and repeats it after a failure."""
+        return call()

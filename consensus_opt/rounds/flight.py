@@ -1,13 +1,14 @@
-"""Transfer and apply: the buckets of a planned round are mixed, and written to the parameters.
+"""``Flight`` sends a planned round, for every method, in the foreground or in the background.
 
-A round in the foreground mixes the parameters in place; ``background.py`` has those that do not.
+Three values tell it how: ``plan.part`` which elements, ``plan.compressors`` how they are averaged,
+and a ``WriteBack`` how the result reaches the parameters.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain, repeat
+from itertools import chain, count
 from typing import Any
 
 import torch
@@ -16,73 +17,138 @@ from torch.profiler import record_function
 
 from consensus_opt.methods import force
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
-from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compression import Compression
-from consensus_opt.transports.pipeline import Stream, mixed, transfers
-from consensus_opt.transports.transport import Pending
+from consensus_opt.rounds.write_back import Staging, WriteBack
+from consensus_opt.transports.compressors import Compressor
+from consensus_opt.transports.pipeline import Pipeline, Preamble, mixed, transfers, weighted
+from consensus_opt.transports.transport import Pending, Transport
 
 _NO_PUSH = torch.zeros((), dtype=torch.float64, device="cpu")
+_ALIGNED = 8
+"""Elements of half precision in 16 bytes: NCCL is slow with messages that begin elsewhere."""
 
 
 class Flight:
-    """A round in the foreground: ``launch``, ``drain`` (messages are complete), ``applying``.
+    """One round: ``launch``, ``wait`` for its messages, then ``applying``.
+
+    Args:
+        context: Of this worker.
+        start: The state from which the round begins.
+        plan: What it does.
+        write_back: Holds its values.
 
     Attributes:
-        plan: What the round does.
-        x: The values that it mixes; in ``applying`` its result.
+        gives_average: Whether each worker ends exactly at the average.
+        bytes_sent: Payload of this round, once it is applied.
     """
 
-    _sends: Buckets | None = None
+    def __init__(self, context: Context, start: State, plan: Plan, write_back: WriteBack) -> None:
+        self.context, self.start, self.plan, self.write_back = context, start, plan, write_back
+        self.bytes_sent, self._average = 0, context.method.average
+        x, keeps = write_back.parameters, context.method.average_keeps
+        self._buffers = self._originals = {name: start.buffers.get(name, x) for name in keeps}
+        is_hard = plan.pull == 1.0 and plan.push == 0.0 and not keeps
+        self.gives_average = is_hard and not write_back.adds_differences
+        compressor = next(iter(plan.compressors), Compressor())
+        # Error feedback keeps the result in its own buffers. A background round then only sends.
+        self._holds_result = write_back.in_background and compressor.holds_result(plan.matrices)
+        self._only_sends = self._holds_result and not write_back.adds_differences
+        # NCCL starts kernels in the order of their calls, so the model's own collectives would wait
+        # for all buckets but the last. There a round is one message, and is gathered when applied.
+        transport = context.transport
+        is_queued = (
+            write_back.in_background and transport.waits_on_device and x.device.type == "cuda"
+        )
+        is_flat = is_queued and is_hard and not compressor.is_stateful
+        multiple = _ALIGNED * context.ranks_per_node if is_flat else 0
+        write_back.stage(Staging(plan.part, compressor.dtype, multiple, self._only_sends))
+        self._compressors_before: Sequence[Compressor] = ()
+        if write_back.in_background and not self._holds_result:  # copy what the messages change
+            self._buffers = {n: write_back.scratch.copy_of(n, b) for n, b in self._buffers.items()}
+            self._compressors_before = [each.copy() for each in start.compressors]
 
-    def __init__(self, context: Context, state: State, plan: Plan, x: Buckets) -> None:
-        self._context, self.plan, self.x = context, plan, x
-        self._average: Any = context.method.average
-        self._kept = {name: state.kept.get(name, x) for name in getattr(self._average, "keeps", ())}
-        self._is_hard = plan.pull == 1.0 and plan.push == 0.0 and not self._kept
+    def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
+        """Start the parameters' buckets, then those of the extensions' ``sends``.
 
-    def launch(self, state: State, sends: Sequence[Tensor]) -> None:
-        """Send the first buckets of the parameters; those of the extensions' ``sends`` follow."""
-        transport, compressions = self._context.transport, state.compressions or repeat(None)
-        # A chain drops what it has used up: no cycle then keeps this round and its transport.
-        buckets = chain(map(self._transfer, range(len(self.x.cuts)), compressions))
-        self._sends = self._context.cut(sends) if sends else None
+        Args:
+            sends: Tensors that are averaged in place with the parameters, in the foreground.
+            check: The check between ranks, if it runs in the background with the round.
+        """
+        transport, buckets = self.context.transport, self._buckets()
+        self._sends = self.context.cut(sends) if sends else None
         if self._sends is not None:
-            phase = transport.size, state.exchanges, self.plan.outcome.exchanges
+            phase = transport.size, self.start.exchanges, self.plan.outcome.exchanges
             matrices = self._average.matrices(*phase, nonnegative=True)
             buckets = chain(buckets, transfers(transport, self._sends, matrices))
-        self._stream = Stream(buckets, transport.window)
+        self.bytes_sent -= self.context.traffic()[0]
+        self._pipeline = Pipeline(buckets, transport.window, self._count_bytes)
         with record_function("consensus_opt::launch"):
-            self._start()
+            if self.write_back.in_background:
+                rows = (row for each in self._buffers.values() for row in each.rows)
+                used = chain(self.write_back.tensors(), rows)
+                self._pipeline.run_in_background(transport, self.write_back.x.device, used, check)
+            else:
+                self._pipeline.launch()
 
-    def _start(self) -> None:
-        self._stream.launch()
+    def _count_bytes(self) -> None:
+        """Stop counting when the last bucket is complete: other calls may send before ``apply``."""
+        self.bytes_sent += self.context.traffic()[0]
 
-    def _transfer(self, number: int, compression: Compression | None) -> Iterator[Pending]:
-        """Mix one bucket with the other workers'."""
-        transport, plan, values = self._context.transport, self.plan, self.x.read(number)
-        if self._is_hard:
-            yield from mixed(transport, values, values, plan.matrices, compression, plan.weight)
+    def _buckets(self) -> Iterator[Iterator[Pending]]:
+        """Yield a generator for each message; once exhausted, nothing here refers to this round."""
+        transport, compressors = self.context.transport, self.plan.compressors
+        if self.start.has_arrived:  # a resumed run reads the result that the checkpoint holds
+            compressors = [each.received() for each in compressors]
+        if self.write_back.flat:
+            for values, result in self.write_back.flat:
+                across, shard, out = transport.share(values, result)
+                yield self._mix(0, compressors[0], across, shard, out)
+        else:
+            yield from map(self._send if self._only_sends else self._transfer, count(), compressors)
+
+    def _send(self, bucket: int, compressor: Compressor) -> Iterator[Pending]:
+        """Exchange the messages of one bucket, and leave the result in its compressor."""
+        plan, (values, _) = self.plan, self.write_back.read(bucket)
+        if plan.weight is not None and plan.push == 0:
+            values = weighted(values, plan.weight)
+        across, shard, _ = self.context.transport.share(values, values)
+        return compressor.send(across, shard, plan.matrices[0] if plan.matrices else None)
+
+    def _transfer(self, bucket: int, compressor: Compressor) -> Iterator[Pending]:
+        values, result = self.write_back.read(bucket)
+        yield from self._mix(bucket, compressor, self.context.transport, values, result)
+        self.write_back.write(bucket, result)
+
+    def _mix(
+        self, bucket: int, compressor: Compressor, transport: Transport, values: Tensor, out: Tensor
+    ) -> Iterator[Pending]:
+        """Compute the result of one bucket."""
+        plan = self.plan
+        if self.write_back.adds_differences:
+            across, shard, difference = transport.share(values, out)
+            yield from compressor.difference(across, shard, plan.matrices, difference)
+            transport.put_together(out)
+        elif self.gives_average:
+            yield from mixed(transport, values, out, plan.matrices, compressor, plan.weight)
         else:
             with transport.scratch(values) as mean:
                 weight = None if plan.push > 0 else plan.weight  # a push needs x_A beside x_C
-                yield from mixed(transport, values, mean, plan.matrices, compression, weight)
-                yield from self._move(number, values, mean)
-        self.x.write(number, values)
+                yield from mixed(transport, values, mean, plan.matrices, compressor, weight)
+                yield from self._move(bucket, values, mean)
 
-    def _move(self, number: int, values: Tensor, mean: Tensor) -> Iterator[Pending]:
+    def _move(self, bucket: int, values: Tensor, mean: Tensor) -> Iterator[Pending]:
         """Pull one bucket toward x_C, and push it away from the mean."""
-        transport, plan = self._context.transport, self.plan
+        transport, plan = self.context.transport, self.plan
         pushes = plan.spread.pushes if plan.spread else _NO_PUSH.expand(transport.size)
-        strengths = plan.pull, self._context.own(pushes)
-        if self._kept:
-            kept = [each.read(number) for each in self._kept.values()]
-            force.move(values, mean, *strengths, self._average.target(mean, *kept))
-            self._average.update(mean, *kept)
-            for each, updated in zip(self._kept.values(), kept, strict=True):
-                each.write(number, updated)
+        strengths = plan.pull, self.context.own(pushes)
+        if self._buffers:
+            average: Any = self._average
+            state = [each.read(bucket) for each in self._buffers.values()]
+            force.move(values, mean, *strengths, average.target(mean, *state))
+            average.update(mean, *state)
+            for each, updated in zip(self._buffers.values(), state, strict=True):
+                each.write(bucket, updated)
         elif plan.weight is not None and plan.push > 0:
             with transport.scratch(values) as target:
                 yield from mixed(transport, values, target, None, weight=plan.weight)
@@ -90,46 +156,53 @@ class Flight:
         else:
             force.move(values, mean, *strengths)
 
-    def drain(self) -> None:
+    def wait(self) -> None:
         """Wait until all messages are complete."""
         with record_function("consensus_opt::average"):
-            self._stream.land()
+            self._pipeline.wait()
         if self._sends is not None:
             self._sends.store()
 
-    @contextmanager
-    def applying(self) -> Iterator[Buckets]:
-        """Yield the parameters; they get the result ``x`` after the block, which may correct it."""
-        yield self.x
-        self.x.store()
+    @property
+    def waited(self) -> float:
+        """Seconds that the host has blocked on this round in the background."""
+        return self._pipeline.waited if self.write_back.in_background else 0.0
 
-    def record(self, state: State, sent: int, waited: float) -> RoundRecord:
-        """Return what this process knows of the round, which has led to ``state``."""
-        plan, own, paces = self.plan, self._context.own, self._context.diagnostics.paces
-        distance, source, radius, pushed = plan.outcome.distance, "sketch", None, True
-        if plan.spread is not None:
-            radius = own(plan.spread.squared).mean().sqrt().item()
-            pushed = plan.push == 0.0 or bool((own(plan.spread.pushes) > 0).all())
-        if distance is None and plan.matrices is None:
-            if plan.spread is not None:
-                distance = plan.spread.squared.mean().sqrt().item()
-            elif self._is_hard:
-                distance, source = 0.0, "exact"
-        return RoundRecord(
-            step=max(plan.clock, state.clock),
-            round=state.rounds,
-            exchanges=plan.outcome.exchanges,
-            distance=distance,
-            distance_source=None if distance is None else source,
-            target=plan.outcome.target,
-            radius=radius,
-            pull=plan.pull,
-            push=plan.push,
-            pushed=pushed,
-            bytes_sent=sent,
-            wait_seconds=waited,
-            fastest_step=min(paces.values(), default=None),
-            slowest_step=max(paces.values(), default=None),
-            slowest_rank=max(paces, key=paces.__getitem__, default=None),
-            due_step=plan.clock,
-        )
+    @contextmanager
+    def applying(self) -> Iterator[None]:
+        """Write the result to the parameters after the block, which may correct it."""
+        parameters = self.write_back.parameters
+        if self.write_back.in_background:
+            if not parameters.is_current(parameters.tensors):  # ``p.data = ...`` has moved values
+                parameters = self.context.cut(parameters.tensors)
+            parameters.load()
+        with self.write_back.applying(parameters, self._finish):
+            yield
+        parameters.store()
+
+    def _finish(self) -> None:
+        """Do what a background round has left for the training thread."""
+        for _, result in self.write_back.flat:
+            self.context.transport.put_together(result)
+        if self._only_sends:
+            self.bytes_sent -= self.context.traffic()[0]
+            received = [each.received() for each in self.plan.compressors]
+            Pipeline(map(self._transfer, count(), received), 1, self._count_bytes).wait()
+        elif self._buffers is not self._originals:
+            for name, original in self._originals.items():
+                original.copy_(self._buffers[name])
+
+    def saved(self, launched: State) -> State:
+        """Return the state from which a resumed run repeats this round.
+
+        Error feedback changes in place. So a checkpoint waits for the messages, saves their result,
+        and a resumed run does not send them again.
+        """
+        if not self._holds_result:
+            return launched._replace(compressors=self._compressors_before)
+        try:
+            has_arrived = launched.has_arrived or self._pipeline.settle()
+        except RuntimeError:  # a peer has failed, which the next step reports
+            return launched._replace(compressors=())
+        compressors = self.plan.changes.get("compressors", launched.compressors)
+        return launched._replace(compressors=compressors, has_arrived=has_arrived)

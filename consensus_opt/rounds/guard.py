@@ -1,8 +1,8 @@
 """One collective call at a time, and none after one that broke off.
 
 Messages between ranks match by their order alone. A call that was left in the middle (Ctrl-C, a
-dead peer, no memory) leaves messages in flight that a later call would take for its own, and so
-do two threads or a signal's handler that talk over the same connections.
+dead peer, out of memory) leaves messages in flight that a later call would take for its own, and so
+do two threads or a signal's handler that send over the same connections.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _IN_ORDER = (RankMismatchError, EndOfDataError, NotFiniteError, TypeError, Value
 
 
 class Guard:
-    """Watches over the calls that go through an optimizer's transports.
+    """Serializes the calls that go through an optimizer's transports.
 
-    Stacked workers and a single one have no peers, and may break off as they like.
+    Stacked workers and a single one have no peers, and may be interrupted at any time.
     """
 
     def __init__(self, transport: Transport, shards: Transport) -> None:
@@ -70,7 +70,7 @@ class Guard:
             f"an earlier call of rank {self._rank} broke off in the middle ({cause}), so its "
             "messages and those of the other ranks no longer match, and parameters may be half "
             "averaged; start all ranks again from the last checkpoint, or load it and give all "
-            "of them a new transport: write optimizer.connect(TorchTransport()), for replicas in "
-            "pieces optimizer.connect(transport, shards)",
+            "of them a new transport: write optimizer.connect(TorchTransport()), for sharded "
+            "replicas optimizer.connect(transport, shards)",
             getattr(error, "ranks", ()),
         )

@@ -1,8 +1,8 @@
-"""How ranks find out that they differ before it can hurt (contract C3).
+"""The header that opens each collective call, and how headers are compared (contract C3).
 
-Each rank describes what must be the same everywhere: the method, and the shapes and dtypes of what
-is averaged. A short *header* opens each call, and carries a hash of that: between all ranks where
-all average, between neighbours where only they do. A difference raises the same error on all.
+Each rank describes what must be identical everywhere: the method, and the shapes and dtypes of what
+is averaged. Its header carries hashes of that. All ranks gather all headers, so they all reach the
+same verdict; only where hashes differ do they gather the descriptions too, to name the difference.
 """
 
 from __future__ import annotations
@@ -11,16 +11,12 @@ import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import lru_cache
 from typing import NamedTuple
 
-import torch
-
 from consensus_opt.errors import RankMismatchError
-from consensus_opt.topology.mixing_matrix import MixingMatrix
-from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import Transport
 
@@ -30,31 +26,40 @@ class Call(Enum):
 
     START = "the start of training"
     STEP = "step()"
-    AVERAGED = "averaged(), eval() or checkpoint.save()"
+    AVERAGED = "averaged() or eval()"
     SYNCHRONIZE = "synchronize()"
     DISTANCE = "consensus_distance()"
     MEAN_OF = "mean_of()"
     ENSEMBLE = "ensemble()"
     ASK = "step(), if all ranks have data"
     ENDED = "the end of its data"
+    SAVE = "saving a checkpoint"
+    SAVE_MEAN = "checkpoint.save_mean()"
+    LOAD = "loading a checkpoint"
 
 
 CALLS = list(Call)
+FILE_CALLS = (Call.SAVE, Call.SAVE_MEAN, Call.LOAD)
+"""For these the ranks only have to be in the same call: a load may cure their differences."""
+_NEED_DATA = (Call.MEAN_OF, Call.ENSEMBLE, *FILE_CALLS)
+"""Calls that a rank cannot answer after it has run out of data."""
 
 
 class Header(NamedTuple):
-    """What a rank says before it averages.
+    """What a rank tells all others before a collective call. Hashes fit into a float64.
 
     Attributes:
-        fingerprint: Hash of the description, below 2^53 so that fp64 carries it.
+        fingerprint: Hash of what must be identical on all workers.
         call: Index into ``CALLS``.
         clock: Calls of ``step()`` so far.
         exchanges: Exchanges so far: the phase of a time-varying topology.
         lr: Largest learning rate of the parameter groups.
-        extra: Hash of what is sent beside the parameters.
-        sample: Of the parameters, for the diagnostics.
-        pace: Seconds that this rank took for a step; nothing is decided by it.
+        extra: Hash of what the call sends beside the parameters.
+        sample: Checksum of some parameter values, for the diagnostics.
+        step_time: Seconds that a step took this rank, without waiting.
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
+        replica: Hash of what must be identical on the ranks of one worker.
+        is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
     """
 
     fingerprint: int
@@ -64,8 +69,10 @@ class Header(NamedTuple):
     lr: float
     extra: int = 0
     sample: int = 0
-    pace: float = 0.0
+    step_time: float = 0.0
     not_finite: int = 0
+    replica: int = 0
+    is_ahead: bool = False
 
 
 class Agreement(NamedTuple):
@@ -73,28 +80,36 @@ class Agreement(NamedTuple):
 
     Attributes:
         call: What they are about to do; ``ENDED`` where no rank has more data.
-        clock: That of the rank that is furthest, so that a rank that restarted from an older state
-            joins the others; so are ``exchanges``.
-        exchanges: The phase of the topology.
-        lr: Learning rate of the first rank that has data.
-        headers: Those of the ranks.
-        together: Whether all ranks with data were equally far.
-        ended: The ranks without more data.
-        alike: Whether the same is sent beside the parameters on all ranks.
+        clock: That of the worker that is furthest, so that one which restarted from an older state
+            catches up.
+        exchanges: Of that worker.
+        lr: Learning rate of the first worker that has data.
+        clocks_match: Whether all workers with data were equally far.
+        ended: The workers without more data.
+        extras_match: Whether all workers send the same beside the parameters.
+        is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
     """
 
     call: Call
     clock: int
     exchanges: int
     lr: float
-    headers: dict[int, Header]
-    together: bool = True
+    clocks_match: bool = True
     ended: tuple[int, ...] = ()
-    alike: bool = True
+    extras_match: bool = True
+    is_void: bool = False
+
+
+class Difference(NamedTuple):
+    """A field of the header in which some ranks differ, who are those of one worker or not."""
+
+    field: str
+    ranks: range
+    is_inside_worker: bool
 
 
 Description = Mapping[str, object]
-"""What must be the same on all ranks, by its name."""
+"""What must be identical on all ranks, by its name."""
 
 
 def describe(description: Description) -> str:
@@ -105,7 +120,7 @@ def describe(description: Description) -> str:
 
 @lru_cache(maxsize=16)
 def fingerprint(text: str) -> int:
-    """Return 52 bits that differ when texts do."""
+    """Return a hash of 52 bits."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 12
 
 
@@ -119,90 +134,98 @@ def common(transports: Iterable[Transport], texts: Iterable[str]) -> list[str]:
     return own
 
 
-def compare_all(transport: Transport, header: Header, text: str, extra: str = "") -> Agreement:
-    """Compare headers among all ranks; return what all go on with.
-
-    The header has hashes of ``text`` and of ``extra``, which may differ in a step.
-
-    Raises:
-        RankMismatchError: On every rank, if descriptions or calls differ. Names the ranks that
-            differ from the majority, and what differs.
-    """
-    rows = [Header(*row) for row in gather_numbers(transport, list(header)).tolist()]
-    if len({row.fingerprint for row in rows}) > 1:
-        raise _mismatch(gather_texts(transport, text))
-    calls = [CALLS[int(row.call)] for row in rows]
-    busy = [m for m, call in enumerate(calls) if call is not Call.ENDED]
-    if len({calls[m] for m in busy}) > 1:
-        raise _different_calls(calls)
-    call = calls[busy[0]] if busy else Call.ENDED
-    concerned = range(len(rows)) if call is Call.STEP else busy
-    alike = len({rows[m].extra for m in concerned}) <= 1
-    if not alike and call is not Call.STEP:
-        texts = gather_texts(transport, extra)
-        raise _mismatch([texts[m] if m in busy else texts[busy[0]] for m in range(len(rows))])
-    first = rows[busy[0] if busy else 0]
+def agreement(workers: Sequence[Header]) -> Agreement:
+    """Return what follows from one header of each worker."""
+    calls = [CALLS[int(header.call)] for header in workers]
+    ended = tuple(m for m, call in enumerate(calls) if call is Call.ENDED)
+    busy = [header for m, header in enumerate(workers) if m not in ended]
+    first = (busy or workers)[0]
+    clock, exchanges = max((header.clock, header.exchanges) for header in workers)
+    call = CALLS[int(first.call)]
     return Agreement(
-        call=call,
-        clock=int(max(row.clock for row in rows)),
-        exchanges=int(max((row.clock, row.exchanges) for row in rows)[1]),
-        lr=first.lr,
-        together=len({(rows[m].clock, rows[m].exchanges) for m in busy}) <= 1,
-        ended=tuple(m for m in range(len(rows)) if m not in busy),
-        alike=alike,
-        headers=dict(enumerate(rows)),
+        call,
+        int(clock),
+        int(exchanges),
+        first.lr,
+        clocks_match=len({(header.clock, header.exchanges) for header in busy}) <= 1,
+        ended=ended,
+        extras_match=len({each.extra for each in (workers if call is Call.STEP else busy)}) <= 1,
     )
 
 
-def compare_neighbours(transport: PointToPoint, header: Header, mixing: MixingMatrix) -> Agreement:
-    """Compare headers with the ranks from which this one receives; return what it goes on with.
-
-    Raises:
-        RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
-    """
-    own = torch.tensor(header, dtype=torch.float64, device="cpu")
-    rows = [Header(*row) for row in transport.gather_neighbours(own, mixing).tolist()]
-    found = {
-        peer: row for (peer, _), row in zip(mixing.receives(transport.rank), rows, strict=True)
-    }
-    for peer, row in found.items():
-        if row.fingerprint != header.fingerprint:
-            transport.give_up(
-                f"rank {peer} has other parameters or another method than rank {transport.rank}; "
-                "call add_param_group and change requires_grad in the same step on all ranks"
-            )
-        if row.clock != header.clock:
-            transport.give_up(
-                f"rank {peer} is at step {int(row.clock)} and rank {transport.rank} at step "
-                f"{header.clock}; load the same step on all ranks, and call step() equally often"
-            )
-    return Agreement(Call.STEP, header.clock, header.exchanges, header.lr, found)
+def first_difference(headers: Sequence[Header], workers: int) -> Difference | None:
+    """Compare the headers of all ranks; that of rank r of worker m is at ``r * workers + m``."""
+    across = [range(start, start + workers) for start in range(0, len(headers), workers)]
+    inside = [range(m, len(headers), workers) for m in range(workers)] if len(across) > 1 else []
+    for ranks in (*across, *inside):
+        if not _calls_match({CALLS[int(headers[rank].call)] for rank in ranks}):
+            return Difference("call", ranks, ranks not in across)
+    if CALLS[int(headers[0].call)] in FILE_CALLS:
+        return None
+    for ranks in across:
+        if len({headers[rank].fingerprint for rank in ranks}) > 1:
+            return Difference("fingerprint", ranks, False)
+        agreed = agreement(headers[ranks.start : ranks.stop])
+        if not agreed.extras_match and agreed.call is not Call.STEP:
+            return Difference("extra", ranks, False)
+    for ranks in inside:
+        if len({headers[rank].replica for rank in ranks}) > 1:
+            return Difference("replica", ranks, True)
+    return None
 
 
-def _different_calls(calls: list[Call]) -> RankMismatchError:
+def _calls_match(calls: set[Call]) -> bool:
+    is_unanswered = Call.ENDED in calls and not calls.isdisjoint(_NEED_DATA)
+    return len(calls - {Call.ENDED}) <= 1 and not is_unanswered
+
+
+def explain(
+    difference: Difference, headers: Sequence[Header], texts: Sequence[str]
+) -> RankMismatchError:
+    """Return the error for a difference; ``texts`` are all ranks' descriptions behind its hash."""
+    calls = [CALLS[int(headers[rank].call)] for rank in difference.ranks]
+    if difference.field == "call":
+        message, odd = _different_calls(calls), _minority(calls)
+    else:
+        found = [texts[rank] for rank in difference.ranks]
+        if difference.field == "extra":  # ranks without data send nothing extra
+            usual = next(t for t, call in zip(found, calls, strict=True) if call is not Call.ENDED)
+            found = [usual if c is Call.ENDED else t for t, c in zip(found, calls, strict=True)]
+        odd = _minority(found)
+        message = _different_texts(found, odd)
+    if not difference.is_inside_worker:
+        return RankMismatchError(message, ranks=odd)
+    where = f"among the {len(calls)} ranks of one replica"
+    return RankMismatchError(f"{where}, {message}", ranks=(difference.ranks.start,))
+
+
+def _minority(values: Sequence[Hashable]) -> tuple[int, ...]:
+    ((usual, _),) = Counter(values).most_common(1)
+    return tuple(rank for rank, value in enumerate(values) if value != usual)
+
+
+def _different_calls(calls: list[Call]) -> str:
     each = ", ".join(f"rank {m}: {call.value}" for m, call in enumerate(calls))
-    return RankMismatchError(
+    return (
         f"ranks are in different calls ({each}), and all of these are collective: make them on all "
         "ranks, outside 'if rank == 0'. If ranks have different numbers of batches, write 'with "
-        "optimizer.join():' around the loop. If they stop early, let all decide alike: 'if "
+        "optimizer.join():' around the loop. If they stop early, let all decide together: 'if "
         "optimizer.mean_of(value) < limit:'"
     )
 
 
-def _mismatch(texts: list[str]) -> RankMismatchError:
+def _different_texts(texts: list[str], odd: tuple[int, ...]) -> str:
     """Say which ranks differ from the majority, and in what."""
-    usual = Counter(texts).most_common(1)[0][0]
-    odd = [rank for rank, text in enumerate(texts) if text != usual]
+    usual = next(text for rank, text in enumerate(texts) if rank not in odd)
     expected, found = json.loads(usual), json.loads(texts[odd[0]])
-    names = [name for name in {**expected, **found} if expected.get(name) != found.get(name)]
-    kinds = [_count(description, names[0].split(" #")[0]) for description in (found, expected)]
-    if kinds[0] != kinds[1]:
-        difference = f"{kinds[0]} instead of {kinds[1]}"
+    name = next(name for name in {**expected, **found} if expected.get(name) != found.get(name))
+    counts = [_count(description, name.split(" #")[0]) for description in (found, expected)]
+    if counts[0] != counts[1]:
+        difference = f"{counts[0]} instead of {counts[1]}"
     else:
-        name = names[0]
         difference = f"'{name}: {found.get(name)}' instead of '{name}: {expected.get(name)}'"
-    return RankMismatchError(
-        f"ranks {odd} differ from the other {len(texts) - len(odd)}: rank {odd[0]} has "
+    return (
+        f"ranks {list(odd)} differ from the other {len(texts) - len(odd)}: rank {odd[0]} has "
         f"{difference}. All ranks need the same model, parameter groups, method, total_steps, "
         "broadcast, buffers= and join(): build them from the same arguments on every rank, give "
         "model= where the order of parameters may differ, and change requires_grad in the same step"

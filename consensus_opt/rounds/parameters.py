@@ -5,7 +5,7 @@ A tensor is known by its name in the model, whatever the order of the optimizer.
 averages it), or *untrained* (only the mean model averages it).
 
 An optimizer *announces* its parameters to all others when it is made or loaded, and in its next
-step after another one was made. So one that is no longer used has no say, whether Python has
+step after another one was made. So one that is no longer used claims nothing, whether Python has
 freed it or not.
 """
 
@@ -40,7 +40,7 @@ class Inventory:
         models: The trained module, and others that belong to the mean model.
 
     Attributes:
-        has_private: Whether marks make a tensor private.
+        has_private: Whether flags of DDP or of MoE layers make a tensor private.
         foreign: By ``id``, the parameters of the models that other optimizers have announced.
         positions: Of each shared parameter in the optimizer, by its name.
         is_named: Whether the names are the model's or the engine's, and not mere positions.
@@ -67,7 +67,7 @@ class Inventory:
         return self._shared
 
     def share_all(self) -> None:
-        """Take no tensor for private: the transport reaches only ranks that hold the same ones."""
+        """Treat no tensor as private: the transport reaches only ranks that hold the same ones."""
         self.has_private, self._held = False, []
 
     def untrained(self) -> Named:
@@ -106,7 +106,7 @@ class Inventory:
         return names
 
     def _private(self) -> set[int]:
-        """Return the models' private tensors: a copy, such as an EMA, has lost the marks."""
+        """Return the models' private tensors: a copy, such as an EMA, has lost the flags."""
         ignored = set(self._ignored_by_ddp())
         found = [
             [
@@ -115,8 +115,8 @@ class Inventory:
             ]
             for model in self.models
         ]
-        marked = {n for n, t in chain(*found[:1]) if id(t) in ignored or self.engine.is_private(t)}
-        return ignored | {id(tensor) for name, tensor in chain(*found[1:]) if name in marked}
+        flagged = {n for n, t in chain(*found[:1]) if id(t) in ignored or self.engine.is_private(t)}
+        return ignored | {id(tensor) for name, tensor in chain(*found[1:]) if name in flagged}
 
     def _ignored_by_ddp(self) -> Iterator[int]:
         for module in (each for model in self.models for each in model.modules()):

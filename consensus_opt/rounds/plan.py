@@ -1,7 +1,7 @@
 """Plan: whether a round is due, and every decision of it. It assigns nothing.
 
-Each decision is a function of the clock, the method and numbers that are the same bits on all ranks
-(contract C3); planning may gather such numbers.
+Each decision is a function of the clock, the method and numbers that are bitwise identical on all
+ranks (contract C3); planning may gather such numbers.
 """
 
 from __future__ import annotations
@@ -22,11 +22,15 @@ from consensus_opt.methods.consensus_distance import Sketch, of_squares
 from consensus_opt.methods.control import Forecast, Outcome
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.write_back import Part
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compression import HALF, Compression
+from consensus_opt.transports.compressors import Compressor, compressor
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import total
+
+_FROZEN_CYCLES = 8
+"""Cycles of parts for which a layer that was just frozen stays in the rounds."""
 
 
 class Spread(NamedTuple):
@@ -45,17 +49,23 @@ class Plan(NamedTuple):
         clock: The step to which it belongs.
         lr: The learning rate on which ranks have agreed.
         changes: What ``Rounds`` assigns when it launches the round.
+        part: Which elements it sends.
+        compressors: How, one for each bucket of that part.
+        forgets_frozen: Whether parameters that have stopped training leave the rounds after it.
         pull: alpha.
         push: lambda.
         outcome: The control's decision: the number of exchanges.
         matrices: One for each exchange; None for the mean over all workers.
-        weight: Of this worker in x_C, 1 on average; None where all count alike.
-        spread: Where the workers stand; None for methods that do not push.
+        weight: Of this worker in x_C, 1 on average; None for equal weights.
+        spread: Their distances from x_C; None for methods that do not push.
     """
 
     clock: int
     lr: float
     changes: Changes
+    part: Part
+    compressors: Sequence[Compressor]
+    forgets_frozen: bool
     pull: float = 1.0
     push: float = 0.0
     outcome: Outcome = Outcome(1)
@@ -69,31 +79,43 @@ def is_due(context: Context, state: State) -> bool:
     timing = context.method.timing
     period = state.period.at(context.engine.lr()) if timing.uses_lr else state.period
     due = timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
-    return state.clock + 1 >= due and (context.transport.size > 1 or context.is_elastic)
+    return state.clock + 1 >= due and context.has_rounds
 
 
 def plan(context: Context, state: State, x: Buckets) -> Plan:
     """Decide on the round that begins from ``state``, whose period begins with it."""
-    method, lr = context.method, state.period.agreed_lr
-    changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_common_past": True}
-    if method.compress and not (method.parts and method.compress in HALF):
-        changes["compressed"] = owners = list(map(id, x.owners))
-        buckets = sum(map(len, x.parts(method.parts.number) if method.parts else [x]))
-        if state.compressed not in (None, owners) or len(state.compressions) != buckets:
-            changes["compressions"] = [Compression(method.compress) for _ in range(buckets)]
-    if context.takes_plain_mean:
-        return Plan(state.clock, lr, changes)
-    return _decide(context, state, x, changes)
+    parts, lr = context.method.parts, state.period.agreed_lr
+    changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_averaged": True}
+    part = Part(state.exchanges % parts.number, parts.number, parts.pull) if parts else Part()
+    compressors = _compressors(context, state, x, part, changes)
+    forgets_frozen = parts is None or (state.exchanges + 1) % (_FROZEN_CYCLES * part.total) == 0
+    planned = Plan(state.clock, lr, changes, part, compressors, forgets_frozen)
+    return planned if context.takes_plain_mean else _decide(context, state, x, planned)
 
 
-def _decide(context: Context, state: State, x: Buckets, changes: Changes) -> Plan:
-    """Ask the method's force, control and average; add to ``changes`` what they remember."""
-    method, lr = context.method, state.period.agreed_lr
+def _compressors(
+    context: Context, state: State, x: Buckets, part: Part, changes: Changes
+) -> Sequence[Compressor]:
+    """Return the compressor of each bucket; error feedback begins anew for other parameters."""
+    make = partial(compressor, context.method.compress, context.write_back.adds_differences)
+    if not (stateless := make()).is_stateful:
+        return [stateless] * len(part.of(x))
+    buckets, found = list(map(len, x.parts(part.total))), state.compressors
+    changes["compressed"] = owners = list(map(id, x.owners))
+    if state.compressed not in (None, owners) or len(found) != sum(buckets):
+        changes["compressors"] = found = [make() for _ in range(sum(buckets))]
+    first = sum(buckets[: part.number])
+    return found[first : first + buckets[part.number]]
+
+
+def _decide(context: Context, state: State, x: Buckets, planned: Plan) -> Plan:
+    """Ask the method's force, control and average; add their new state to the plan's changes."""
+    method, lr, changes = context.method, planned.lr, planned.changes
     pull, push = _strengths(context, state, lr, changes["peak_lr"])
 
-    changes["memory"] = memory = dict(state.memory)
+    changes["control"] = control = dict(state.control)
     measure = partial(_forecast, context, state, x, changes)
-    outcome = method.control.decide(state.clock, context.total_steps, measure, memory)
+    outcome = method.control.decide(state.clock, context.total_steps, measure, control)
     if outcome.distance is not None:  # it has measured: rank 0's decision is everybody's
         every = gather_numbers(context.transport, [outcome.exchanges])
         outcome = replace(outcome, exchanges=int(context.shards.gather(every[0])[0]))
@@ -102,14 +124,16 @@ def _decide(context: Context, state: State, x: Buckets, changes: Changes) -> Pla
     weight = _weight(context, state, changes) if method.weighs_by else None
     pushes = push > 0 or method.force.radius is not None
     spread = _spread(context, x, matrices, pull, push) if pushes else None
-    return Plan(state.clock, lr, changes, pull, push, outcome, matrices, weight, spread)
+    return planned._replace(
+        pull=pull, push=push, outcome=outcome, matrices=matrices, weight=weight, spread=spread
+    )
 
 
 def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[float, float]:
     """Return alpha and lambda."""
     force, at = context.method.force, (state.clock, context.total_steps, lr, peak)
     if context.total_steps is None:
-        context.diagnostics.check_schedules(force, state.clock, lr, peak)
+        context.diagnostics.check_schedules(force, lr, peak, context.engine.spell)
     pull = force.pull.at(*at)
     if force.radius is None:
         return pull, force.push.at(*at)
@@ -120,7 +144,7 @@ def _take(context: Context, state: State, what: str, changes: Changes) -> Tensor
     """Return the sum of "gradients" or "loss" with its number of steps; the next sum begins."""
     taken: Tensor = getattr(state, what).clone()
     changes[what] = torch.zeros_like(taken)
-    if what == "gradients":  # the pieces of a replica share them, and their sum counts
+    if what == "gradients":  # the shards of a replica share them, and their sum counts
         taken[..., 1] /= context.shards.size
     return taken.expand(*context.transport.batch, 2)
 

@@ -1,7 +1,8 @@
 """The state of rounds: all that a checkpoint holds of them.
 
-It is immutable. ``Rounds`` alone replaces it; others read it, and return what should change. Only
-tensors as large as the model (``kept``, ``compressions``, ``outer``) change in place, in a round.
+It is immutable. ``Rounds`` and its base ``Worker`` replace it; other code returns what should
+change. Only tensors as large as the model (``buffers``, ``compressors``, ``outer``) change in
+place.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.drift import Drift
-from consensus_opt.rounds.buffers import Kept
-from consensus_opt.transports.compression import Compression
+from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.transports.compressors import Compressor
 
 Changes: TypeAlias = dict[str, Any]
 """New values for fields of the state."""
@@ -39,10 +40,10 @@ class Period(NamedTuple):
 
 
 class State(NamedTuple):
-    """What a worker remembers.
+    """The state of one worker.
 
     Attributes:
-        kept: Copies of the parameters by name: an outer "start", a "centre", a "snapshot".
+        buffers: Copies of the parameters by name: an outer "start", a "centre", a "snapshot".
         clock: Calls of ``step()`` so far; all timing counts in it.
         rounds: Rounds that were applied.
         exchanges: Exchanges so far: the phase of a time-varying topology.
@@ -50,20 +51,20 @@ class State(NamedTuple):
         peak_lr: The largest learning rate of any round, for schedules.
         workers: Number of workers.
         worker: This worker among them.
-        has_common_past: Whether these workers have made a round together since the last reset.
-        memory: What the control remembers.
+        has_averaged: Whether these workers have made a round together since the last reset.
+        control: The state of the control.
         moved: Positions in the optimizer of the parameters that trained since the last round.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
         loss: The same of the reported loss.
         drift: How far local steps move a worker.
         outer: The outer optimizer's "kind", parameter "group", and "values" by parameter.
-        compressions: References and residuals of each bucket.
+        compressors: Those with error feedback, one for each bucket of all parts.
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
-        has_arrived: Of a saved ``launched``: whether ``compressions`` hold the round's result.
+        has_arrived: Of a saved ``launched``: whether ``compressors`` hold the round's result.
     """
 
-    kept: Kept
+    buffers: BufferStore
     clock: int = 0
     rounds: int = 0
     exchanges: int = 0
@@ -71,22 +72,22 @@ class State(NamedTuple):
     peak_lr: float = 0.0
     workers: int | None = None
     worker: int | None = None
-    has_common_past: bool = False
-    memory: Mapping[str, float] = {}
+    has_averaged: bool = False
+    control: Mapping[str, float] = {}
     moved: frozenset[int] = frozenset()
     gradients: Tensor = NO_STEPS
     loss: Tensor = NO_STEPS
     drift: Drift = Drift()
     outer: dict[str, Any] | None = None
-    compressions: Sequence[Compression] = ()
+    compressors: Sequence[Compressor] = ()
     compressed: Sequence[int] | None = None
     launched: State | None = None
     has_arrived: bool = False
 
     def reset(self) -> State:
-        """Return the state without what holds only for workers with a common past.
+        """Return the state without what is invalid after the workers change.
 
         The peak learning rate and the size of the drift stay: DPPF's strengths follow from them.
         """
         drift = self.drift._replace(rows=None)
-        return self._replace(has_common_past=False, memory={}, drift=drift, compressions=())
+        return self._replace(has_averaged=False, control={}, drift=drift, compressors=())

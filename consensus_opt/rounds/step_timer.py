@@ -1,47 +1,75 @@
-"""Which rank is slow: between rounds no barrier hides how long a rank's own steps take."""
+"""Times a rank's own steps, without waiting: that shows stragglers, and steers ``by_time``."""
 
 from __future__ import annotations
 
 import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import torch
 
 
-class Pace:
-    """Measures this process's time per step, without what it waits for others.
-
-    On a GPU, events measure it, and are read a round later, so that the host does not wait.
+class StepTimer:
+    """On a GPU it uses events, which are read a round later, so that the host does not wait.
 
     Attributes:
         given: The seconds that a loop by time has measured itself; None outside of such a loop.
+        of_workers: Seconds per step of each worker, from the last headers.
     """
 
     def __init__(self) -> None:
         self.given: float | None = None
-        self._begun: tuple[float, int, torch.device] | None = None
-        self._events: list[tuple[torch.cuda.Event, int]] = []
+        self.of_workers: dict[int, float] = {}
+        self._started: tuple[Any, int, torch.device] | None = None
+        self._intervals: deque[tuple[Any, Any, int]] = deque(maxlen=4)
+        self._waits: deque[tuple[Any, Any]] = deque(maxlen=16)
+        self._seconds = 0.0
 
-    def begin(self, clock: int, device: torch.device) -> None:
-        """Start to measure, after a round."""
-        self._begun = time.perf_counter(), clock, device
+    @property
+    def seconds(self) -> float:
+        """Seconds per step in the last interval that is complete; 0 if there is none."""
+        return self._seconds if self.given is None else self.given
+
+    def start(self, clock: int, device: torch.device) -> None:
+        """Begin an interval in which this rank only computes."""
+        self._started = _now(device), clock, device
+
+    def stop(self, clock: int) -> None:
+        """End that interval, if there is one."""
+        if self._started is None:
+            return
+        (begun, first, device), self._started = self._started, None
+        ended, steps = _now(device), max(1, clock - first)
+        if device.type != "cuda":
+            self._seconds = (ended - begun) / steps
+            return
+        while self._intervals and self._intervals[0][1].query():
+            start, end, length = self._intervals.popleft()
+            self._seconds = start.elapsed_time(end) / 1000 / length
+        self._intervals.append((begun, ended, steps))
+
+    @contextmanager
+    def waiting(self, device: torch.device) -> Iterator[None]:
+        """Time how long a GPU stands still for what the block waits for."""
+        begun = _now(device)
+        yield
         if device.type == "cuda":
-            self._events = [*self._events[-2:], (_event(device), clock)]
+            self._waits.append((begun, _now(device)))
 
-    def take(self, clock: int) -> float:
-        """Return the seconds per step since then; 0 where they are not known."""
-        if self.given is not None or self._begun is None:
-            return self.given or 0.0
-        if not self._events:
-            return (time.perf_counter() - self._begun[0]) / max(1, clock - self._begun[1])
-        self._events.append((_event(self._begun[2]), clock))
-        if len(self._events) < 4 or not self._events[1][0].query():  # type: ignore[no-untyped-call]
-            return 0.0
-        (start, first), (end, last), *_ = self._events
-        seconds: float = start.elapsed_time(end) / 1000
-        return seconds / max(1, last - first)
+    def take_device_wait(self) -> float:
+        """Return the seconds of those waits that have ended since the last call."""
+        seconds = 0.0
+        while self._waits and self._waits[0][1].query():
+            begun, ended = self._waits.popleft()
+            seconds += begun.elapsed_time(ended) / 1000
+        return seconds
 
 
-def _event(device: torch.device) -> torch.cuda.Event:
+def _now(device: torch.device) -> Any:
+    if device.type != "cuda":
+        return time.perf_counter()
     event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
     event.record(torch.cuda.current_stream(device))  # the current device may be another one
     return event

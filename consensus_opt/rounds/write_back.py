@@ -1,201 +1,205 @@
-"""Rounds in the background: they mix copies, so that the model can compute and be saved."""
+"""Where a round reads its values, and how its result reaches the parameters.
+
+``AddChange`` and ``AddDifference`` round differently, and so stay apart: resumed runs have to be
+bitwise identical.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import count, repeat
-from typing import cast
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from consensus_opt.methods.method import Method
-from consensus_opt.methods.parts import Parts
-from consensus_opt.rounds.buffers import Kept
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.plan import Plan
-from consensus_opt.rounds.state import State
+from consensus_opt.methods import Method
+from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compression import HALF, Arrived, Compression
-from consensus_opt.transports.differences import to_differences
-from consensus_opt.transports.pipeline import Stream, mixed, weighted
-from consensus_opt.transports.transport import Pending
 
 
-class BackgroundFlight(Flight):
-    """A round that mixes copies, in the reused memory of ``copies``, while the worker computes.
+class Part(NamedTuple):
+    """Which elements a round sends: one of ``total`` equal parts, and how hard they are pulled.
 
-    With a ``snapshot``, the parameters may change meanwhile: the round mixes the snapshot, and adds
-    what it changed. Without one, its result replaces the parameters.
+    The whole model is part 0 of 1.
     """
 
-    def __init__(
-        self,
-        context: Context,
-        state: State,
-        plan: Plan,
-        parameters: Buckets,
-        snapshot: Buckets | None,
-        copies: Kept,
-    ) -> None:
-        super().__init__(context, state, plan, parameters)
-        self._parameters, self._snapshot, self._originals = parameters, snapshot, self._kept
-        self._copy(state, copies)
-        self.accept_writes()
+    number: int = 0
+    total: int = 1
+    pull: float = 1.0
 
-    def _copy(self, state: State, copies: Kept) -> None:
-        """Copy all that the messages change."""
-        self.x = copies.copy_of("", self._snapshot or self._parameters)
-        self._kept = {name: copies.copy_of(name, each) for name, each in self._kept.items()}
-        self._before = [each.copy() for each in state.compressions]
+    def of(self, x: Buckets) -> Buckets:
+        """Return views of these elements."""
+        return x.parts(self.total)[self.number]
 
-    def _start(self) -> None:
-        used = (row for each in (self.x, *self._kept.values()) for row in each.rows)
-        self._stream.travel(self._context.transport, self.x.device, used)
 
-    def saved(self, launched: State) -> State:
-        """Return the state from which a resumed run repeats this round."""
-        return launched._replace(compressions=self._before)
+class Staging(NamedTuple):
+    """How a round wants its values prepared.
+
+    Attributes:
+        part: Which elements.
+        dtype: To which they are cast; None for their own.
+        multiple: If not 0, they lie in one flat buffer for each dtype, padded to a multiple of it.
+        is_read_only: Whether they stay unchanged until the round is applied.
+    """
+
+    part: Part
+    dtype: torch.dtype | None
+    multiple: int
+    is_read_only: bool
+
+
+class WriteBack:
+    """Averages the parameters in place, in the foreground; subclasses work on copies.
+
+    Args:
+        parameters: Of the round.
+        snapshot: Their values when the round began, for :class:`AddChange`.
+        scratch: Holds the copies from round to round.
+
+    Attributes:
+        in_background: Whether the model may compute while the round is in flight.
+        adds_differences: Whether the result is ``average - value``, and not the new values.
+        allows_writes: Whether the script may write and load parameters in every step, although a
+            round is always in flight.
+        x: The values of the round; in ``applying`` its result.
+        flat: Flat buffers with the values and for the result, if ``Staging`` asked for them.
+    """
+
+    in_background = adds_differences = allows_writes = False
+
+    def __init__(self, parameters: Buckets, snapshot: Buckets | None, scratch: BufferStore) -> None:
+        self.parameters = self.x = parameters
+        self._snapshot, self.scratch = snapshot, scratch
+        self.flat: list[tuple[Tensor, Tensor]] = []
+
+    def stage(self, staging: Staging) -> None:
+        """Prepare the values that are sent."""
+
+    def read(self, bucket: int) -> tuple[Tensor, Tensor]:
+        """Return the values of a bucket, and the tensor for its result."""
+        return (values := self.x.read(bucket)), values
+
+    def write(self, bucket: int, result: Tensor) -> None:
+        """Keep the result of a bucket."""
+        self.x.write(bucket, result)
+
+    def tensors(self) -> list[Tensor]:
+        """Return the tensors that the round reads and writes in flight."""
+        return self.x.rows
 
     def accept_writes(self) -> None:
         """Take the parameters for unchanged: ``averaged()`` has restored their values."""
-        self._versions = [tensor._version for tensor in self._parameters.tensors]
 
-    def check_unchanged(self) -> None:
-        """Raise ``RuntimeError`` where the result would overwrite what the user has written."""
-        versions = [tensor._version for tensor in self._parameters.tensors]
-        if self._snapshot is None and versions != self._versions:
+    def check_unchanged(self, clock: int) -> None:
+        """Raise ``RuntimeError`` if the result would overwrite what the script has written."""
+
+    @contextmanager
+    def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
+        """Let ``finish`` complete ``x``, and the block correct it; then update ``parameters``."""
+        finish()
+        yield
+
+
+class Overwrite(WriteBack):
+    """Averages a copy, which then replaces the parameters: for ``overlap`` and ``delay=1``."""
+
+    in_background = True
+
+    def stage(self, staging: Staging) -> None:
+        source = self._snapshot or self.parameters
+        if self._snapshot and staging.is_read_only:
+            self.x = self._snapshot
+        elif staging.multiple:
+            flat = self.scratch.flat("", [[row] for row in source.rows], None, staging.multiple)
+            self.x, self.flat = source.like(flat.views), [(each, each) for each in flat.buffers]
+            self.x.copy_(source)
+        else:
+            self.x = self.scratch.copy_of("", source)
+        self.accept_writes()
+
+    def accept_writes(self) -> None:
+        self._versions = [tensor._version for tensor in self.parameters.tensors]
+
+    def check_unchanged(self, clock: int) -> None:
+        if self._versions != [tensor._version for tensor in self.parameters.tensors]:
             raise RuntimeError(
-                f"parameters were changed after step {self.plan.clock - 1}, while a round was on "
-                "its way that would overwrite them; load models before optimizer.step(), or write "
-                "delay=2 in place of overlap=True, which adds what a round has changed"
+                f"parameters were changed after step {clock - 1}, while a round was in flight that "
+                "would overwrite them; load models before optimizer.step(), or write delay=2 in "
+                "place of overlap=True, which adds what a round has changed"
             )
 
     @contextmanager
-    def applying(self) -> Iterator[Buckets]:
-        parameters = self._current()
-        if self._snapshot is not None and self.x.rows:
-            torch._foreach_sub_(parameters.rows, self._snapshot.rows)
-            try:
-                self._finish()
-                yield parameters
-            finally:
-                torch._foreach_add_(parameters.rows, self.x.rows)
-        else:
-            self._finish()
-            yield parameters
-            parameters.copy_(self.x)
-        parameters.store()
-
-    def _current(self) -> Buckets:
-        parameters = self._parameters
-        if not parameters.is_current(parameters.tensors):  # ``p.data = ...`` has moved values
-            parameters = self._context.cut(parameters.tensors)
-        parameters.load()
-        return parameters
-
-    def _finish(self) -> None:
-        for name, original in self._originals.items():
-            original.copy_(self._kept[name])
+    def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
+        finish()
+        yield
+        parameters.copy_(self.x)
 
 
-class CompressedFlight(BackgroundFlight):
-    """A round whose result arrives in the references of compression, and needs no copy to hold it.
+class AddChange(Overwrite):
+    """Averages a snapshot, and computes ``x <- (x - snapshot) + result``: for a longer delay."""
 
-    References change in place. So a checkpoint waits for the messages, and a resumed run does not
-    send them again.
-    """
-
-    def _copy(self, state: State, copies: Kept) -> None:
-        self.x = self._snapshot or copies.copy_of("", self._parameters)
-
-    def launch(self, state: State, sends: Sequence[Tensor]) -> None:
-        self._compressions = state.compressions
-        self._stream = Stream(self._buckets(state), self._context.transport.window)
-        self._start()
-
-    def _buckets(self, state: State) -> Iterator[Iterator[Pending]]:
-        if not (state.launched and state.launched.has_arrived):
-            yield from map(self._send, count(), self._compressions)
-
-    def _send(self, number: int, compression: Compression) -> Iterator[Pending]:
-        plan, values = self.plan, self.x.read(number)
-        if plan.weight is not None and plan.push == 0:
-            values = weighted(values, plan.weight)
-        across, part, _ = self._context.transport.share(values, values)
-        return compression.send(across, part, plan.matrices[0] if plan.matrices else None)
-
-    def saved(self, launched: State) -> State:
-        try:
-            arrived = bool(self._compressions) and (launched.has_arrived or self._stream.settle())
-        except RuntimeError:  # a peer has failed, which the next step reports
-            return launched._replace(compressions=())
-        return launched._replace(compressions=self._compressions, has_arrived=arrived)
-
-    def _finish(self) -> None:
-        arrived = [Arrived(each.kind, each.kept) for each in self._compressions]
-        Stream(map(self._transfer, count(), arrived), 1).land()
-
-
-class PartFlight(CompressedFlight):
-    """A round of one part of the parameters, compressed or not, which adds what it has changed."""
-
-    def _copy(self, state: State, copies: Kept) -> None:
-        self._parts = cast(Parts, self._context.method.parts)
-        parts = self._parameters.parts(self._parts.number)
-        self._turn, self._is_hard = state.exchanges % len(parts), False
-        self._first = sum(map(len, parts[: self._turn]))  # its first bucket among those of all
-        part, self._half = parts[self._turn], HALF.get(self._context.method.compress or "")
-        self._values = copies.room("values", part, self._half)
-        self._changes = self._values if self._half else copies.room("changes", part)
-        for views, values in zip(part.views, self._values, strict=True):
-            torch._foreach_copy_(_like(views, values), views)
-
-    def _start(self) -> None:
-        self._stream.travel(self._context.transport, self.x.device, self._values + self._changes)
-
-    def _buckets(self, state: State) -> Iterator[Iterator[Pending]]:
-        own = self._compressions[self._first :]
-        if state.launched and state.launched.has_arrived:
-            own = [Arrived(each.kind, each.kept) for each in own]
-        yield from map(self._transfer, range(len(self._values)), own or repeat(None))
-
-    def _transfer(self, number: int, compression: Compression | None) -> Iterator[Pending]:
-        values, change = self._values[number], self._changes[number]
-        transport = self._context.transport
-        if self._half:
-            across, share, _ = transport.share(values, values)
-            yield from to_differences(across, share)
-            transport.put_together(values)
-        else:
-            yield from mixed(transport, values, change, None, compression)
-            change.sub_(values).nan_to_num_(0.0, 0.0, 0.0)  # the infinities of a mask stay
-
-    def check_unchanged(self) -> None:
-        """Allow all writes: none is overwritten."""
-
-    accept_writes = check_unchanged
+    def check_unchanged(self, clock: int) -> None:
+        """Allow writes: local steps go on, and nothing is overwritten."""
 
     @contextmanager
-    def applying(self) -> Iterator[Buckets]:
-        parameters = self._current()
-        part = parameters.parts(self._parts.number)[self._turn]
-        for views, change in zip(part.views, self._changes, strict=True):
-            changes = _like(views, change.to(views[0].dtype))
-            torch._foreach_add_(views, changes, alpha=self._parts.pull)
-        yield parameters
-        parameters.store()
+    def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
+        if not self._snapshot:  # no parameter has any element
+            yield
+            return
+        torch._foreach_sub_(parameters.rows, self._snapshot.rows)
+        try:
+            finish()
+            yield
+        finally:
+            torch._foreach_add_(parameters.rows, self.x.rows)
 
 
-def _like(views: list[Tensor], bucket: Tensor) -> tuple[Tensor, ...]:
+class AddDifference(WriteBack):
+    """Sends one part, and computes ``x <- x + pull (average - sent)`` there: for streaming."""
+
+    in_background = adds_differences = allows_writes = True
+
+    def stage(self, staging: Staging) -> None:
+        self._part, multiple = staging.part, staging.multiple or 1
+        buckets = staging.part.of(self.parameters).views
+        self._values = self._differences = self.scratch.flat(
+            "values", buckets, staging.dtype, multiple
+        )
+        if staging.dtype is None:  # a compressor with a dtype of its own works in place
+            self._differences = self.scratch.flat("differences", buckets, None, multiple)
+        if staging.multiple:
+            self.flat = list(zip(self._values.buffers, self._differences.buffers, strict=True))
+        for views, values in zip(buckets, self._values.views, strict=True):
+            torch._foreach_copy_(_split_like(views, values), views)
+
+    def read(self, bucket: int) -> tuple[Tensor, Tensor]:
+        return self._values.views[bucket], self._differences.views[bucket]
+
+    def write(self, bucket: int, result: Tensor) -> None:
+        """Leave the result where it is."""
+
+    def tensors(self) -> list[Tensor]:
+        return self._values.buffers + self._differences.buffers
+
+    @contextmanager
+    def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
+        finish()
+        buckets = self._part.of(parameters).views
+        for views, difference in zip(buckets, self._differences.views, strict=True):
+            differences = _split_like(views, difference.to(views[0].dtype))
+            torch._foreach_add_(views, differences, alpha=self._part.pull)
+        yield
+
+
+def _split_like(views: list[Tensor], bucket: Tensor) -> tuple[Tensor, ...]:
     return torch.split(bucket, [view.shape[-1] for view in views], dim=-1)
 
 
-def flight_of(method: Method, plan: Plan) -> type[BackgroundFlight]:
-    """Return the class of a planned round that does not mix the parameters in place."""
-    if method.parts is not None:
-        return PartFlight
-    is_one_message = plan.matrices is None or (method.compresses_over and len(plan.matrices) == 1)
-    return CompressedFlight if method.compress and is_one_message else BackgroundFlight
+def write_back_of(method: Method, background: bool) -> type[WriteBack]:
+    """Return how a round of this method writes its result."""
+    if method.adds_differences:
+        return AddDifference
+    if not background:
+        return WriteBack
+    return AddChange if method.delay > 1 else Overwrite

@@ -1,5 +1,6 @@
-"""How workers reach each other: one interface, whatever engine carries the messages."""
+"""How workers reach each other: one interface, whatever backend carries the messages."""
 
+from consensus_opt.deprecation import moved
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.stacked import StackedTransport
@@ -14,3 +15,4 @@ __all__ = [
     "Transport",
     "all_reduce_bytes",
 ]
+__getattr__ = moved(__name__)

@@ -1,8 +1,8 @@
-"""Tensors are cut into a few communication buckets (contract C6).
+"""Tensors are split into a few communication buckets (contract C6).
 
-Tensors stay where they are. One of 4 MB or more is sent from its own memory, in pieces; smaller
-ones are gathered in a bucket, and scattered when it has arrived. What is cut where follows from
-the ordered shapes and dtypes alone, so that all ranks cut alike.
+Tensors stay where they are. One of 4 MB or more is sent from its own memory, in chunks; smaller
+ones are copied into a bucket, and back when it has arrived. The buckets follow from the ordered
+shapes and dtypes alone, so that they are identical on all ranks.
 """
 
 from __future__ import annotations
@@ -25,24 +25,26 @@ GATHERED_BYTES = 8 << 20
 
 
 class Buckets:
-    """An ordered list of tensors, cut into messages.
+    """An ordered list of tensors, split into messages.
 
     Args:
         tensors: Any shapes, strides, devices and dtypes. For stacked workers each has the shape
             ``batch + shape``.
         batch: Leading shape, ``()`` or ``(n,)``.
         bucket_bytes: Largest size of a message of one worker.
-        uncounted: Numbers of tensors that another piece of the replica counts in norms.
+        uncounted: Indices of replicated tensors, which another shard counts in norms.
 
     Attributes:
         tensors: The tensors.
         owners: The tensors for which these hold values: themselves, if not made by :meth:`like`.
         batch: As given.
-        rows: The same memory as vectors of reals, shape ``batch + (k,)``, in the order in which
-            values lie there. A tensor with gaps in its memory has a copy; see :meth:`load`.
-        device: Where the first tensor lies.
-        cuts: What is in each bucket: numbers of tensors, and where their parts start and end.
-        views: For each bucket those parts of ``rows``.
+        rows: The same memory as vectors of reals, shape ``batch + (k,)``, in memory
+            order. A tensor that is not dense has a copy; see :meth:`load`.
+        device: The first GPU among the tensors, or else the CPU.
+        nbytes: Of all tensors.
+        numel: Of all rows.
+        cuts: What is in each bucket: indices of tensors, each with a start and an end.
+        views: For each bucket those slices of ``rows``.
     """
 
     def __init__(
@@ -57,7 +59,11 @@ class Buckets:
         found = [in_memory_order(tensor, batch) for tensor in self.tensors]
         rows = [tensor.reshape(*batch, -1) for tensor in found]
         self.rows = [r if r.shape[-1] < 2 or r.stride(-1) == 1 else r.contiguous() for r in rows]
-        self.device = self.rows[0].device if self.rows else torch.device("cpu")
+        self.device = next((r.device for r in self.rows if not r.is_cpu), torch.device("cpu"))
+        self.nbytes, self.numel = (
+            sum(r.nbytes for r in self.rows),
+            sum(map(Tensor.numel, self.rows)),
+        )
         self._pointers = [tensor.data_ptr() for tensor in found]
         pairs = zip(found, self.rows, strict=True)
         self._copies = [(t, row) for t, row in pairs if row.data_ptr() != t.data_ptr()]
@@ -69,25 +75,27 @@ class Buckets:
         return len(self.views)
 
     def copy_(self, other: Buckets) -> None:
-        """Take over the values of what is cut in the same way."""
+        """Copy the values of other buckets with the same layout."""
         if self.rows:
             torch._foreach_copy_(self.rows, other.rows)
 
     def is_current(self, tensors: Sequence[Tensor]) -> bool:
-        """Tell whether these are the same tensors, with their values in the same places."""
+        """Tell whether these are the same tensors, at the same addresses."""
         return len(tensors) == len(self.tensors) and all(
             a is b and local(a).data_ptr() == pointer
             for a, b, pointer in zip(tensors, self.tensors, self._pointers, strict=True)
         )
 
     def like(self, tensors: Iterable[Tensor]) -> Buckets:
-        """Return other values of the same owners, of the shapes of ``rows``; they are cut alike."""
+        """Return buckets with the same layout and owners, for tensors of the shapes of ``rows``."""
         made = Buckets(tensors, self.batch, self._bucket_bytes, self.uncounted)
         made.owners = self.owners
         return made
 
     def parts(self, number: int) -> list[Buckets]:
-        """Return views of so many parts of equal size, which follow each other through the rows."""
+        """Return views of so many consecutive parts of equal size."""
+        if number == 1:
+            return [self]
         if len(self._parts) != number:
             *starts, total = accumulate((row.shape[-1] for row in self.rows), initial=0)
             self._parts = []
@@ -101,7 +109,7 @@ class Buckets:
     def sample(self) -> dict[tuple[torch.device, torch.dtype], Tensor]:
         """Return values of each device and dtype, scaled to have about the norm of all.
 
-        They are all of them up to a quarter of a million; else about as many, each k-th. k shares
+        That is all values up to a quarter of a million, and else every k-th of them. k shares
         no factor with the sizes of most tensors, so that all rows and columns get their turn.
         """
         kinds: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
@@ -112,12 +120,12 @@ class Buckets:
         return {kind: _sample(rows, every) for kind, rows in kinds.items()}
 
     def load(self) -> None:
-        """Copy tensors with gaps into their rows."""
+        """Copy the tensors that are not dense into their rows."""
         for tensor, row in self._copies:
             row.view(tensor.shape).copy_(tensor)
 
     def store(self) -> None:
-        """Copy the rows of tensors with gaps back."""
+        """Copy those rows back."""
         for tensor, row in self._copies:
             overwrite(tensor, row.view(tensor.shape))
 
@@ -127,7 +135,7 @@ class Buckets:
         return views[0] if len(views) == 1 else torch.cat(views, dim=-1)
 
     def write(self, number: int, values: Tensor) -> None:
-        """Put the values of a bucket where they belong, unless they lie there already."""
+        """Copy the values of a bucket back to its tensors, unless they are a view of one."""
         views = self.views[number]
         if len(views) > 1 or views[0].data_ptr() != values.data_ptr():
             parts = torch.split(values, [view.shape[-1] for view in views], dim=-1)
@@ -172,7 +180,8 @@ def _steps(widths: tuple[int, ...], every: int, device: torch.device) -> tuple[l
 
 __getattr__ = moved(
     __name__,
-    **{name: f"{__package__}.pipeline.{name}" for name in ("Stream", "mixed", "transfers")},
+    **{name: f"{__package__}.pipeline.{name}" for name in ("mixed", "transfers")},
+    Stream=f"{__package__}.pipeline.Pipeline",
     **{
         name: f"{__package__}.tensors.{name}"
         for name in ("can_be_averaged", "checksum", "has_mean", "layout")

@@ -1,8 +1,8 @@
-"""Workers that are whole nodes: all network cards carry load, and each byte crosses once.
+"""A node as one worker: all its network cards carry load, and each byte crosses the network once.
 
-Inside a node something else keeps the ranks equal in every step: DistributedDataParallel, Horovod
-with the node's process set, or DeepSpeed at stage 0. Between nodes each of its g ranks exchanges
-one g-th of the vector with its counterparts, and inside the node these parts are put together.
+Inside a node the ranks average gradients in every step, and so stay identical. Between nodes each
+of the g ranks exchanges one g-th of the vector with the ranks of the same local rank, and an
+all-gather inside the node completes it.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ class HierarchicalTransport(Transport):
 
     Args:
         inside: Over the ranks of this node.
-        across: Over the ranks with the same number in all nodes.
+        across: Over the ranks with the same local rank on all nodes.
 
     Raises:
-        ValueError: If the two do not cross each other in a grid.
+        ValueError: If the two do not form a grid.
     """
 
     def __init__(self, inside: Transport, across: Transport) -> None:
@@ -42,11 +42,11 @@ class HierarchicalTransport(Transport):
         self.rank, self.size = across.rank, across.size
         for one, other, name in ((inside, across, "inside"), (across, inside, "across")):
             rows = gather_numbers(one, [other.rank, other.size])
-            places = {tuple(row) for row in rows.tolist()}
-            if len(places) > 1:
+            positions = {tuple(row) for row in rows.tolist()}
+            if len(positions) > 1:
                 raise ValueError(
-                    f"the ranks of {name}= have the places {sorted(places)} (rank, size) in the "
-                    "other transport, and must have one and the same; write inside=TorchTransport("
+                    f"the ranks of {name}= have the positions {sorted(positions)} (rank, size) in "
+                    "the other transport, and must have the same one; write inside=TorchTransport("
                     "group of this node's ranks), across=TorchTransport(group of the ranks with "
                     "this local rank on all nodes)"
                 )
@@ -57,20 +57,20 @@ class HierarchicalTransport(Transport):
         return self.bytes_sent + sent, self.inside.traffic()[1] + waited
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
-        pending = self.across.start_mean(self._part(flat), self._part(out))
+        pending = self.across.start_mean(self._shard(flat), self._shard(out))
         return Then(pending, partial(self.put_together, out))
 
     def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
-        pending = self.across.start_exchange(self._part(flat), mixing, self._part(out))
+        pending = self.across.start_exchange(self._shard(flat), mixing, self._shard(out))
         return Then(pending, partial(self.put_together, out))
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        """Send node ``source``'s bits to all, each rank one part of them."""
-        self.across.broadcast(self._part(flat), source)
+        """Send the values of node ``source`` to all; each rank sends one shard."""
+        self.across.broadcast(self._shard(flat), source)
         self.put_together(flat)
 
     def gather(self, values: Tensor) -> Tensor:
-        """Collect values of all nodes: those of the first rank in each."""
+        """All-gather values of all nodes: those of the first rank in each."""
         rows = self.across.gather(values)
         first: Tensor = self.inside.gather(rows.flatten())[0]
         return first.view_as(rows)
@@ -90,14 +90,12 @@ class HierarchicalTransport(Transport):
         self.across.abandon()
 
     def share(self, values: Tensor, out: Tensor) -> tuple[Transport, Tensor, Tensor]:
-        return self.across, self._part(values), self._part(out)
+        return self.across, self._shard(values), self._shard(out)
 
     def put_together(self, out: Tensor) -> None:
-        for source, part in enumerate(out.tensor_split(self.inside.size)):
-            if part.numel():
-                self.inside.broadcast(part, source)
+        self.inside.all_gather(out)
 
-    def _part(self, flat: Tensor) -> Tensor:
+    def _shard(self, flat: Tensor) -> Tensor:
         return flat.tensor_split(self.inside.size)[self.inside.rank]
 
     def __repr__(self) -> str:

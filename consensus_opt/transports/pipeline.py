@@ -2,88 +2,155 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import cache
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
-from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.deprecation import moved
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compression import Compression
+from consensus_opt.transports.compressors.plain import Compressor, Matrices
 from consensus_opt.transports.transport import Pending, Transport, arithmetic_dtype
 
+_THREAD = threading.local()
+"""In the thread of a background round, ``is_awaited`` of its pipeline."""
 
-class Stream:
-    """Buckets in flight, a window of them at any time.
+
+class Preamble(Protocol):
+    """Messages on the host that go with the buckets of a background round: its header."""
+
+    def start(self) -> None:
+        """Start them, before the first bucket."""
+
+    def wait(self) -> None:
+        """Complete them, while the first buckets are in flight."""
+
+    def end(self) -> None:
+        """Send what follows the last bucket."""
+
+
+class Pipeline:
+    """Keeps a window of buckets in flight.
 
     Args:
-        transfers: For each bucket a generator. It starts an operation, yields it, and goes on when
-            the operation has ended.
+        transfers: For each bucket a generator. It starts an operation, yields it, and resumes when
+            the operation is complete.
         window: Number of buckets in flight at the same time.
+        on_complete: Called once, after the last bucket.
+
+    Attributes:
+        waited: Seconds that callers have blocked in ``wait``.
     """
 
-    def __init__(self, transfers: Iterable[Iterator[Pending]], window: int) -> None:
-        self._waiting, self._window = iter(transfers), window
+    def __init__(
+        self,
+        transfers: Iterable[Iterator[Pending]],
+        window: int,
+        on_complete: Callable[[], None] | None = None,
+    ) -> None:
+        self._on_complete, self.waited = on_complete, 0.0
+        self._queued, self._window = iter(transfers), window
         self._running: deque[tuple[Iterator[Pending], Pending]] = deque()
-        self._elsewhere: Callable[[], object] | None = None
-        self._is_complete = False
+        self._join: Callable[[], object] | None = None
+        self._device_done: tuple[torch.device, Any] | None = None
+        self._is_awaited, self._is_complete = threading.Event(), False
 
     def launch(self) -> None:
         """Start as many buckets as the window holds."""
         while len(self._running) < self._window:
-            if (transfer := next(self._waiting, None)) is None:
+            if (transfer := next(self._queued, None)) is None:
                 return
             self._advance(transfer)
 
-    def travel(
-        self, transport: Transport, device: torch.device, used: Iterable[Tensor] = ()
+    def run_in_background(
+        self,
+        transport: Transport,
+        device: torch.device,
+        used: Iterable[Tensor] = (),
+        preamble: Preamble | None = None,
     ) -> None:
-        """Complete the buckets in the background, while this thread computes.
+        """Complete the buckets while the calling thread computes.
 
-        Another thread waits for them; or, where waiting only queues work for a GPU, another stream.
-        The allocator learns that this stream uses the tensors ``used``: their owner may be dropped.
+        On a GPU their kernels run on a side stream. With NCCL they are all queued there now; with
+        other backends a thread waits for each message. If the transport allows neither, only the
+        first buckets are in flight until :meth:`wait`.
+
+        Args:
+            transport: Carries the buckets.
+            device: Of the buckets.
+            used: Tensors that the side stream uses, and whose owner may be freed meanwhile.
+            preamble: Runs in the thread; it needs a transport for which there is one.
         """
         # An evaluation may drain in inference mode, and what is made then is written later.
-        transport.drain = torch.inference_mode(False)(self.land)
-        if transport.waits_on_device and device.type == "cuda":
-            side = _side_stream(device)
-            side.wait_stream(torch.cuda.current_stream(device))
+        transport.drain = torch.inference_mode(False)(self.wait)
+        is_queued = transport.waits_on_device and device.type == "cuda"
+        allows_thread = transport.takes_threads or transport.waits_on_device
+        has_thread = preamble is not None or (allows_thread and not is_queued)
+        if device.type == "cuda" and (is_queued or has_thread):
+            _side_stream(device).wait_stream(torch.cuda.current_stream(device))
             for tensor in used:
                 if tensor.device == device:
-                    tensor.record_stream(side)
-            with torch.cuda.stream(side):
-                self._complete()
-            self._elsewhere = lambda: torch.cuda.current_stream(device).wait_stream(side)
-            return
-        self.launch()
-        if transport.takes_threads:
+                    tensor.record_stream(_side_stream(device))
+        if is_queued:
+            self._complete_on(device)
+        if has_thread:
             thread = ThreadPoolExecutor(1)
-            stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
-            self._elsewhere = thread.submit(self._complete_on, stream).result
+            self._join = thread.submit(self._run_thread, device, preamble).result
             thread.shutdown(wait=False)  # it ends with its work, for which Python waits
+        elif not is_queued:
+            self.launch()
 
-    def land(self) -> None:
-        """Wait until all buckets are complete."""
-        (self._elsewhere or self._complete)()
+    def wait(self) -> None:
+        """Wait until all buckets are complete; on a GPU the current stream waits for them."""
+        begun = time.perf_counter()
+        if not self.settle():
+            self._complete()
+        self.waited += time.perf_counter() - begun
 
     def settle(self) -> bool:
-        """Wait for the other thread or stream, which needs no call on other ranks.
+        """Wait for the background thread and stream, which needs no call on other ranks.
 
         Returns:
             Whether all buckets are complete. If not, none has got past its first operation.
         """
-        if self._elsewhere is not None:
-            self._elsewhere()
+        self._is_awaited.set()
+        if self._join is not None:
+            self._join()
+        if self._device_done is not None:
+            # An event, because the side stream may already hold another optimizer's round.
+            device, event = self._device_done
+            torch.cuda.current_stream(device).wait_event(event)
         return self._is_complete
 
     @torch.no_grad()
-    def _complete_on(self, stream: torch.cuda.Stream | None) -> None:
-        """Complete the buckets in another thread, which has settings of its own."""
-        with torch.cuda.stream(stream):
+    def _run_thread(self, device: torch.device, preamble: Preamble | None) -> None:
+        _THREAD.is_awaited = self._is_awaited
+        if device.type == "cuda":
+            torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
+        if preamble is not None:
+            preamble.start()
+        if not self._is_complete:
+            self._complete_on(device, preamble)
+        if preamble is not None:
+            preamble.wait()
+            preamble.end()
+
+    def _complete_on(self, device: torch.device, preamble: Preamble | None = None) -> None:
+        side = _side_stream(device) if device.type == "cuda" else None
+        with nullcontext() if side is None else torch.cuda.stream(side):
+            self.launch()
+            if preamble is not None:
+                preamble.wait()
             self._complete()
+        if side is not None:
+            self._device_done = device, side.record_event()
 
     def _complete(self) -> None:
         self.launch()
@@ -92,23 +159,35 @@ class Stream:
             pending.wait()
             self._advance(transfer)
             self.launch()
-        self._is_complete = True
+        on_complete, self._on_complete, self._is_complete = self._on_complete, None, True
+        if on_complete is not None:
+            on_complete()
 
     def _advance(self, transfer: Iterator[Pending]) -> None:
         if (pending := next(transfer, None)) is not None:
             self._running.append((transfer, pending))
 
 
+def wait_until_awaited(timeout: float) -> bool:
+    """In a background round, wait until the training thread blocks on it; False after a timeout.
+
+    A backend calls this before an operation that must not run beside the script's own.
+    """
+    is_awaited: threading.Event | None = getattr(_THREAD, "is_awaited", None)
+    return is_awaited is None or is_awaited.wait(timeout)
+
+
 @cache
 def _side_stream(device: torch.device) -> torch.cuda.Stream:
-    """Return the one stream of background rounds: each further stream would keep memory."""
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+    """Return the one stream of background rounds: each further stream would keep memory.
+
+    Its priority takes it out of the pool from which DDP's hooks draw their streams.
+    """
+    return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
 
 
-def transfers(
-    transport: Transport, x: Buckets, matrices: Sequence[MixingMatrix] | None
-) -> Iterator[Iterator[Pending]]:
-    """Yield for each bucket a generator that mixes it in place."""
+def transfers(transport: Transport, x: Buckets, matrices: Matrices) -> Iterator[Iterator[Pending]]:
+    """Yield for each bucket a generator that averages it in place."""
 
     def transfer(number: int) -> Iterator[Pending]:
         values = x.read(number)
@@ -122,32 +201,24 @@ def mixed(
     transport: Transport,
     values: Tensor,
     target: Tensor,
-    matrices: Sequence[MixingMatrix] | None,
-    compression: Compression | None = None,
+    matrices: Matrices,
+    compression: Compressor | None = None,
     weight: Tensor | None = None,
 ) -> Iterator[Pending]:
-    """Write what all exchanges of a round make of a bucket to ``target``, which may be ``values``.
+    """Average one bucket between the workers, each rank of a worker one shard of it.
 
     Args:
         transport: Reaches the other workers.
         values: Of the bucket.
-        target: Of the same shape.
+        target: Gets the result; it may be ``values``.
         matrices: One for each exchange; None for the mean over all workers.
         compression: Of this bucket.
-        weight: Of this worker in the mean, shape ``batch``, 1 on average; None: all count alike.
+        weight: Of this worker in the mean, shape ``batch``, 1 on average; None for equal weights.
     """
     if weight is not None:
         values = target.copy_(weighted(values, weight))
-    if matrices is None and compression is None:
-        yield transport.start_mean(values, target)
-        return
-    across, part, place = transport.share(values, target)
-    for mixing in [None] if matrices is None else matrices:
-        if compression is not None:
-            yield from compression.run(across, part, mixing, place)
-        elif mixing is not None:
-            yield across.start_exchange(part, mixing, place)
-        part = place
+    across, shard, out = transport.share(values, target)
+    yield from (compression or Compressor()).average(across, shard, matrices, out)
     transport.put_together(target)
 
 
@@ -167,3 +238,6 @@ def broadcast(transport: Transport, x: Buckets) -> None:
         transport.broadcast(values)
         x.write(number, values)
     x.store()
+
+
+__getattr__ = moved(__name__, Stream=f"{__name__}.Pipeline")

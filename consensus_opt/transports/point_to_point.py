@@ -1,9 +1,9 @@
 """Gossip over point-to-point messages.
 
-A bucket is sent from where it lies. What arrives is mixed in while the next buckets travel.
+A bucket is sent without a copy. What arrives is mixed in while the next buckets are in flight.
 
 Products and sums are separate operations, never a fused multiply-add, so that each rounds once and
-the bits of the result do not depend on how tensors were cut.
+the result is bitwise identical however tensors are split into buckets.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from consensus_opt.transports.transport import (
 )
 
 _CACHED = 1 << 18
-"""Elements of a part that stays in the cache while it is mixed."""
+"""Elements of a chunk that stays in the cache while it is mixed."""
 
 Message = tuple[int, Tensor]
-"""A peer, and the bytes to send to it or the place for what comes from it."""
+"""A peer, and the bytes to send to it or the buffer to receive from it."""
 
 
 class PointToPoint(Transport):
-    """A transport whose engine can send a tensor from one rank to another.
+    """A transport whose backend can send a tensor from one rank to another.
 
     Attributes:
-        local_headers: Whether neighbours can compare headers for less than all ranks can.
+        local_headers: Whether neighbours can compare headers faster than all ranks can.
     """
 
     local_headers = True
@@ -52,20 +52,20 @@ class PointToPoint(Transport):
         """Start to send ``flat`` to the neighbours; ``wait()`` mixes what arrives into ``out``."""
         sends, own = mixing.sends(self.rank), terms(mixing, self.rank)
         self.bytes_sent += len(sends) * flat.numel() * flat.element_size()
-        lent = ExitStack()
-        places = [lent.enter_context(self.scratch(flat)) for _ in own.peers]
-        rooms = (place.view(torch.uint8) for place in places)
-        receives = [(peer, room) for (peer, _), room in zip(own.peers, rooms, strict=True)]
+        stack = ExitStack()
+        buffers = [stack.enter_context(self.scratch(flat)) for _ in own.peers]
+        pairs = zip(own.peers, buffers, strict=True)
+        receives = [(peer, buffer.view(torch.uint8)) for (peer, _), buffer in pairs]
         pending = self.post([(peer, flat.view(torch.uint8)) for peer in sends], receives)
 
         def finish() -> None:
-            mix(flat, own, places, out)
-            lent.close()
+            mix(flat, own, buffers, out)
+            stack.close()
 
         return Then(pending, finish)
 
     def gather_neighbours(self, values: Tensor, mixing: MixingMatrix) -> Tensor:
-        """Collect values of the workers from which this one receives."""
+        """Gather values of the workers from which this one receives."""
         own = values.detach().contiguous().view(torch.uint8)
         peers = [peer for peer, _ in mixing.receives(self.rank)]
         rows = own.new_empty((len(peers), *own.shape))
@@ -78,7 +78,7 @@ def mix(own: Tensor, terms: Terms, received: Sequence[Tensor], out: Tensor) -> N
     """Compute ``out <- scale (own_factor * own + sum_j factor_j received_j)``.
 
     Half precision is mixed in fp32 and rounded once at the end. What was received, in the order of
-    ``terms.peers``, is spoilt; ``out`` may be ``own``.
+    ``terms.peers``, is overwritten; ``out`` may be ``own``.
     """
     length = _CACHED if own.device.type == "cpu" else max(1, own.numel())
     for start in range(0, own.numel(), length):

@@ -1,4 +1,4 @@
-"""What every rank does for itself succeeds on all ranks, or fails on all of them."""
+"""Local work that succeeds on all ranks or raises on all; and small all-gathers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def raise_on_all_ranks(transport: Transport, what: str) -> Iterator[None]:
     """Leave when all ranks have run the block, which sends no message over this transport.
 
     Raises:
-        RuntimeError: On every rank, if one could not: names it and what it met, chained to its own
+        RuntimeError: On every rank, if one could not: names it and its error, chained to its own
             error there. The package's own errors keep their class.
     """
     with ExitStack() as stack:
@@ -52,13 +52,13 @@ def _raise_on_level(transport: Transport, what: str) -> Iterator[None]:
 
 
 def gather_numbers(transport: Transport, values: list[float]) -> torch.Tensor:
-    """Collect a handful of numbers from each rank, shape ``(n, k)``."""
+    """All-gather a few numbers, shape ``(n, k)``."""
     own = torch.tensor(values, dtype=torch.float64, device="cpu")
     return transport.gather(own.repeat(*transport.batch, 1).view(*transport.batch, len(values)))
 
 
 def gather_texts(transport: Transport, text: str) -> list[str]:
-    """Collect a text from each rank."""
+    """All-gather a string."""
     data = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
     longest = int(gather_numbers(transport, [len(data)]).max())
     padded = torch.nn.functional.pad(data, (0, longest - len(data)))

@@ -36,7 +36,8 @@ class StackedTransport(Transport):
     """
 
     rank = 0
-    bucket_bytes = sys.maxsize  # nothing travels
+    backend = "simulation"
+    bucket_bytes = sys.maxsize  # nothing is sent
 
     def __init__(self, n: int) -> None:
         super().__init__()

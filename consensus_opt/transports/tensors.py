@@ -1,4 +1,4 @@
-"""How the values of a tensor lie in memory, and whether they can be averaged."""
+"""The memory layout of tensors, and whether they can be averaged."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ _SEARCHED_BYTES = 32 << 20
 
 
 def local(tensor: Tensor) -> Tensor:
-    """Return this rank's piece of a DTensor; other tensors are whole."""
+    """Return the local shard of a DTensor, and any other tensor as it is."""
     if not hasattr(tensor, "to_local"):
         return tensor
-    with torch.no_grad():  # where it is the piece itself, and not a view of it
-        piece: Tensor = tensor.to_local()
-    return piece
+    with torch.no_grad():  # where it is the shard itself, and not a view of it
+        shard: Tensor = tensor.to_local()
+    return shard
 
 
 def in_memory_order(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
-    """Return a real view of the tensor whose axes, behind ``batch``, are in the order of memory."""
+    """Return a real view of the tensor whose axes, behind ``batch``, are sorted by stride."""
     tensor = local(tensor).detach()
     if tuple(tensor.shape[: len(batch)]) != batch:
         raise ValueError(
@@ -56,12 +56,12 @@ def overwrite(tensor: Tensor, values: Tensor) -> None:
 
 
 def can_be_averaged(tensor: Tensor) -> bool:
-    """Tell whether numbers lie in memory one by one: not if sparse, nested, packed, in 8 bits."""
+    """Tell whether a tensor is plain and dense: not sparse, nested, quantized or fp8."""
     tensor = local(tensor)
-    own = type(tensor).__torch_dispatch__ == Tensor.__torch_dispatch__  # not of tensors inside it
-    eight = tensor.is_floating_point() and tensor.element_size() == 1  # without arithmetic
+    own = type(tensor).__torch_dispatch__ == Tensor.__torch_dispatch__  # no wrapper subclass
+    is_fp8 = tensor.is_floating_point() and tensor.element_size() == 1  # without arithmetic
     packed = tensor.is_nested or tensor.is_quantized
-    return tensor.layout == torch.strided and own and not packed and not eight
+    return tensor.layout == torch.strided and own and not packed and not is_fp8
 
 
 def has_mean(tensor: Tensor) -> bool:
@@ -70,7 +70,7 @@ def has_mean(tensor: Tensor) -> bool:
 
 
 def layout(tensor: Tensor, batch: tuple[int, ...] = ()) -> str:
-    """Write down what must be the same on all ranks for values to be in the same order."""
+    """Describe shape, dtype and memory format, which must be identical on all ranks."""
     tensor = local(tensor)
     strides = tensor.stride()
     axes = [a for a, size in enumerate(tensor.shape) if size != 1 and a >= len(batch)]
@@ -96,7 +96,7 @@ def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
 
 
 def distinct(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return the tensors without those that lie in the same memory as an earlier one."""
+    """Return the tensors without those that alias an earlier one."""
     places: dict[object, Tensor] = {}
     for tensor in tensors:
         place = (local(tensor).data_ptr(), tensor.numel()) if tensor.numel() else None

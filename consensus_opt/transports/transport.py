@@ -1,10 +1,10 @@
-"""The one seam between the algorithm and the machines (contract C1).
+"""The interface between the algorithm and the network (contract C1).
 
 Everything above this file is written once, for a *batch of workers* (contract C2). A real rank is
 a batch of one: its flat tensors have shape ``(P,)``. ``StackedTransport`` holds ``n`` workers as
 the rows of ``(n, P)`` tensors, and runs the very code that runs on a cluster.
 
-An engine adapter fills in four operations: mean, exchange, broadcast, gather. Adapters with
+A backend implements four operations: mean, exchange, broadcast, gather. Backends with
 point-to-point messages inherit the exchange from :class:`~consensus_opt.transports.PointToPoint`.
 """
 
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch import Tensor
@@ -40,7 +40,7 @@ class Done:
 
 
 class Then:
-    """A pending operation, and what is to do when it has ended."""
+    """A pending operation, and a callback for when it is complete."""
 
     def __init__(self, pending: Pending, finish: Callable[[], None]) -> None:
         self._pending, self._finish = pending, finish
@@ -66,6 +66,8 @@ class Transport(ABC):
         bucket_bytes: Size of a communication bucket: the largest message that is asked for.
         window: Number of buckets in flight at the same time.
         drain: Waits for the buckets in flight, of whichever optimizer; None if there are none.
+        backend: What carries the messages, for the log; by default the class's name is shown.
+        agreed: What rounds have last agreed to send over this transport; they alone read it.
     """
 
     rank: int
@@ -76,6 +78,8 @@ class Transport(ABC):
     bucket_bytes: int = 32 << 20
     window: int = 4
     drain: Callable[[], None] | None = None
+    agreed: Any = None
+    backend: str = ""
 
     def __init__(self) -> None:
         self.bytes_sent = 0
@@ -86,7 +90,7 @@ class Transport(ABC):
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
         """Start to write the workers' mean of ``flat``, shape ``batch + (P,)``, to ``out``.
 
-        ``out`` may be ``flat`` itself. All workers end with the same bits.
+        ``out`` may be ``flat`` itself. The result is bitwise identical on all workers.
         """
 
     @abstractmethod
@@ -95,50 +99,61 @@ class Transport(ABC):
 
         Neither tensor may be touched before ``wait()`` has returned. Terms are those of
         :func:`terms`, added one after the other, each product and each sum rounded once: every
-        transport gives the same bits.
+        transport gives a bitwise identical result.
         """
 
     @abstractmethod
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        """Overwrite ``flat`` with worker ``source``'s bits; any dtype."""
+        """Overwrite ``flat`` with the values of worker ``source``; any dtype."""
 
     @abstractmethod
     def gather(self, values: Tensor) -> Tensor:
-        """Collect a handful of values, ``batch + (k,)``, from all workers into ``(n, k)``.
+        """All-gather a few values, ``batch + (k,)``, into ``(n, k)``.
 
-        The result is on the CPU and has the same bits everywhere, and so does what is computed
+        The result is on the CPU and bitwise identical on all workers, and so is what is computed
         from it: this is how ranks agree (contract C3).
         """
+
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
+        """Start :meth:`gather` of CPU values into ``out``; by default it blocks until the end."""
+        out.copy_(self.gather(values))
+        return Done()
+
+    def all_gather(self, flat: Tensor) -> None:
+        """Fill ``flat`` in place: rank m provides chunk m of ``flat.tensor_split(size)``."""
+        for source, chunk in enumerate(flat.tensor_split(self.size)):
+            if chunk.numel():
+                self.broadcast(chunk, source)
 
     def levels(self) -> list[Transport]:
         """Return transports that together reach every rank; the last one connects the workers."""
         return [self]
 
     def of_worker(self, values: Tensor) -> Tensor:
-        """Return the mean of a handful of values over the ranks that are one worker together."""
+        """Return the mean of a few values over the ranks of this worker."""
         return values
 
     def mean(self, flat: Tensor) -> None:
-        """Run :meth:`start_mean` to its end."""
+        """Run :meth:`start_mean`, and wait for it."""
         self.start_mean(flat, flat).wait()
 
     def exchange(self, flat: Tensor, mixing: MixingMatrix) -> None:
-        """Run :meth:`start_exchange` to its end in place, bucket by bucket."""
+        """Run :meth:`start_exchange` in place, bucket by bucket, and wait for it."""
         for part in torch.split(flat, max(1, self.bucket_bytes // flat.element_size()), dim=-1):
             self.start_exchange(part, mixing, part).wait()
 
     def share(self, values: Tensor, out: Tensor) -> tuple[Transport, Tensor, Tensor]:
-        """Return the part that this rank sends, where it goes, and by which transport."""
+        """Return the transport between workers, and this rank's shard of both tensors."""
         return self, values, out
 
     def put_together(self, out: Tensor) -> None:  # noqa: B027 - most workers are one rank
-        """Give each rank of a worker what the others have received; see :meth:`share`."""
+        """All-gather the shards of :meth:`share` among the ranks of this worker."""
 
     def give_up(self, reason: str) -> NoReturn:
-        """Leave a round that others are in: raise, and see to it that they raise soon too."""
+        """Leave a round that others are in: raise, and make them raise soon too."""
         raise RankMismatchError(reason)
 
-    def abandon(self) -> None:  # noqa: B027 - most engines have nothing to close
+    def abandon(self) -> None:  # noqa: B027 - most backends have nothing to close
         """Close this transport after a failure, so that waiting ranks fail at once."""
 
     def traffic(self) -> tuple[int, float]:
@@ -147,13 +162,13 @@ class Transport(ABC):
 
     @contextmanager
     def scratch(self, like: Tensor) -> Iterator[Tensor]:
-        """Yield a reusable buffer: allocating one takes as long as sending it."""
+        """Yield a reusable scratch buffer: allocating one takes as long as sending it."""
         size = like.numel() * like.element_size()
-        rooms = enumerate(self._scratch)  # none is ever freed: another stream may still use it
-        fits = [i for i, room in rooms if len(room) >= size and room.device == like.device]
-        room = self._scratch.pop(fits[0]) if fits else like.new_empty(size, dtype=torch.uint8)
-        yield room[:size].view(like.dtype).view(like.shape)
-        self._scratch.append(room)
+        pool = enumerate(self._scratch)  # none is ever freed: another stream may still use it
+        fits = [i for i, each in pool if len(each) >= size and each.device == like.device]
+        buffer = self._scratch.pop(fits[0]) if fits else like.new_empty(size, dtype=torch.uint8)
+        yield buffer[:size].view(like.dtype).view(like.shape)
+        self._scratch.append(buffer)
 
     lend = scratch  # its name in earlier releases
 
@@ -172,6 +187,7 @@ class SoloTransport(Transport):
 
     rank = 0
     size = 1
+    backend = "none"
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
         out.copy_(flat)
@@ -209,7 +225,7 @@ def terms(mixing: MixingMatrix, rank: int) -> Terms:
 
 
 def total(values: Tensor, shards: Transport) -> Tensor:
-    """Return the sum of a handful of values, ``batch + (k,)``, over the pieces of a replica."""
+    """Return the sum of a few values, ``batch + (k,)``, over the shards of a replica."""
     return values if shards.size == 1 else shards.gather(values).sum(0)
 
 
@@ -221,6 +237,6 @@ def arithmetic_dtype(dtype: torch.dtype) -> torch.dtype:
 def all_reduce_bytes(flat: Tensor, size: int) -> int:
     """Return the bytes that one rank sends in a ring all-reduce: ``2 (n - 1) / n`` of the tensor.
 
-    Half precision travels as fp32, in which it is summed.
+    Half precision is sent as fp32, in which it is summed.
     """
     return 2 * (size - 1) * flat.numel() * arithmetic_dtype(flat.dtype).itemsize // size

@@ -1,4 +1,4 @@
-"""The mean of all workers, put in place for a while or for good (contract C11).
+"""The mean of all workers, swapped in temporarily or permanently (contract C11).
 
 Beside the parameters that are trained, a model has others: frozen layers, BatchNorm statistics, an
 exponential moving average of the parameters. They are averaged where ranks differ in them, and left
@@ -21,18 +21,19 @@ from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, ch
 from consensus_opt.optimizer.mean_model.buffers import (
     common_buffers,
     fit_spectral_norms,
+    warn_of_learning,
     without_mean,
     without_nan,
 )
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import Writes
-from consensus_opt.rounds.agree import layouts
+from consensus_opt.rounds.alignment import layouts
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.rounds.handshake import Call, common
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.transports.pipeline import Stream, broadcast, transfers
+from consensus_opt.transports.pipeline import Pipeline, broadcast, transfers
 from consensus_opt.transports.tensors import checksum, distinct, has_mean
 from consensus_opt.transports.transport import Transport
 
@@ -72,7 +73,7 @@ class MeanModel:
             self._inner.train()
 
     def put_in_place(self, buffers: Buffers, stack: ExitStack, warns: bool = True) -> None:
-        """Put the mean model in place until the stack ends, and restores every bit.
+        """Put the mean model in place until the stack ends, which restores all values exactly.
 
         With ``warns``, the user hears of writes that are undone then.
         """
@@ -84,7 +85,7 @@ class MeanModel:
             self._open(Call.AVERAGED, buffers)
             self._enter(buffers, own, warns)
 
-        self._rounds.atomically(put, lambda: own.close)
+        self._rounds.workers.atomically(put, lambda: own.close)
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes, context = Modes(self.models), self._rounds.context
@@ -106,6 +107,7 @@ class MeanModel:
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)
+        self._rounds.monitor.log.note_mean_model()
 
     def synchronize(self, buffers: Buffers) -> None:
         self.check_absent("synchronize()")
@@ -114,7 +116,7 @@ class MeanModel:
             self._open(Call.SYNCHRONIZE, buffers)
             self._replace(buffers)
 
-        self._rounds.atomically(replace, self._keep_own)
+        self._rounds.workers.atomically(replace, self._keep_own)
 
     def _keep_own(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
@@ -157,6 +159,7 @@ class MeanModel:
             self._average(buffers)
             self._rounds.drop_flight()
             self._recompute(buffers)
+        self._rounds.monitor.log.note_mean_model()
 
     def _recompute(self, buffers: Buffers) -> None:
         if isinstance(buffers, Recompute):
@@ -202,7 +205,7 @@ class MeanModel:
         return distinct([*self._trained(), *self._differing(found, levels)])
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
-        """Return the tensors whose bits are not the same on all these ranks; a collective call."""
+        """Return the tensors that are not bitwise identical on these ranks; a collective call."""
         if not tensors or not (levels := [level for level in levels if level.size > 1]):
             return []
         sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
@@ -210,14 +213,14 @@ class MeanModel:
         low, high = own, own
         for level in levels:
             low, high = level.gather(low).amin(0), level.gather(high).amax(0)
-        differ = self._rounds.context.shards.gather((low != high).long()).any(0)  # in any piece
+        differ = self._rounds.context.shards.gather((low != high).long()).any(0)  # in any shard
         return distinct(compress(tensors, differ.tolist()))
 
     @torch.no_grad()
     def _average(self, buffers: Buffers, snapshot: Snapshot | None = None) -> None:
         """Write the mean model; the snapshot first gets what is overwritten.
 
-        Every rank of a sharded replica has its own piece of parameters, and whole buffers.
+        Every rank of a sharded replica has its own shard of the parameters, and all buffers.
         """
         context = self._rounds.context
         ranks = [*context.transport.levels(), context.shards]
@@ -228,12 +231,13 @@ class MeanModel:
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
             differing = without_nan(context, self._differing(found, ranks), ranks)
-            borrowed = without_mean(differing, ranks)
-            self._mean([b for b in differing if id(b) not in borrowed], ranks)
+            warn_of_learning(context, differing)
+            of_worker_0 = without_mean(differing, ranks)
+            self._mean([b for b in differing if id(b) not in of_worker_0], ranks)
             for level in ranks:
-                broadcast(level, context.cut(list(borrowed.values())))
+                broadcast(level, context.cut(list(of_worker_0.values())))
             context.refresh()
-        if borrowed and context.shards.size == 1:
+        if of_worker_0 and context.shards.size == 1:
             fit_spectral_norms(self.models)
 
     @torch.no_grad()
@@ -262,5 +266,5 @@ class MeanModel:
         buckets = self._rounds.context.cut(tensors)
         for transport in transports:
             if transport.size > 1:
-                Stream(transfers(transport, buckets, None), transport.window).land()
+                Pipeline(transfers(transport, buckets, None), transport.window).wait()
         buckets.store()

@@ -97,7 +97,7 @@ def _average(
     if not any(totals):
         raise ValueError(
             "no BatchNorm layer has seen a batch on any rank; give Recompute a loader that is not "
-            "empty, and that can be read again (not a generator that is used up)"
+            "empty, and that can be read again (not an exhausted generator)"
         )
     for layer, values, count, total in zip(layers, seen, counts, totals, strict=True):
         if total:

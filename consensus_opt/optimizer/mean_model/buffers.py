@@ -12,6 +12,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import common
+from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local
 from consensus_opt.transports.transport import Transport
@@ -27,7 +28,7 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
     """
     found, shape = context.inventory.buffers().items(), context.transport.batch
     own = {f"{n}: {layout(b, shape)}": b for n, b in found if has_mean(b)}
-    alike = [own.pop(text) for text in common(ranks, own)]
+    matching = [own.pop(text) for text in common(ranks, own)]
     modules = (each for model in context.inventory.models for each in model.modules() if own)
     unsaved = {id(m._buffers.get(name)) for m in modules for name in m._non_persistent_buffers_set}
     if saved := [text for text, buffer in own.items() if id(buffer) not in unsaved]:
@@ -36,7 +37,14 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
             f"not all ranks have the buffer '{saved[0]}', so that it has no mean, and each rank "
             "keeps its own; if it is a cache, write register_buffer(..., persistent=False)",
         )
-    return alike
+    return matching
+
+
+def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
+    """Warn if workers differ in buffers that are no statistics, and may have no useful mean."""
+    known = set(map(id, differing))
+    found = unaveraged.other_buffers(context) if differing else {}
+    unaveraged.warn_of_buffers(context, [name for name, b in found.items() if id(b) in known])
 
 
 def without_nan(
@@ -51,7 +59,7 @@ def without_nan(
         context.diagnostics.warn_once(
             "buffers with NaN",
             f"workers {workers} have NaN in buffers, which therefore stay each rank's own; to "
-            "mend BatchNorm statistics write optimizer.synchronize(buffers=Recompute(loader))",
+            "repair BatchNorm statistics write optimizer.synchronize(buffers=Recompute(loader))",
         )
     return [buffers[int(i)] for i in healthy]
 

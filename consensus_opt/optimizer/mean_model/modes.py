@@ -52,7 +52,7 @@ class Modes:
             in_training()
             self._set(self._first)
             at_first()
-            for attributes, flags in self._flags:  # such as "merged", which goes with those bits
+            for attributes, flags in self._flags:  # such as "merged", which goes with those values
                 attributes.update(flags)
 
     def _now(self) -> list[bool]:

@@ -1,4 +1,4 @@
-"""A worker's own values, kept while the mean model is in their place (contract C11)."""
+"""A worker's own values, copied while the mean model is in their place (contract C11)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _LOCK = threading.Lock()
 
 
 class Snapshot:
-    """Copies of the models' buffers and of other tensors, and where all parameters lie.
+    """Copies of the models' buffers and of other tensors, and the storage of all parameters.
 
     Snapshots of several optimizers over one model may be restored in any order: the earliest one
     has the worker's own values, and later ones then forget those tensors.
@@ -38,8 +38,8 @@ class Snapshot:
         # TorchScript keeps its buffers elsewhere.
         self._buffers = [(m, dict(m._buffers)) for m in modules if hasattr(m._buffers, "update")]
         self.values: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
-        self._places: dict[int, tuple[Tensor, Tensor]] = {}
-        self._note_places(p for model in models for p in model.parameters())
+        self._storages: dict[int, tuple[Tensor, Tensor]] = {}
+        self._note_storage(p for model in models for p in model.parameters())
         self._copy(buffer for model in models for buffer in model.buffers())
         self.add(list(tensors))
         self.later: WeakSet[Snapshot] = WeakSet()
@@ -50,7 +50,7 @@ class Snapshot:
 
     def add(self, tensors: Sequence[Tensor]) -> None:
         """Keep these parameters too."""
-        self._note_places(tensors)
+        self._note_storage(tensors)
         self._copy(tensors)
 
     @torch.no_grad()
@@ -62,8 +62,8 @@ class Snapshot:
             module._buffers.update(
                 {n: b for n, b in buffers.items() if not _is_cache(module, n, b)}
             )
-        for tensor, own in self._places.values():
-            if _place(tensor) != _place(own):
+        for tensor, own in self._storages.values():
+            if _storage_of(tensor) != _storage_of(own):
                 tensor.data = own
         with _LOCK:
             for later in self.later:
@@ -75,11 +75,11 @@ class Snapshot:
             if id(tensor) not in self.values and can_be_averaged(tensor):
                 self.values[id(tensor)] = tensor, (view := in_memory_order(tensor)), view.clone()
 
-    def _note_places(self, parameters: Iterable[Tensor]) -> None:
+    def _note_storage(self, parameters: Iterable[Tensor]) -> None:
         for parameter in parameters:
-            self._places[id(parameter)] = parameter, parameter.data
+            self._storages[id(parameter)] = parameter, parameter.data
             if (grad := parameter.grad) is not None and grad.layout == torch.strided:
-                self._places[id(grad)] = grad, grad.data
+                self._storages[id(grad)] = grad, grad.data
 
 
 class Overwritten:
@@ -93,12 +93,12 @@ class Overwritten:
         """Keep on the CPU those of the tensors that the block changes."""
         before = [(t, in_memory_order(t).to("cpu", copy=True), checksum(t)) for t in tensors]
         yield
-        self.values += [(t, own, now) for t, own, mark in before if (now := checksum(t)) != mark]
+        self.values += [(t, own, now) for t, own, old in before if (now := checksum(t)) != old]
 
     def restore(self) -> None:
         """Restore the tensors that nobody has written since."""
-        for tensor, own, mark in self.values:
-            if int(checksum(tensor)) == int(mark):
+        for tensor, own, written in self.values:
+            if int(checksum(tensor)) == int(written):
                 overwrite(in_memory_order(tensor), own)
 
 
@@ -121,5 +121,5 @@ def _is_cache(module: nn.Module, name: str, before: Tensor | None) -> bool:
     return now.shape != before.shape or (is_unsaved and not is_moved)
 
 
-def _place(tensor: Tensor) -> tuple[object, ...]:
+def _storage_of(tensor: Tensor) -> tuple[object, ...]:
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride(), tensor.device

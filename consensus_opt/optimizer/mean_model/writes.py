@@ -21,14 +21,14 @@ class Writes:
 
     def __init__(self, inventory: Inventory, modes: Modes, *snapshots: Snapshot) -> None:
         self._inventory, self._modes, self._snapshots = inventory, modes, snapshots
-        self._before, self._merged = self._marks(), self._merged_adapters()
+        self._before, self._merged = self._checksums(), self._merged_adapters()
 
     def warn(self) -> None:
         """Warn of changes since this object was made."""
         if sys.is_finalizing():
             return
         with self._modes.training():
-            now, merged = self._marks(), self._merged_adapters()
+            now, merged = self._checksums(), self._merged_adapters()
         both = [key for key in now if key in self._before]
         if changed := [key[0] for key in both if _differs(now[key], self._before[key], key[1])]:
             warnings.warn(
@@ -67,21 +67,23 @@ class Writes:
         return [tensor for tensor in found if id(tensor) not in skipped and local(tensor).numel()]
 
     @torch.no_grad()
-    def _marks(self) -> dict[tuple[str, torch.dtype], float]:
+    def _checksums(self) -> dict[tuple[str, torch.dtype], float]:
         """Return a checksum of each tensor; a norm where a change of mode may round its values."""
         rounded = set(map(id, self._modes.written))
-        marks = {
+        found = {
             (name, t.dtype): _norm(local(t)) if id(t) in rounded else checksum(t)
             for name, t in self._inventory.named(self._watched(), private=True).items()
         }
-        return {key: mark.item() for key, mark in marks.items()}  # all are queued before one waits
+        return {
+            key: value.item() for key, value in found.items()
+        }  # all are queued before one waits
 
 
 def _norm(tensor: Tensor) -> Tensor:
     return tensor.abs().double().square_().sum().sqrt()
 
 
-def _differs(mark: float, before: float, dtype: torch.dtype) -> bool:
-    if isinstance(mark, int):
-        return mark != before
-    return not math.isclose(mark, before, rel_tol=4 * torch.finfo(dtype).eps)
+def _differs(value: float, before: float, dtype: torch.dtype) -> bool:
+    if isinstance(value, int):
+        return value != before
+    return not math.isclose(value, before, rel_tol=4 * torch.finfo(dtype).eps)

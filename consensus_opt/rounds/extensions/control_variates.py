@@ -1,11 +1,11 @@
-"""Control variates for workers with unlike data: each adds ``c - c_m`` to its gradients.
+"""Control variates for workers with non-IID data: each adds ``c - c_m`` to its gradients.
 
 c_m is the mean gradient of worker m since the last round, and c the mean of these over the workers,
 which is sent in the exchanges of the round. Local steps then go where the steps of all would go. It
 works with every method and every optimizer that reads ``p.grad``.
 
 Source: Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", ICML
-2020. Gradients are averaged as the worker meets them on its way (their option II).
+2020. Gradients are averaged over the local steps (their option II).
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class ControlVariates(Extension):
                 held[MEAN].copy_(held[VARIATE])
         if sent:
             means, variates = [held[MEAN] for held in sent], [held[VARIATE] for held in sent]
-            if not state.has_common_past:
+            if not state.has_averaged:
                 torch._foreach_sub_(means, variates)
                 torch._foreach_zero_(variates)
             torch._foreach_sub_(variates, means)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from consensus_opt.errors import PeerError
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.extension import Extension
 from consensus_opt.rounds.plan import Plan, sketches
@@ -13,8 +14,15 @@ class DriftMeter(Extension):
     """Compares sketches of the workers from round to round."""
 
     def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
+        if not state.has_averaged:  # the workers have changed since the launch
+            return {}
         assert plan.spread is not None  # a method with a radius measures it
         after = plan.spread.after
         if context.method.keeps or context.method.weighs_by:  # the plan cannot foresee these
-            after, _ = sketches(context, x)
+            try:
+                after, _ = sketches(context, x)
+            except PeerError:
+                if not context.is_elastic:
+                    raise
+                return {}  # the round is committed, and stays unmeasured
         return {"drift": state.drift.measured(plan.spread.before, after)}

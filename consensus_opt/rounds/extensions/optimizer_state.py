@@ -1,4 +1,4 @@
-"""What of the inner optimizer's state is averaged with the parameters.
+"""Averages the inner optimizer's state together with the parameters.
 
 Averaging parameters alone lets momentum and Adam's moments drift apart; that ruined generalization
 of decentralized Adam in Kong et al., ICML 2021. With ``state="average"`` they are sent in the same

@@ -15,7 +15,7 @@ from consensus_opt.transports.buckets import Buckets
 
 
 class OuterStep(Extension):
-    """Steps an outer optimizer. Memory: its state, and where the last round ended."""
+    """Steps an outer optimizer. Memory: its state, and the parameters after the last round."""
 
     def __init__(self, outer: Outer) -> None:
         self._outer = outer
@@ -23,7 +23,7 @@ class OuterStep(Extension):
 
     def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
         """Move the workers from their mean ``x`` to where the outer optimizer goes."""
-        start = state.kept.get("start", x)
+        start = state.buffers.get("start", x)
         if not x.rows:
             return {}
         if state.outer is not self._saved:  # the first round, or the state was loaded or reset

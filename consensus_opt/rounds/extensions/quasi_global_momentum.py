@@ -1,6 +1,6 @@
-"""Quasi-global momentum: momentum along the way that a worker went together with the others.
+"""Quasi-global momentum: momentum along the change of the parameters in step and round.
 
-With unlike data, local momentum pulls each worker on toward its own optimum. Here the momentum
+With non-IID data, local momentum pulls each worker on toward its own optimum. Here the momentum
 follows the parameters, through the local step and the exchanges after it; no message is needed:
 
     d = (x_t - x_{t+1}) / lr        m <- beta m + (1 - beta) d
@@ -41,7 +41,7 @@ class QuasiGlobalMomentum(Extension):
     """Sets the ``"momentum_buffer"`` of SGD or RMSprop. Memory: two more models during a step."""
 
     def before_step(self, context: Context, state: State, step: Step) -> None:
-        """Copy where the step starts from."""
+        """Copy the parameters and the momentum before the step."""
         lr, held = context.engine.lr(), context.engine.state
         # A round undoes a distance that grew at the learning rate of the period's start.
         faster = max(1.0, state.period.own_lr / lr) if lr > 0 and is_due(context, state) else 1.0
@@ -63,13 +63,13 @@ class QuasiGlobalMomentum(Extension):
         groups, self._groups = self._groups, []
         for group, lr, parameters, starts, momenta in groups if step.is_applied else ():
             held = [context.engine.state.get(p, {}).get(_BUFFER) for p in parameters]
-            kept = [i for i, buffer in enumerate(held) if buffer is not None]
-            if not kept:
+            with_momentum = [i for i, buffer in enumerate(held) if buffer is not None]
+            if not with_momentum:
                 continue
-            before, moved = [momenta[i] for i in kept], [starts[i] for i in kept]
+            before, moved = [momenta[i] for i in with_momentum], [starts[i] for i in with_momentum]
             if lr != 0:
-                torch._foreach_sub_(moved, [parameters[i].detach() for i in kept])
+                torch._foreach_sub_(moved, [parameters[i].detach() for i in with_momentum])
                 torch._foreach_div_(moved, float(lr))
                 torch._foreach_mul_(before, group["momentum"])
                 torch._foreach_add_(before, moved, alpha=1 - group["momentum"])
-            torch._foreach_copy_([held[i] for i in kept], before)
+            torch._foreach_copy_([held[i] for i in with_momentum], before)

@@ -15,15 +15,17 @@ own, so that nothing can be translated twice.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from torch import Tensor
+
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.extension import Extension, Step
+from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.rounds.state import State
 
 _KNOWN = {"torch": ("Adam", "AdamW"), "deepspeed": ("FusedAdam", "DeepSpeedCPUAdam")}
@@ -53,8 +55,8 @@ class Translation(Extension):
         old = [{key: g[key] for key in each} for g, each in zip(groups, new, strict=True)]
         if groups and not self._has_told:
             self._has_told = True
-            if not any(level.rank for level in (*context.transport.levels(), context.shards)):
-                logging.getLogger("consensus_opt").warning(_report(kind, workers, old, new))
+            if context.is_rank_0:
+                LOG.info(_report(kind, workers, old, new))
         try:
             for group, settings in zip(groups, new, strict=True):
                 group.update(settings)
@@ -73,12 +75,15 @@ def _inside(block: Any, update: Callable[..., Any], /, *arguments: Any, **keywor
 def _settings(optimizer: Any, group: dict[str, Any], workers: int, gain: float) -> dict[str, Any]:
     """Return a group's translated settings; numbers that are tensors stay tensors."""
     beta1, beta2 = group["betas"]
-    longest = 0 * beta2 + _LONGEST
+    if isinstance(beta2, Tensor):  # a comparison would make the host wait
+        beta2 = beta2.pow(1 / workers).clamp(max=_LONGEST).maximum(beta2)
+    else:
+        beta2 = max(beta2, min(beta2 ** (1 / workers), _LONGEST))
     is_decoupled = group.get("decoupled_weight_decay", type(optimizer).__name__ == "AdamW")
     is_decoupled = getattr(optimizer, "adam_w_mode", is_decoupled)  # DeepSpeed's name for it
     return {
         "lr": group["lr"] * gain,
-        "betas": (beta1, max(beta2, min(beta2 ** (1 / workers), longest))),
+        "betas": (beta1, beta2),
         "weight_decay": group["weight_decay"] / math.sqrt(workers if is_decoupled else 1),
     }
 

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import median
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from consensus_opt.methods.force import Force
-from consensus_opt.methods.schedules import Schedule
 from consensus_opt.rounds.handshake import Header
-from consensus_opt.rounds.step_timer import Pace
+from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
 SLOW = 1.3
@@ -20,11 +20,11 @@ SLOW = 1.3
 PATIENCE = 10
 """Rounds that it has to stay there."""
 NOISE = 0.005
-"""Seconds by which steps differ on any machine."""
+"""Seconds by which steps differ on any node."""
 _LARGE = 0.2
 """Share of the parameters' norm beyond which a radius ruins many networks."""
-_SOON = 1000
-"""Steps in which a learning rate that changes at all has changed."""
+_PLATEAU = 5
+"""Rounds at the peak learning rate after which it counts as constant."""
 
 _STEPS_ELSEWHERE = (
     "ranks have different parameters, and step() of the ConsensusOptimizer was not called yet: the "
@@ -38,17 +38,14 @@ class Diagnostics:
     """Compares the headers of rounds, and the force with the network.
 
     Attributes:
-        pace: Measures this rank's time per step.
-        paces: Seconds per step of each rank in the last handshake.
         watched: A :func:`sample` of the parameters, for as long as all ranks have the same ones.
     """
 
     def __init__(self) -> None:
-        self.pace, self.paces = Pace(), dict[int, float]()
         self.watched: int | None = None
         self._warned: set[str] = set()
         self._slow = SlowRanks()
-        self._first_lr = 0.0
+        self._last_lr, self._rounds_at_peak = 0.0, 0
 
     def watch(self, rows: Sequence[Tensor] | None) -> None:
         """Watch whether these parameters come to differ between ranks; None stops watching."""
@@ -59,9 +56,10 @@ class Diagnostics:
         now = sample(rows)
         return 0 if now == self.watched else now
 
-    def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
+    def compare(
+        self, rank: int, own: Header, headers: Mapping[int, Header], timer: StepTimer
+    ) -> None:
         """Compare this rank's header with those of others, by rank."""
-        self.paces = {m: header.pace for m, header in headers.items() if header.pace}
         peers = {
             m: other
             for m, other in headers.items()
@@ -69,8 +67,8 @@ class Diagnostics:
         }
         if not peers:
             return
-        waits = self.pace.given is None
-        if rank == 0 and waits and self.paces and (text := self._slow.find(self.paces)):
+        others_wait = timer.given is None and timer.of_workers
+        if rank == 0 and others_wait and (text := self._slow.find(timer.of_workers)):
             warnings.warn(text, stacklevel=2)
         samples = {own.sample, *(other.sample for other in peers.values())}
         if samples != {0}:  # a rank has moved
@@ -81,18 +79,22 @@ class Diagnostics:
         if len(set(rates.values())) > 1:
             self.warn_once("rates", _different_rates(own, rates))
 
-    def check_schedules(self, force: Force, clock: int, lr: float, peak: float) -> None:
+    def check_schedules(
+        self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]
+    ) -> None:
         """Look for schedules that stand still, because the length of training is not known."""
-        self._first_lr = self._first_lr or lr
-        moves = clock < _SOON or not lr == self._first_lr == peak  # a resumed run begins below it
+        is_flat, self._last_lr = lr == peak == self._last_lr, lr
+        self._rounds_at_peak = self._rounds_at_peak + 1 if is_flat else 0
         for name in ("radius", "push", "pull"):
             schedule = getattr(force, name)
-            changes = hasattr(schedule, "follows_lr") and len(set(schedule.bounds)) > 1
-            if changes and not (schedule.follows_lr and moves):
-                self.warn_once("schedule", _constant_schedule(name, schedule))
+            if not hasattr(schedule, "follows_lr") or len(set(schedule.bounds)) == 1:
+                continue
+            if not schedule.follows_lr or self._rounds_at_peak >= _PLATEAU:
+                advice = spell("total_steps", 10000)
+                self.warn_once("schedule", _constant_schedule(name, schedule, advice))
 
     def check_steps(self, own: Header, headers: Mapping[int, Header]) -> None:
-        """Look for parameters that have parted before the first step was counted."""
+        """Look for parameters that have diverged before the first step was counted."""
         if own.clock == 0 and {header.sample for header in headers.values()} - {own.sample}:
             self.warn_once("steps", _STEPS_ELSEWHERE)
 
@@ -110,21 +112,21 @@ class Diagnostics:
 
 
 class SlowRanks:
-    """Counts for how many rounds each rank has been slow."""
+    """Finds stragglers: counts for how many rounds each rank has been slow."""
 
     def __init__(self) -> None:
         self._rounds: dict[int, int] = {}
 
-    def find(self, paces: Mapping[int, float]) -> str:
+    def find(self, step_times: Mapping[int, float]) -> str:
         """Return a warning about a rank that stays slow, once; else an empty text."""
-        usual = median(paces.values())
-        for rank, seconds in paces.items():
-            slow = seconds > SLOW * usual + NOISE and len(paces) > 1
+        usual = median(step_times.values())
+        for rank, seconds in step_times.items():
+            slow = seconds > SLOW * usual + NOISE and len(step_times) > 1
             self._rounds[rank] = self._rounds.get(rank, 0) + 1 if slow else 0
             if self._rounds[rank] == PATIENCE:
                 return (
                     f"rank {rank} takes {seconds:.3g} s for a step, and the median rank "
-                    f"{usual:.3g} s: the others wait for it in each round. Look at its machine "
+                    f"{usual:.3g} s: the others wait for it in each round. Look at its node "
                     "(other jobs, clocks, disk), or at the size of its batches"
                 )
         return ""
@@ -132,11 +134,11 @@ class SlowRanks:
 
 @torch.no_grad()
 def sample(rows: Sequence[Tensor]) -> int:
-    """Return a number of 52 bits that follows from up to 64 values of each tensor; not 0."""
-    parts = [row[:: max(1, len(row) // 64)][:64] for row in rows if len(row)]
-    if not parts:
+    """Return a checksum of 52 bits over up to 64 values of each tensor; not 0."""
+    samples = [row[:: max(1, len(row) // 64)][:64] for row in rows if len(row)]
+    if not samples:
         return 1
-    values = torch.cat([part.to(parts[0].device, torch.float64) for part in parts])
+    values = torch.cat([part.to(samples[0].device, torch.float64) for part in samples])
     return int(checksum(values.cpu())) % ((1 << 52) - 1) + 1
 
 
@@ -144,7 +146,7 @@ def _same_parameters(rank: int, own: Header, peers: list[int]) -> str:
     return (
         f"ranks {sorted([rank, *peers])} have the same parameters, bit for bit, after {own.clock} "
         "steps of their own: there is nothing to average. Either their gradients are averaged "
-        "already, by DistributedDataParallel, all_reduce or another optimizer: leave that away, or "
+        "already, by DistributedDataParallel, all_reduce or another optimizer: remove that, or "
         "write consensus_opt.integrations.ddp.local_gradients(ddp_model). Or they read the same "
         "batches: give each rank its own, with a DistributedSampler"
     )
@@ -160,12 +162,17 @@ def _different_rates(own: Header, rates: Mapping[int, float]) -> str:
     )
 
 
-def _constant_schedule(name: str, schedule: Schedule) -> str:
+def _constant_schedule(name: str, schedule: Any, advice: str) -> str:
+    if schedule.follows_lr:
+        return (
+            f"DPPF does not push, and trains as local SGD: without total_steps its {name} changes "
+            "only while the learning rate falls, and that is constant. Give the number of "
+            f"optimizer steps of the training, as in {advice}"
+        )
     return (
         f"the {name} is {schedule!r}, which changes over training, and the number of steps is not "
-        f"known: it stays at {schedule.at(0, None):g}. Write optimizer.total_steps = "
-        "epochs * len(loader) before the first step, or give it as Constant(...) of "
-        "consensus_opt.methods.schedules"
+        f"known: it stays at {schedule.at(0, None):g}. Give the number of optimizer steps of the "
+        f"training, as in {advice}, or a Constant(...) of consensus_opt.methods.schedules"
     )
 
 

@@ -32,13 +32,13 @@ class RoundRecord:
             a sketch; None where there is no push.
         pull: alpha of this round.
         push: lambda of this round.
-        pushed: False where a push was due but a worker stood exactly on x_C, so that there was no
-            direction to push in.
+        pushed: Whether this round pushed the worker: not where ``push`` is 0, and not where the
+            worker stood exactly on x_C, so that there was no direction.
         bytes_sent: Payload that this process sent in this round.
         wait_seconds: Time that this process waited for others in this round; not that in which it
             computed while the round was in flight.
-        fastest_step: Seconds that a step took the fastest rank since the last round, waiting apart,
-            of the ranks that a round compares; None where it compares none.
+        fastest_step: Seconds that a step took the fastest rank since the last round, without
+            waiting, of the ranks that a round compares; None where it compares none.
         slowest_step: The same of the slowest rank.
         slowest_rank: That rank, for which the others wait.
         due_step: The step to which the round belongs; before ``step`` only with ``delay``.
@@ -71,8 +71,8 @@ class JsonLines:
     """Appends each record to a file, one JSON object a line; what is not finite is null.
 
     Args:
-        path: The file; folders on the way are made. Each line is written at once, so that a run
-            that was killed leaves whole lines.
+        path: The file; its folders are created. Each line is written at once, so that a run
+            that was killed leaves complete lines.
     """
 
     path: str | Path

@@ -1,6 +1,6 @@
 """The state as tensors and plain types, and back (contract C8).
 
-Saved memory is used wherever it still has a meaning; what is left out gets a warning.
+Saved state is used wherever it is still valid; what is left out gets a warning.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ import torch
 
 from consensus_opt.methods import Method
 from consensus_opt.methods.drift import Drift
-from consensus_opt.rounds.buffers import Kept
+from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.outer_step import kind
 from consensus_opt.rounds.handshake import fingerprint
 from consensus_opt.rounds.state import Changes, Period, State
-from consensus_opt.rounds.state_dict.keys import Places
+from consensus_opt.rounds.state_dict.keys import Keys
 from consensus_opt.rounds.state_dict.upgrades import VERSION, Saved, upgrade
-from consensus_opt.transports.compression import Compression
+from consensus_opt.transports.compressors import Compressor
+from consensus_opt.transports.compressors.error_feedback import ErrorFeedback
 
 _PEAK, _PEAK_AFTER_RESET = "peak lr", "peak lr after a reset"
 _SUMS = ("gradients", "loss")
@@ -33,36 +34,38 @@ _SUMS = ("gradients", "loss")
 
 def to_dict(context: Context, state: State) -> Saved:
     """Return the state for a checkpoint. Of a round in flight it has the start, not the result."""
-    places, launched, drift = Places(context.inventory), state.launched, state.drift
-    kept = {n: v for n, v in state.kept.values().items() if launched or n != "snapshot"}
+    keys, launched, drift = Keys(context.inventory), state.launched, state.drift
+    buffers = {n: v for n, v in state.buffers.values().items() if launched or n != "snapshot"}
     return {
         "version": VERSION,
         **{name: getattr(state, name) for name in ("rounds", "exchanges", "workers", "worker")},
-        **_progress(state, places),
+        **_progress(state, keys),
         "travelling": launched
-        and _progress(launched, places) | _sums(launched) | {"arrived": launched.has_arrived},
+        and _progress(launched, keys) | _sums(launched) | {"arrived": launched.has_arrived},
         "history": {
             **_sums(state),
-            "compressed": [each.copy("cpu").kept for each in (launched or state).compressions],
+            "compressed": [
+                list(each.copy("cpu").buffers) for each in (launched or state).compressors
+            ],
             "compressed by": json.dumps(_compressed_by(context.method, state.workers)),
             "drift": {
                 "rows": None if drift.rows is None else drift.rows.tolist(),
                 "recent": list(drift.recent),
                 "largest": drift.largest,
             },
-            "kept": {name: places.save(values) for name, values in kept.items()},
-            "outer": state.outer and state.outer | {"values": places.save(state.outer["values"])},
+            "kept": {name: keys.save(values) for name, values in buffers.items()},
+            "outer": state.outer and state.outer | {"values": keys.save(state.outer["values"])},
         },
     }
 
 
-def _progress(state: State, places: Places) -> Saved:
-    peak = {_PEAK if state.has_common_past else _PEAK_AFTER_RESET: state.peak_lr}
+def _progress(state: State, keys: Keys) -> Saved:
+    peak = {_PEAK if state.has_averaged else _PEAK_AFTER_RESET: state.peak_lr}
     return {
         "clock": state.clock,
         "period": list(state.period),
-        "memory": {**state.memory, **(peak if state.has_common_past or state.peak_lr else {})},
-        "moved": places.save_positions(state.moved),
+        "memory": {**state.control, **(peak if state.has_averaged or state.peak_lr else {})},
+        "moved": keys.save_positions(state.moved),
     }
 
 
@@ -79,56 +82,56 @@ def without_tensors(saved: Saved) -> Saved:
 
 def from_dict(context: Context, saved: Saved) -> State:
     """Return the state that was saved, for this method and these parameters."""
-    saved, method, places = upgrade(saved), context.method, Places(context.inventory)
+    saved, method, keys = upgrade(saved), context.method, Keys(context.inventory)
     history, launched = saved["history"], saved["travelling"]
-    memory, rows = dict((launched or saved)["memory"]), history["drift"]["rows"]
+    control, rows = dict((launched or saved)["memory"]), history["drift"]["rows"]
     state = State(
-        _kept(method, saved, places),
+        _buffers(method, saved, keys),
         **{name: saved[name] for name in ("rounds", "exchanges", "workers", "worker")},
-        **_read_progress(saved | history, places),
-        has_common_past=_PEAK in memory,
-        peak_lr=memory.pop(_PEAK, memory.pop(_PEAK_AFTER_RESET, 0.0)),
-        memory=memory,
+        **_read_progress(saved | history, keys),
+        has_averaged=_PEAK in control,
+        peak_lr=control.pop(_PEAK, control.pop(_PEAK_AFTER_RESET, 0.0)),
+        control=control,
         drift=Drift(**history["drift"] | {"rows": rows and np.array(rows)}),
-        outer=history["outer"] and _outer(method, history["outer"], places),
-        compressions=_compressions(method, saved),
+        outer=history["outer"] and _outer(method, history["outer"], keys),
+        compressors=_compressors(method, saved),
     )
-    if places.unknown:
+    if keys.unknown:
         warn_of_loss(
-            f"the memory of {len(places.unknown)} parameters",
+            f"the state of {len(keys.unknown)} parameters",
             "the optimizer has none of their name or position, and shape",
         )
     if not launched:
         return state
-    start = state._replace(**_read_progress(launched, places), has_arrived=launched["arrived"])
+    start = state._replace(**_read_progress(launched, keys), has_arrived=launched["arrived"])
     return state._replace(launched=start)
 
 
 def warn_of_loss(what: str, why: str) -> None:
-    """Say that a part of the method's memory is not used."""
+    """Say that some of the method's state is not used."""
     warnings.warn(f"training goes on without {what}: {why}", stacklevel=2)
 
 
-def _read_progress(saved: Saved, places: Places) -> Changes:
+def _read_progress(saved: Saved, keys: Keys) -> Changes:
     return {
         "clock": saved["clock"],
         "period": Period(*saved["period"]),
-        "moved": places.load_positions(saved["moved"]),
+        "moved": keys.load_positions(saved["moved"]),
         **{name: torch.tensor(saved[name], dtype=torch.float64, device="cpu") for name in _SUMS},
     }
 
 
-def _kept(method: Method, saved: Saved, places: Places) -> Kept:
-    kept, wanted = saved["history"]["kept"], method.keeps
+def _buffers(method: Method, saved: Saved, keys: Keys) -> BufferStore:
+    buffers, wanted = saved["history"]["kept"], method.keeps
     wanted += ["snapshot"] if saved["travelling"] and method.delay > 1 else []
-    if unused := [name for name in kept if name not in wanted]:
+    if unused := [name for name in buffers if name not in wanted]:
         warn_of_loss(f"the saved {' and '.join(unused)}", "this method keeps no such values")
-    if (missing := [name for name in wanted if name not in kept]) and saved["rounds"]:
+    if (missing := [name for name in wanted if name not in buffers]) and saved["rounds"]:
         warn_of_loss(f"the {' and '.join(missing)} of this method", "the loaded state has none")
-    return Kept({name: places.load(kept[name]) for name in wanted if name in kept})
+    return BufferStore({name: keys.load(buffers[name]) for name in wanted if name in buffers})
 
 
-def _outer(method: Method, saved: Saved, places: Places) -> Saved | None:
+def _outer(method: Method, saved: Saved, keys: Keys) -> Saved | None:
     """Return the outer optimizer's state, unless its class or an option that both know differs."""
     now = _options(kind(method.outer.optimizer([torch.zeros(1)])) if method.outer else "None")
     before = _options(saved["kind"])
@@ -136,7 +139,7 @@ def _outer(method: Method, saved: Saved, places: Places) -> Saved | None:
         changes = ", ".join(f"{name} was {before[name]} and is {now[name]}" for name in differ)
         warn_of_loss("the state of the outer optimizer", changes)
         return None
-    return saved | {"values": places.load(saved["values"])}
+    return saved | {"values": keys.load(saved["values"])}
 
 
 def _options(text: str) -> dict[str, Any]:
@@ -150,10 +153,10 @@ def _options(text: str) -> dict[str, Any]:
 
 
 def _compressed_by(method: Method, workers: int | None) -> Saved:
-    """Return what references depend on: the kind of message, and in gossip the mixing weights."""
+    """Return what error feedback depends on: the compression, and in gossip the weights."""
     if method.compresses_over is None or workers is None:
-        parts = {"parts": method.parts.number} if method.parts else {}
-        return {"compress": method.compress, "mixing": hasattr(method.average, "topology"), **parts}
+        parts = {"parts": method.cycle} if method.adds_differences else {}
+        return {"compress": method.compress, "mixing": method.topology is not None, **parts}
     try:
         mixing = method.compresses_over.mixing(workers)
     except ValueError:  # the graph is for another number of workers
@@ -162,18 +165,18 @@ def _compressed_by(method: Method, workers: int | None) -> Saved:
     return {"compress": method.compress, "mixing": fingerprint(json.dumps(rows))}
 
 
-def _compressions(method: Method, saved: Saved) -> list[Compression]:
-    kept, by = saved["history"]["compressed"], json.loads(saved["history"]["compressed by"])
-    if not any(kept):
+def _compressors(method: Method, saved: Saved) -> list[Compressor]:
+    buffers, by = saved["history"]["compressed"], json.loads(saved["history"]["compressed by"])
+    if not any(buffers):
         return []
     if "text" in by:  # version 8 has the average's repr: compare the fields that it names
         fields = partial(re.findall, r"\w+=[\w.']+|[\d.]+")
-        now, is_gossip = iter(fields(repr(method.average))), hasattr(method.average, "topology")
+        now, is_gossip = iter(fields(repr(method.average))), method.topology is not None
         fits = by["compress"] == method.compress and is_gossip == ("topology=" in by["text"])
-        fits = fits and method.parts is None
+        fits = fits and not method.adds_differences
         fits = fits and (not is_gossip or all(field in now for field in fields(by["text"])))
     else:
         fits = by == _compressed_by(method, saved["workers"])
     if not fits:
-        warn_of_loss("the references of compression", "compress= or the graph is another one")
-    return [Compression(by["compress"], each).copy() for each in kept if fits]
+        warn_of_loss("the error-feedback state", "compress= or the topology has changed")
+    return [ErrorFeedback(by["compress"], each).copy() for each in buffers if fits]

@@ -13,11 +13,11 @@ from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import local
 
 
-class Places:
+class Keys:
     """Finds a parameter by its name; where that is unknown, by its position in the optimizer.
 
     Attributes:
-        unknown: The loaded places for which there is no parameter.
+        unknown: The loaded keys for which there is no parameter.
     """
 
     def __init__(self, inventory: Inventory) -> None:
@@ -30,12 +30,12 @@ class Places:
         """Return positions with the names of their parameters."""
         return [f"{i}{self._names.get(i, '')}" for i in sorted(positions) if i in self._held]
 
-    def load_positions(self, places: Iterable[str]) -> frozenset[int]:
+    def load_positions(self, keys: Iterable[str]) -> frozenset[int]:
         """Return the positions that these parameters have now."""
-        return frozenset(map(self._position, places))
+        return frozenset(map(self._position, keys))
 
     def save(self, values: Values) -> dict[str, Any]:
-        """Return values by the places of their parameters."""
+        """Return values by the keys of their parameters."""
         return {
             f"{i} {tuple(local(p).shape)} {local(p).stride()}{self._names.get(i, '')}": values[
                 id(p)
@@ -45,24 +45,24 @@ class Places:
         }
 
     def load(self, saved: Mapping[str, Any]) -> Values:
-        """Return copies of saved values by parameter, in the order that its memory has now."""
+        """Return copies of saved values by parameter, in the memory format that it has now."""
         values = Values()
-        for place, value in saved.items():
-            parameter = self._held.get(self._position(place))
-            tuples = re.findall(r"\((.*?)\)", place)[:2]
+        for key, value in saved.items():
+            parameter = self._held.get(self._position(key))
+            tuples = re.findall(r"\((.*?)\)", key)[:2]
             shape, strides = (tuple(map(int, re.findall(r"\d+", each))) for each in tuples)
             if parameter is None or local(parameter).shape != shape:
-                self.unknown.add(place)
+                self.unknown.add(key)
             else:
                 values[id(parameter)] = _reordered(value, strides, local(parameter))
         return values
 
-    def _position(self, place: str) -> int:
-        return self._positions.get(place.partition(" = ")[2], int(place.partition(" ")[0]))
+    def _position(self, key: str) -> int:
+        return self._positions.get(key.partition(" = ")[2], int(key.partition(" ")[0]))
 
 
 def _reordered(value: Any, strides: Sequence[int], parameter: Tensor) -> Any:
-    """Copy flat values that lie in the order of ``strides`` into that of the parameter."""
+    """Copy flat values that are in the order of ``strides`` into that of the parameter."""
     if isinstance(value, dict):
         return {name: _reordered(each, strides, parameter) for name, each in value.items()}
     if not isinstance(value, Tensor):

@@ -27,7 +27,7 @@ def _from_8(saved: Saved) -> Saved:
 
 
 def _from_9(saved: Saved) -> Saved:
-    """Version 10 tells whether the references of compression hold the round in flight."""
+    """Version 10 tells whether error feedback holds the result of the round in flight."""
     return saved | {"travelling": saved["travelling"] and saved["travelling"] | {"arrived": False}}
 
 

@@ -22,7 +22,7 @@ from consensus_opt import (
     quadratic_sync,
 )
 from consensus_opt.transports import Pending
-from consensus_opt.transports.compression import BLOCK, decode, encode
+from consensus_opt.transports.compressors.codecs import BLOCK, decode, encode
 from tests.support.problems import random_rows, same, stacked
 
 N, WIDTH = 4, 600
@@ -163,7 +163,7 @@ def test_models_that_are_loaded_while_a_round_travels_are_not_lost() -> None:
             with torch.no_grad():
                 optimizer.param_groups[0]["params"][0].copy_(ROWS)
 
-    with pytest.raises(RuntimeError, match=r"changed after step 5.*on its way.*delay=2"):
+    with pytest.raises(RuntimeError, match=r"changed after step 5.*in flight.*delay=2"):
         train(local_sgd(3, overlap=True), visit=visit)
     train(local_sgd(3, delay=2), visit=visit)
 

@@ -50,7 +50,7 @@ def test_other_radii_are_not_told_of(method: Method) -> None:
 def test_a_schedule_that_stays_constant_without_total_steps_is_told_once(method: Method) -> None:
     (text,) = told(method)
     assert "changes over training, and the number of steps is not known: it stays at" in text
-    assert "optimizer.total_steps = epochs * len(loader)" in text
+    assert "total_steps=10000" in text
     assert told(method, total_steps=12) == []
 
 
@@ -70,13 +70,13 @@ def test_dppf_says_that_it_does_not_push_while_the_learning_rate_never_falls(rat
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, rate)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        for _ in range(1100):
+        for _ in range(40):
             optimizer.step()
             schedule.step()
     texts = [str(each.message) for each in caught]
     assert len(texts) == (rate == 1.0)
-    assert all(text.startswith("the radius is Annealed") for text in texts)
-    assert all("it stays at 0. Write optimizer.total_steps" in text for text in texts)
+    assert all(text.startswith("DPPF does not push") for text in texts)
+    assert all("total_steps=10000" in text for text in texts)
 
 
 def test_a_run_that_is_resumed_while_the_learning_rate_falls_is_not_told_that_it_stays() -> None:

@@ -1,0 +1,67 @@
+"""Collective calls by which ranks agree on which tensors they send, and in what order."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from torch import Tensor
+
+from consensus_opt.errors import RankMismatchError
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import common
+from consensus_opt.rounds.monitoring.diagnostics import sample
+from consensus_opt.rounds.parameters import Named
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.tensors import has_mean, in_memory_order, layout
+
+
+def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
+    """Describe tensors that all ranks must have, in any order."""
+    return {f"{kind} #{n}": layout(tensors[n], context.transport.batch) for n in sorted(tensors)}
+
+
+def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
+    """Leave out parameters for which some rank has no optimizer state yet."""
+    counts = gather_numbers(context.transport, [len(each) for each in sends])
+    matches = (counts == counts[0]).all(0)
+    return [each for each, is_match in zip(sends, matches, strict=True) if is_match]
+
+
+def with_common_order(context: Context, names: set[str]) -> Context:
+    """Return the context with one order of parameters for all ranks."""
+    order = common(context.transport.levels(), context.inventory.shared())
+    if missing := names.difference(order):
+        context.transport.give_up(
+            f"some ranks of a worker lack the parameters {sorted(missing)}; build model and "
+            "optimizer from the same arguments on every rank"
+        )
+    return replace(context, order={name: i for i, name in enumerate(order)})
+
+
+def find_replicated_parameters(context: Context) -> list[str]:
+    """Return the names of the parameters that are identical on all shards of a replica.
+
+    A constant tensor proves nothing: the shards of a bias of zeros are identical too.
+    """
+    rows = _flattened(context.inventory.shared())
+    checksums = [f"{sample([row])} {name}" for name, row in rows.items() if (row != row[:1]).any()]
+    names = [each.partition(" ")[2] for each in common([context.shards], checksums)]
+    return common([context.transport], names)
+
+
+def check_order(context: Context) -> None:
+    """Raise where ranks hold the same nameless parameters in different orders."""
+    checksums = [str(sample([row])) for row in _flattened(context.inventory.shared()).values()]
+    levels = context.transport.levels()
+    have_same_values = common(levels, [" ".join(sorted(checksums))])
+    if have_same_values and not common(levels, [" ".join(checksums)]):
+        raise RankMismatchError(
+            "ranks hold the same parameters in different orders, as when groups are built from a "
+            "set, and layers would be averaged with other layers; write ConsensusOptimizer(..., "
+            "model=model), which matches them by name, or build the groups from sorted(names)"
+        )
+
+
+def _flattened(tensors: Named) -> Named:
+    return {name: in_memory_order(t).reshape(-1) for name, t in tensors.items() if has_mean(t)}

@@ -1,0 +1,79 @@
+"""``Monitor``: what ``Rounds`` tells after each step and round, and who hears of it."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.monitoring import idle_settings, unaveraged
+from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
+from consensus_opt.rounds.parameters import Named
+from consensus_opt.rounds.state import State
+
+
+class Monitor:
+    """Makes the record of each round, and passes it to the sinks and to the log.
+
+    Attributes:
+        sinks: Called with a record after each round.
+        log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
+        expected_steps: The length of training by a scheduler, which may not set ``total_steps``.
+        waited: Seconds that the current round has blocked in the foreground.
+    """
+
+    def __init__(self) -> None:
+        self.sinks: Sequence[Sink] = ()
+        self.log, self.waited = RunLog(), 0.0
+        self.expected_steps: int | None = None
+        self._norms = Named()
+        weakref.finalize(self, self.log.finish)
+
+    def start(self, context: Context, state: State) -> None:
+        """Look at the settings in the first step, and in the first one after a load."""
+        self._norms = unaveraged.norms(context)
+        self.log.start(context, state)
+        idle_settings.check_workers(context)
+        idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
+
+    def report(self, context: Context, state: State, flight: Flight) -> None:
+        """Tell of the round that has led to ``state``."""
+        record = _record(flight, state, self.waited + flight.waited)
+        self.log.add(record, context, flight.write_back.parameters)
+        for sink in self.sinks:
+            tell(sink, record)
+        if state.rounds <= 2 or state.rounds % 32 == 0:  # it walks the whole model
+            self._norms = unaveraged.check(context, self._norms)
+
+
+def _record(flight: Flight, state: State, waited: float) -> RoundRecord:
+    plan, own, step_times = flight.plan, flight.context.own, flight.context.timer.of_workers
+    distance, source, radius, pushed = plan.outcome.distance, "sketch", None, False
+    if plan.spread is not None:
+        radius = own(plan.spread.squared).mean().sqrt().item()
+        pushed = bool((own(plan.spread.pushes) > 0).all())
+    if distance is None and plan.matrices is None:
+        if plan.spread is not None:
+            distance = plan.spread.squared.mean().sqrt().item()
+        elif flight.gives_average:
+            distance, source = 0.0, "exact"
+    return RoundRecord(
+        step=max(plan.clock, state.clock),
+        round=state.rounds,
+        exchanges=plan.outcome.exchanges,
+        distance=distance,
+        distance_source=None if distance is None else source,
+        target=plan.outcome.target,
+        radius=radius,
+        pull=plan.pull,
+        push=plan.push,
+        pushed=pushed,
+        bytes_sent=flight.bytes_sent,
+        wait_seconds=waited,
+        fastest_step=min(step_times.values(), default=None),
+        slowest_step=max(step_times.values(), default=None),
+        slowest_rank=max(step_times, key=step_times.__getitem__, default=None),
+        due_step=plan.clock,
+    )

@@ -1,0 +1,165 @@
+"""The lines in which a run says what it does: on rank 0, from figures that are at hand anyway."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+
+from quantiphy import Quantity
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+from consensus_opt.rounds.state import State
+from consensus_opt.transports.buckets import Buckets
+
+LOG = logging.getLogger("consensus_opt")
+_PAUSE = 60.0
+"""Least number of seconds between two summaries, except before the last."""
+
+
+class _Stderr(logging.Handler):
+    """Prints the package's lines unless the script has set up a handler that gets them."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        has_other = len(LOG.handlers) > 1 or (LOG.propagate and logging.root.handlers)
+        if not has_other and sys.stderr:
+            print(self.format(record), file=sys.stderr, flush=True)
+
+
+LOG.addHandler(_Stderr())
+LOG.setLevel(LOG.level or logging.INFO)
+
+
+class RunLog:
+    """Totals of this process since its first step. It outlives the optimizer, and holds no tensor.
+
+    Attributes:
+        bytes_sent: Payload of all rounds.
+    """
+
+    def __init__(self) -> None:
+        self.bytes_sent = self._ddp_bytes = self._ddp_step_bytes = 0
+        self._steps = self._rounds = self._exchanges = self._clock = self._workers = 0
+        self._waited = self._began = self._last_step = 0.0
+        self._last: RoundRecord | None = None
+        self._measured: RoundRecord | None = None  # the last record with an estimated distance
+        self._printed_at, self._finished_at = -_PAUSE, 0
+        self._is_rank_0 = self._has_mean = self._awaits_push = False
+        self._advice, self._pid = "", os.getpid()
+
+    def start(self, context: Context, state: State) -> None:
+        """Print the start line, once."""
+        self._follow(context, context.participants(state.moved).x)
+        if self._began:
+            return
+        self._began, self._awaits_push = time.monotonic(), context.method.pushes
+        self._advice = context.engine.spell("total_steps", 10000)
+        across = context.transport.levels()[-1]
+        ranks, workers = context.ranks_per_node * context.shards.size, self._workers
+        self._print(
+            logging.INFO,
+            f"{workers} worker{'s' * (workers > 1)} of {ranks} rank{'s' * (ranks > 1)}, "
+            f"backend {across.backend or type(across).__name__}, method {context.method}",
+        )
+
+    def _follow(self, context: Context, x: Buckets) -> None:
+        """Take note of who the workers are, and of what an all-reduce of gradients would send."""
+        n = context.transport.size
+        self._workers, self._is_rank_0 = n, context.is_rank_0
+        self._ddp_step_bytes = (
+            2 * (n - 1) * context.gradient_bytes(x) // (n * context.ranks_per_node)
+        )
+
+    def count_step(self, clock: int) -> None:
+        """Count a step, and the bytes that DDP would have sent in it."""
+        self._steps, self._clock, self._last_step = self._steps + 1, clock, time.monotonic()
+        self._ddp_bytes += self._ddp_step_bytes
+
+    def add(self, record: RoundRecord, context: Context, x: Buckets) -> None:
+        """Count a round."""
+        self._follow(context, x)
+        self._rounds, self._exchanges = self._rounds + 1, self._exchanges + record.exchanges
+        self.bytes_sent += record.bytes_sent
+        on_gpu = x.device.type == "cuda"  # there the host may wait while the device computes
+        self._waited += context.timer.take_device_wait() if on_gpu else record.wait_seconds
+        self._last, self._last_step = record, time.monotonic()
+        self._measured = record if record.distance_source == "sketch" else self._measured
+        self._awaits_push &= not record.pushed
+
+    def figures(self) -> dict[str, float]:
+        """Return what ``ConsensusOptimizer.summary`` describes."""
+        seconds = self._last_step - self._began
+        found: dict[str, float | None] = {
+            "rounds": self._rounds,
+            "bytes_sent": self.bytes_sent,
+            "ddp_bytes": self._ddp_bytes,
+            "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
+        }
+        if self._measured is not None:
+            found |= {"distance": self._measured.distance, "target": self._measured.target}
+        if self._last is not None and self._last.radius is not None:
+            found["push"] = self._last.push
+        return {name: value for name, value in found.items() if value is not None}
+
+    def note_mean_model(self) -> None:
+        """Print a summary for an evaluation, unless there was one in the last minute."""
+        self._has_mean |= self._steps > 0
+        if self._steps and time.monotonic() - self._printed_at >= _PAUSE:
+            self._printed_at = time.monotonic()
+            self._print(logging.INFO, f"step {self._clock}: {self._summary()}")
+
+    def finish(self) -> None:
+        """Print the summary at the end, and what the training has failed to do."""
+        if self._steps == self._finished_at or os.getpid() != self._pid:
+            return
+        self._finished_at = self._steps
+        self._print(logging.INFO, f"ended at step {self._clock}: {self._summary()}")
+        has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
+        if self._workers > 1 and not has_crashed:
+            for text in self._omissions():
+                self._print(logging.WARNING, text)
+
+    def _summary(self) -> str:
+        found = self.figures()
+        sent, ddp = (
+            Quantity(found[name], "B").render(prec=2) for name in ("bytes_sent", "ddp_bytes")
+        )
+        texts = [f"{self._rounds} rounds"]
+        if "target" in found or self._exchanges != self._rounds:
+            texts[0] += f" with {self._exchanges} exchanges"
+        share = f" ({self.bytes_sent / self._ddp_bytes:.1%})" if self._ddp_bytes else ""
+        texts += [f"sent {sent} against DDP's {ddp}{share}"]
+        texts += [f"waited {found['wait_share']:.1%} of the time"]
+        texts += [
+            f"{name} {found[name]:.3g}" for name in ("distance", "target", "push") if name in found
+        ]
+        if self._measured is not None and self._measured is not self._last:
+            texts[-1] += f" (last measured at step {self._measured.step})"
+        return ", ".join(texts)
+
+    def _omissions(self) -> list[str]:
+        last, texts = self._last, []
+        if last is None:
+            texts.append(
+                f"no round came in {self._steps} steps, so each worker trained alone; choose a "
+                "shorter period"
+            )
+        elif self._awaits_push:
+            texts.append(
+                "DPPF never pushed the workers apart; give the length of training, as in "
+                + self._advice
+            )
+        are_equal = last is not None and (last.distance_source, last.step) == ("exact", self._clock)
+        if not self._has_mean and not are_equal:
+            texts.append(
+                "the mean model was never formed, so what this run evaluated or saved is one "
+                "worker's model; call eval() of the ConsensusOptimizer on all ranks before you "
+                "evaluate or save, and its train() afterwards"
+            )
+        return texts
+
+    def _print(self, level: int, text: str) -> None:
+        if self._is_rank_0:
+            LOG.log(level, "consensus_opt: %s", text)

@@ -1,0 +1,292 @@
+"""``Worker`` owns context and state, and changes them when ranks agree, load or reconnect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.methods import Method
+from consensus_opt.rounds import ahead, alignment
+from consensus_opt.rounds.agree import Check, neighbourhood
+from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions import control_variates, extensions_of
+from consensus_opt.rounds.fixed_workers import FixedWorkers
+from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.handshake import (
+    FILE_CALLS,
+    Agreement,
+    Call,
+    Description,
+    agreement,
+    describe,
+)
+from consensus_opt.rounds.parameters import Inventory, Named
+from consensus_opt.rounds.state import NO_STEPS, Period, State
+from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import check_transport
+from consensus_opt.transports.pipeline import broadcast
+from consensus_opt.transports.tensors import distinct
+from consensus_opt.transports.transport import SoloTransport, Transport
+
+
+class Worker:
+    """One worker, which is alone until :meth:`connect`. ``Rounds`` adds its steps and rounds.
+
+    Attributes:
+        context: Method, tensors and transports.
+        state: All that a checkpoint holds.
+        workers: Run each collective call; an elastic job replaces them.
+    """
+
+    def __init__(self, inventory: Inventory, method: Method) -> None:
+        solo = SoloTransport()
+        self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
+        self._extensions = extensions_of(method)
+        self.state, self.workers = State(BufferStore()), FixedWorkers()
+        self._flight: Flight | None = None
+        self._unread: tuple[Check, Flight] | None = None  # a check that went with its round
+        self._added: list[Tensor] = []  # get rank 0's values in the next round
+        self._knows_replicated = False  # whether shards were compared after some training
+        self._has_stepped = False  # since the start or the last load
+        self._has_agreed = False  # whether this rank's clock is known to equal the others'
+
+    def _assign(self, **changes: Any) -> None:
+        self.state = self.state._replace(**changes)
+
+    def begin_period(self, clock: int, lr: float | None = None) -> None:
+        """Time the next round from this step, at the agreed learning rate or this rank's."""
+        own = self.context.engine.lr()
+        self._assign(period=Period(clock, own if lr is None else lr, own))
+
+    # ------------------------------------------------------------------ the check between ranks
+
+    def _agree(
+        self,
+        call: Call,
+        at: State,
+        extra: Description | None = None,
+        lr: float | None = None,
+        may_go_ahead: bool = False,
+    ) -> tuple[Agreement, Buckets, list[Tensor], Check | None]:
+        """Agree with the others on a call at ``at.clock``; the caller holds the guard.
+
+        Returns:
+            The agreement; the parameters and the extensions' tensors that a round would send; and
+            the check, if it is still to be sent with that round. The agreement is then a guess.
+        """
+        context, parameters = self.context, self.context.participants(at.moved)
+        sends = self._sends(at) if extra is None else []
+        sizes = [at.has_arrived, *map(len, [at.compressors, *sends])]
+        text = str(sizes) if extra is None else describe(extra)
+        is_routine = call is Call.STEP and self._has_agreed
+        is_ahead = may_go_ahead and is_routine and not self._added and not self._compares_shards
+        is_ahead = is_ahead and ahead.can_go_ahead(context, at, parameters.x)
+        lr = context.engine.lr() if lr is None else lr
+        check = Check(context, at, call, parameters, text, sends, lr, is_ahead)
+        if is_ahead:
+            parameters.x.load()
+            return agreement([check.own]), parameters.x, [], check
+        mixing = neighbourhood(context, at) if is_routine else None
+        agreed = self._check_all(check) if mixing is None else check.among_neighbours(mixing)
+        if call in FILE_CALLS:
+            return agreed, parameters.x, [], None
+        self._follow(agreed, at.clock)
+        self._has_agreed = not agreed.is_void
+        if call is Call.START or not parameters.is_ordered:
+            self.context = alignment.with_common_order(self.context, parameters.names)
+        if self._compares_shards:
+            self.configure(replicated=alignment.find_replicated_parameters(self.context))
+            self._knows_replicated = self.state.clock > 0
+        if self.context is not context:
+            parameters = self.context.participants(at.moved)
+            sends = self._sends(at) if sends else []
+        if sends and not agreed.extras_match:
+            sends = alignment.sent_by_all(context, sends)
+        if agreed.call is Call.STEP and self._added:
+            self._broadcast(context.inventory.named(self._added))
+            self._added = []
+        parameters.x.load()
+        return agreed, parameters.x, list(chain(*sends)), None
+
+    @property
+    def _compares_shards(self) -> bool:
+        return self.context.shards.size > 1 and not self._knows_replicated
+
+    def _sends(self, at: State) -> list[list[Tensor]]:
+        return list(chain(*(each.sends(self.context, at) for each in self._extensions)))
+
+    def _check_all(self, check: Check) -> Agreement:
+        check.start()
+        check.wait()
+        if check.is_void():
+            self._void()
+            ahead.send_filler(self.context, check.headers)
+        check.end()
+        return check.result()
+
+    def _read_check(self) -> None:
+        """Act on the check that went with the last round; the caller holds the guard."""
+        if self._unread is None:
+            return
+        (check, flight), self._unread = self._unread, None
+        flight.wait()
+        if check.is_void():
+            self._void()
+        agreed = check.result()
+        period = self.state.period._replace(last_round=agreed.clock, agreed_lr=agreed.lr)
+        self._assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
+        self._follow(agreed, check.own.clock)
+
+    def _void(self) -> None:
+        """Discard a round that went ahead, and the error feedback that it has changed."""
+        self.drop_flight()
+        self._assign(compressors=())
+
+    def _follow(self, agreed: Agreement, clock: int) -> None:
+        """Take over the clock of the furthest worker: only here do the others change the state."""
+        self._assign(clock=self.state.clock + agreed.clock - clock, exchanges=agreed.exchanges)
+        if not agreed.clocks_match:
+            self._reset("ranks have loaded different steps, or the state of another worker")
+        if not agreed.extras_match:
+            self._assign(compressors=())
+
+    def handshake(self, call: Call, extra: Description | None = None) -> Agreement:
+        """Open a collective call that is no round; the caller holds the guard."""
+        self._read_check()
+        return self._agree(call, self.state, extra or {})[0]
+
+    def drain(self) -> None:
+        """Wait for the messages of the background round, and raise if its check has failed."""
+        self.workers.commit(self._wait, background=True)
+
+    def _wait(self) -> None:
+        with self.context.guard.hold():
+            self._read_check()
+
+    def drop_flight(self) -> None:
+        """Drop the background round and the last sketches: parameters were replaced."""
+        self._flight = None
+        self._has_agreed &= not self.context.write_back.adds_differences  # its turn is lost
+        self._assign(launched=None, drift=self.state.drift._replace(rows=None))
+
+    @torch.no_grad()
+    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> None:
+        """Compare the ranks, and give all of them rank 0's values of the tensors."""
+        context, named = self.context, self.context.inventory.named(tensors)
+        if context.transport.size == 1:
+            return
+        with context.guard.hold():
+            agreed = self.handshake(Call.START, alignment.layouts(context, "start value", named))
+            if not agreed.clocks_match or self.state.period == Period():
+                self.begin_period(agreed.clock, agreed.lr)
+            if named and not context.inventory.is_named:
+                alignment.check_order(context)
+            if if_resumed or agreed.clock == 0:
+                self._broadcast(named)
+            if not context.transport.batch:
+                context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
+            context.refresh()
+
+    def broadcast_later(self, tensors: Iterable[Tensor]) -> None:
+        """Give all ranks rank 0's values of new parameters in the next round."""
+        self._added = [*self._added, *tensors]
+
+    def _broadcast(self, named: Named) -> None:
+        tensors = distinct(named[name] for name in sorted(named))
+        broadcast(self.context.transport, self.context.cut(tensors))
+
+    # ------------------------------------------------------------------ other workers or weights
+
+    def configure(self, **settings: Any) -> None:
+        """Replace fields of the context."""
+        self.context = replace(self.context, **settings)
+
+    def connect(
+        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
+    ) -> None:
+        """Use this transport from now on, and the same ``shards`` as before if none are given."""
+        method, shards = self.context.method, shards or self.context.shards
+        self.workers.check(transport)
+        method.validate(transport.size)
+        check_transport(transport, method.compress, method.topology is not None)
+        self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
+        if restarted:
+            self._reset_workers("the workers were restarted")
+            self._assign(period=Period())
+        self._adopt(transport.size, transport.rank)
+
+    def save(self) -> dict[str, Any]:
+        """Return the state for a checkpoint; other ranks need not call it."""
+        launched = self.state.launched
+        if self._flight is not None and launched is not None:
+            launched = self._flight.saved(launched)
+        return to_dict(self.context, self.state._replace(launched=launched))
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Go on from what :meth:`save` returned, in this release or an earlier one."""
+        before, self.state = self.state, from_dict(self.context, state)
+        self._flight, self._unread, self._has_stepped = None, None, False
+        self.context.inventory.announce()
+        if self.state.clock != before.clock:
+            self.context.diagnostics.watch(None)
+        if before.workers is not None:
+            self._adopt(before.workers, before.worker)
+
+    def reset_memory(self) -> None:
+        """Drop all state that belongs to the earlier weights: others were loaded without theirs."""
+        self.drop_flight()
+        self._assign(buffers=BufferStore(), outer=None, compressors=())
+        control_variates.reset(self.context.engine.state)
+        self._has_stepped = False
+
+    def _adopt(self, workers: int, worker: int | None) -> None:
+        """Make the state that of this worker among so many."""
+        if self.state.workers not in (None, workers):
+            self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
+        elif self.state.worker != worker and self.context.method.remembers_others:
+            self._assign(exchanges=0)  # the next handshake shows it, and all ranks reset
+        self._assign(workers=workers, worker=worker)
+        self._has_agreed = False
+
+    def _reset_workers(self, why: str) -> None:
+        self._reset(why, self.state.launched is not None)
+        self.drop_flight()
+        self._unread = None
+        self._assign(exchanges=0, gradients=NO_STEPS, loss=NO_STEPS)
+        control_variates.reset(self.context.engine.state)
+
+    def _reset(self, why: str, drops_flight: bool = False) -> None:
+        """Reset state that is invalid after the workers change, and warn."""
+        state, has_variates = self.state, self.context.method.state == "control_variates"
+        lost = {
+            "the state of the control": state.control,
+            "the error-feedback state": any(each.buffers for each in state.compressors),
+            "the control variates": has_variates and state.has_averaged,
+            "the round in flight": drops_flight,
+        }
+        names = [name for name, is_there in lost.items() if is_there]
+        if names and not self.context.is_elastic:  # there it happens at every change of members
+            warn_of_loss(" and ".join(names), why)
+        self.state = state.reset()
+
+    def change_workers(self, transport: Transport) -> None:
+        """Go on among other workers. A committed round stays in flight, but is not saved."""
+        self._assign(workers=transport.size, worker=transport.rank)
+        self.connect(transport)
+        self.state, self._unread = self.state.reset()._replace(launched=None), None
+        self.context.timer.of_workers = {}
+        control_variates.reset(self.context.engine.state)
+
+    def after_handover(self, order: Mapping[str, int], exchanges: int) -> None:
+        """Go on after worker 0 has sent its parameters and state to all newcomers."""
+        self._added = []
+        self.configure(order=order)
+        self._assign(exchanges=exchanges)

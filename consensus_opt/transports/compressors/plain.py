@@ -1,0 +1,81 @@
+"""The interface of compressors, and the one that sends values as they are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.transports.point_to_point import Message, PointToPoint
+from consensus_opt.transports.transport import Pending, Transport
+
+Matrices: TypeAlias = Sequence[MixingMatrix] | None
+"""The mixing matrix of each exchange of a round; None for one all-reduce."""
+
+
+class Compressor:
+    """Averages one bucket between workers; this base class does not compress.
+
+    Its methods are generators: they start an operation, yield it, and resume when it is complete.
+
+    Attributes:
+        dtype: In which ``difference`` takes and returns values; None for their own.
+        is_stateful: Whether ``buffers`` carry state from round to round. That state is bound to one
+            bucket, and is saved in checkpoints.
+        buffers: That state.
+    """
+
+    dtype: torch.dtype | None = None
+    is_stateful = False
+    buffers: Sequence[Tensor] = ()
+
+    def average(
+        self, transport: Transport, values: Tensor, matrices: Matrices, out: Tensor
+    ) -> Iterator[Pending]:
+        """Write the result of all exchanges of a round to ``out``, which may be ``values``."""
+        for mixing in [None] if matrices is None else matrices:
+            yield from self._exchange(transport, values, mixing, out)
+            values = out
+
+    def difference(
+        self, transport: Transport, values: Tensor, matrices: Matrices, out: Tensor
+    ) -> Iterator[Pending]:
+        """Write ``average - values`` to ``out``; 0 where that is not finite, as in a mask."""
+        yield from self.average(transport, values, matrices, out)
+        out.sub_(values).nan_to_num_(0.0, 0.0, 0.0)
+
+    def _exchange(
+        self, transport: Transport, values: Tensor, mixing: MixingMatrix | None, out: Tensor
+    ) -> Iterator[Pending]:
+        if mixing is None:
+            yield transport.start_mean(values, out)
+        else:
+            yield transport.start_exchange(values, mixing, out)
+
+    def holds_result(self, matrices: Matrices) -> bool:
+        """Tell whether :meth:`send` leaves the result of such a round in ``buffers``."""
+        return False
+
+    def send(
+        self, transport: Transport, values: Tensor, mixing: MixingMatrix | None
+    ) -> Iterator[Pending]:
+        """Exchange the messages of a round whose result this compressor holds."""
+        raise NotImplementedError
+
+    def received(self) -> Compressor:
+        """Return a compressor that reads the result of the last ``send``, and sends nothing."""
+        raise NotImplementedError
+
+    def copy(self, device: str | None = None) -> Compressor:
+        """Return a compressor whose state later rounds do not change."""
+        return self
+
+
+def post(transport: Transport, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    """Start point-to-point messages, and count their bytes."""
+    assert isinstance(transport, PointToPoint)  # see check_transport
+    transport.bytes_sent += sum(len(data) for _, data in sends)
+    return transport.post(sends, receives)
