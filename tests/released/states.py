@@ -1,17 +1,23 @@
-"""Small trainings whose saved states cover each piece of the format between them.
+"""Small trainings whose saved states together cover every part of the format.
 
-A release writes its archive once, with that release installed and from an empty folder::
+A release gets an entry in ``RELEASES`` and writes its archive once, with that release installed and
+from an empty folder::
 
-    torchrun --standalone --nproc-per-node 3 PATH/TO/states.py
+    horovodrun --gloo -np 3 python PATH/TO/states.py horovod
+    torchrun --standalone --nproc-per-node 3 PATH/TO/states.py 0.2.0
 
 The archive holds the states, and the numbers that the release reached when it resumed them.
 """
 
 from __future__ import annotations
 
+import os
+import pickle
 import shutil
+import sys
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -43,8 +49,27 @@ METHODS = {
     "period": co.quadratic_sync(0.12, min_period=2),
     "control_variates": co.local_sgd(3, state="control_variates"),
 }
-WAYS = [(name, way) for name in METHODS for way in ("checkpoint", "pickle", "before_wrapping")]
-WAYS += [("delayed_int8", "state_dict"), ("overlapped", "state_dict"), ("sharded", "fsdp")]
+STREAMING = {  # with AdamW; a round is in flight whenever these are saved
+    "streaming_fp16": co.streaming(),
+    "streaming_int8": co.streaming(compress="int8"),
+    "streaming_fp32": co.streaming(3, compress=None),
+}
+FORMS = ("checkpoint", "pickle", "before_wrapping")
+RELEASES = {
+    "0.1.0": [
+        *product(METHODS, FORMS),
+        *product(("delayed_int8", "overlapped"), ["state_dict"]),
+        ("sharded", "fsdp"),
+    ],
+    "0.2.0": [
+        *product((*STREAMING, "delayed_int8", "drift", "control_memory"), (*FORMS, "state_dict"))
+    ],
+}
+"""What each archive holds: the name of a training, and the form in which it is loaded."""
+
+
+def own_rank() -> int:
+    return dist.get_rank() if dist.is_initialized() else int(os.environ["HOROVOD_RANK"])
 
 
 def wave(phase: float, *shape: int) -> Tensor:
@@ -64,6 +89,10 @@ def sgd(model: nn.Module) -> torch.optim.SGD:
     return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 
 
+def adamw(model: nn.Module) -> torch.optim.AdamW:
+    return torch.optim.AdamW(model.parameters(), lr=0.1, betas=(0.9, 0.95), weight_decay=0.1)
+
+
 @dataclass
 class Run:
     name: str
@@ -71,7 +100,7 @@ class Run:
     optimizer: ConsensusOptimizer
 
     def train(self, until: int) -> Run:
-        rank = dist.get_rank()
+        rank = own_rank()
         for step in range(self.optimizer.clock, until):
             self.optimizer.param_groups[0]["lr"] = 0.1 * 0.95**step
             if self.name == "frozen_midway" and step >= SAVED - 1:
@@ -86,9 +115,9 @@ class Run:
         return self
 
     def numbers(self) -> Tensor:
-        pieces = [p.to_local() if self.name == "sharded" else p for p in self.model.parameters()]
+        shards = [p.to_local() if self.name == "sharded" else p for p in self.model.parameters()]
         counts = torch.tensor([self.optimizer.clock, self.optimizer.rounds])
-        return torch.cat([*(piece.detach().flatten() for piece in pieces), counts])
+        return torch.cat([*(shard.detach().flatten() for shard in shards), counts])
 
 
 def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
@@ -97,35 +126,52 @@ def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
         mesh = init_device_mesh("cpu", (RANKS, 1), mesh_dim_names=("replica", "shard"))
         fully_shard(model, mesh=mesh["shard"])
         return Run(name, model, fsdp.consensus(model, sgd(model), co.slowmo(3), mesh, timeout=30))
-    inner = sgd(model)
+    inner = adamw(model) if name in STREAMING else sgd(model)
     if loaded is not None:
         model.load_state_dict(loaded["model"])
         inner.load_state_dict(loaded["optimizer"])
-    optimizer = ConsensusOptimizer(inner, METHODS[name], model=model, total_steps=END, timeout=30)
+    method = (METHODS | STREAMING)[name]
+    optimizer = ConsensusOptimizer(inner, method, model=model, total_steps=END, timeout=30)
     return Run(name, model, optimizer)
 
 
-def resume(folder: Path, name: str, way: str) -> Tensor:
+def resume(folder: Path, name: str, form: str) -> Tensor:
     """Load a state, train to the end, and return this worker's parameters and counts."""
-    rank, place = dist.get_rank(), folder / name
-    if way == "pickle":
+    rank, place = own_rank(), folder / name
+    if form == "pickle":
         run = Run(name, *torch.load(place / f"pickle-{rank}.pt", weights_only=False))
         run.optimizer.connect()
-    elif way == "before_wrapping":
+    elif form == "before_wrapping":
         run = start(name, torch.load(place / f"state-{rank}.pt", weights_only=True))
-    elif way == "state_dict":
+    elif form == "state_dict":
         run, state = start(name), torch.load(place / f"state-{rank}.pt", weights_only=True)
         run.model.load_state_dict(state["model"])
         run.optimizer.load_state_dict(state["optimizer"])
     else:
         run = start(name)
-        (fsdp if way == "fsdp" else checkpoint).load(place, run.model, run.optimizer)
+        (fsdp if form == "fsdp" else checkpoint).load(place, run.model, run.optimizer)
     return run.train(END).numbers()
 
 
-def write(folder: Path) -> None:
-    rank = dist.get_rank()
-    for name in METHODS:
+def write_horovod(folder: Path) -> None:
+    import consensus_opt.integrations.horovod as hvd
+
+    hvd.init()
+    model, place = network(), folder / "horovod"
+    optimizer = hvd.DistributedOptimizer(
+        adamw(model), model.named_parameters(), method=co.streaming(), timeout=30
+    )
+    Run("horovod", model, optimizer).train(SAVED)
+    place.mkdir(parents=True, exist_ok=True)
+    torch.save((model, optimizer), place / f"pickle-{hvd.rank()}.pt")
+    optimizer.synchronize_models()  # ends the round in flight
+    torch.save(resume(folder, "horovod", "pickle"), place / f"reached-{hvd.rank()}.pt")
+    hvd.barrier()
+
+
+def write(folder: Path, release: str) -> None:
+    rank, cases = dist.get_rank(), RELEASES[release]
+    for name in [name for name, form in cases if form == "pickle"]:
         run = start(name).train(SAVED)
         (folder / name).mkdir(parents=True, exist_ok=True)
         state = {"model": run.model.state_dict(), "optimizer": run.optimizer.state_dict()}
@@ -135,16 +181,24 @@ def write(folder: Path) -> None:
     run = start("period")
     run.optimizer.param_groups[0]["lr"] = np.float64(0.25)
     checkpoint.save(folder / "numpy", run.model, run.optimizer)
-    run = start("sharded").train(SAVED)
-    fsdp.save(folder / "sharded", run.model, run.optimizer)
+    if ("sharded", "fsdp") in cases:
+        run = start("sharded").train(SAVED)
+        fsdp.save(folder / "sharded", run.model, run.optimizer)
+    model, records = network(), []
+    optimizer = ConsensusOptimizer(sgd(model), co.local_sgd(2), telemetry=records.append)
+    Run("records", model, optimizer).train(4)
+    (folder / f"records-{rank}.pickle").write_bytes(pickle.dumps(records))
     dist.barrier()
-    torch.save({each: resume(folder, *each) for each in WAYS}, folder / f"reached-{rank}.pt")
+    torch.save({each: resume(folder, *each) for each in cases}, folder / f"reached-{rank}.pt")
     dist.barrier()
     if rank == 0:
-        shutil.make_archive(co.__version__, "xztar", folder)
+        shutil.make_archive(release, "xztar", folder)
 
 
 if __name__ == "__main__":
-    dist.init_process_group("gloo")
-    write(Path("states"))
-    dist.destroy_process_group()
+    if sys.argv[1] == "horovod":
+        write_horovod(Path("states"))
+    else:
+        dist.init_process_group("gloo")
+        write(Path("states"), sys.argv[1])
+        dist.destroy_process_group()

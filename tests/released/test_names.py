@@ -1,6 +1,7 @@
-"""The names of release 0.1.0 keep working.
+"""The names and module paths of all releases keep working.
 
-``names.txt`` lists them below ``consensus_opt``, with their arguments. Lines are only ever added.
+``names.txt`` lists them below ``consensus_opt``, with their arguments, and ``modules.txt`` the
+paths of modules. Lines are only ever added.
 """
 
 from __future__ import annotations
@@ -10,15 +11,20 @@ import inspect
 import pickle
 import pkgutil
 import re
+import sys
+import warnings
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import consensus_opt
 from consensus_opt import Method, dppf, sharpness
 from tests.support.harness import run_ranks
 
 LINES = Path(__file__).with_name("names.txt").read_text().splitlines()
+MODULES = Path(__file__).with_name("modules.txt").read_text().splitlines()
 ENGINES = ("deepspeed", "horovod", "mpi")
 
 
@@ -62,6 +68,24 @@ def broken(rank: int, lines: list[str]) -> list[str]:
     return found
 
 
+def import_released(path: str) -> None:
+    """Import a module; if its file has moved, that has to warn at the importing line."""
+    place = Path(consensus_opt.__file__).parent.joinpath(*path.split("."))
+    has_moved = not (place.with_suffix(".py").exists() or (place / "__init__.py").exists())
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        exec(compile(f"import consensus_opt.{path}", "script.py", "exec"), {})
+    ours = [w for w in caught if str(w.message).startswith(f"consensus_opt.{path} is deprecated")]
+    expected = [(DeprecationWarning, "script.py", 1)] if has_moved else []
+    assert [(w.category, w.filename, w.lineno) for w in ours] == expected, path
+
+
+def use_release(rank: int, modules: list[str], lines: list[str]) -> list[str]:
+    for path in modules:
+        import_released(path)
+    return broken(rank, lines)
+
+
 def engine_of(line: str) -> str | None:
     return next((name for name in ENGINES if line.startswith(f"integrations.{name}")), None)
 
@@ -69,9 +93,12 @@ def engine_of(line: str) -> str | None:
 @pytest.mark.parametrize(
     "engine", [None, *(pytest.param(name, marks=getattr(pytest.mark, name)) for name in ENGINES)]
 )
-def test_released_names_take_their_released_arguments(engine: str | None) -> None:
+def test_released_modules_import_and_names_take_their_released_arguments(
+    engine: str | None,
+) -> None:
     """In another process, because importing an engine changes the one that does it."""
-    (found,) = run_ranks(1, broken, [line for line in LINES if engine_of(line) == engine])
+    own = ([line for line in lines if engine_of(line) == engine] for lines in (MODULES, LINES))
+    (found,) = run_ranks(1, use_release, *own)
     assert not found, "\n".join(found)
 
 
@@ -88,6 +115,25 @@ def test_a_moved_name_warns_at_the_line_that_uses_it() -> None:
     assert caught[0].filename == __file__
     with pytest.raises(ImportError):
         from consensus_opt.optimizer.sharpness import high_pass  # noqa: F401
+
+
+def test_a_moved_module_is_an_attribute_of_its_old_package() -> None:
+    with pytest.warns(DeprecationWarning, match="consensus_opt.rounds.telemetry is deprecated"):
+        assert use_old_attribute() is consensus_opt.JsonLines
+
+
+def use_old_attribute() -> object:
+    """As the first use in a process: another test may have unpickled a record."""
+    sys.modules.pop("consensus_opt.rounds.telemetry", None)
+    vars(consensus_opt.rounds).pop("telemetry", None)
+    return consensus_opt.rounds.telemetry.JsonLines
+
+
+@pytest.mark.parametrize("path", ["gone", "rounds.gone", "rounds.telemetry.gone"])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_an_unknown_module_path_is_not_found(path: str) -> None:
+    with pytest.raises(ModuleNotFoundError, match=f"consensus_opt.{path}"):
+        import_module(f"consensus_opt.{path}")
 
 
 def test_pickles_find_moved_classes() -> None:
