@@ -32,6 +32,7 @@ from consensus_opt import (
     local_sgd,
     post_local,
     quadratic_sync,
+    streaming,
 )
 from consensus_opt.methods import schedules
 from consensus_opt.topology import topology
@@ -123,6 +124,8 @@ OPTIMIZERS = st.sampled_from(
         _optimizer("Adadelta", lr=0.5, eps=1e-3),
     ]
 )
+
+ADAMS = ("Adam", "AdamW")
 
 SMALL = st.integers(1, 4)
 NAMES = [
@@ -271,3 +274,24 @@ CASES = (
     .map(_with_momentum)
     .filter(_fits)
 )
+
+
+STREAMING = st.builds(
+    streaming,
+    st.integers(1, 5),
+    pull=st.one_of(st.just(1.5), st.floats(0.1, 1.9)),
+    translate=st.booleans(),
+    compress=st.sampled_from([None, "fp16", "bf16", "int8"]),
+)
+SHORT_MEMORY = st.sampled_from(
+    [_optimizer(kind, lr=0.03, eps=1e-3, betas=(0.9, 0.9), weight_decay=0.1) for kind in ADAMS]
+)
+"""Optimizers whose beta2 is small enough to be translated."""
+STREAMING_CASES = st.builds(
+    replace,
+    CASES,
+    method=STREAMING,
+    make=st.one_of(OPTIMIZERS, SHORT_MEMORY),
+    calls=st.lists(CALLS.filter(lambda c: c[0] not in ("add", "freeze")), min_size=6, max_size=24),
+)
+"""The set of trained parameters stays the same, and so do the parts."""

@@ -77,7 +77,7 @@ class Value:
         rows, error = (each[:1].expand_as(each) for each in (self.rows, self.error))
         return Value(rows, error, self.dtype)
 
-    def widened(self, factor: float, least: float) -> Value:
+    def widened(self, factor: float, least: float | Tensor) -> Value:
         """The same rows with a larger bound."""
         return Value(self.rows, self.error * factor + least, self.dtype)
 

@@ -86,7 +86,7 @@ class Run:
         calls[name](argument)
         assert self.optimizer.clock == self.clock
         assert self.optimizer.rounds == len(self.records)
-        assert self.optimizer.bytes_sent == self.bytes
+        assert self.method.overlap or self.optimizer.bytes_sent == self.bytes
         assert self.model.get_buffer("count").tolist() == list(range(self.n))
 
     def _wrap(self, inner: torch.optim.Optimizer, broadcast: bool) -> ConsensusOptimizer:
@@ -178,7 +178,7 @@ class Run:
             expected = self._local_after(expected, skip)
         else:
             if not skip:
-                self.workers.step()
+                self._local_step()
             expected = self._start(LOCAL)
             if record is not None:
                 expected = self._round(record, lr, LOCAL)
@@ -193,6 +193,9 @@ class Run:
         for bare in self.workers.optimizers:
             lrs = [group["lr"] for group in self.optimizer.param_groups]
             assert [group["lr"] for group in bare.param_groups] == lrs
+
+    def _local_step(self) -> None:
+        self.workers.step()
 
     def _start(self, roundings: float = 0.0) -> Values:
         """What the oracle's workers hold now."""
@@ -210,7 +213,7 @@ class Run:
             like = self.workers.rows(i) if name is None else self.workers.state_rows(i)[name]
             self.workers.put(i, each.as_tensor(like), name)
         if not skip:
-            self.workers.step()
+            self._local_step()
         if mixed is None:
             return None
         worst = [float(e.error.max()) for e in mixed.values() if e.error.numel()]
