@@ -1,9 +1,6 @@
-"""The README's figure, from the kept runs of the race: `python -m benchmarks.figure`."""
+"""The earlier name of `python -m benchmarks.race.figure`."""
 
-from pathlib import Path
-
-from benchmarks.common import store
-from benchmarks.race import report
+import runpy
 
 if __name__ == "__main__":
-    report.draw(store.read(report.KEPT), Path(__file__).parents[1] / "docs" / "figure.png")
+    runpy.run_module("benchmarks.race.figure", run_name="__main__")

@@ -58,7 +58,7 @@ def tables(runs: Sequence[Run]) -> dict[str, list[str]]:
 
 
 def _title(task: str, ranks: int) -> str:
-    return TITLES[task] + f", {ranks} ranks a machine" * (ranks > 1)
+    return TITLES[task] + f", {ranks} ranks a node" * (ranks > 1)
 
 
 def _times(runs: Sequence[Run], task: str, ranks: int) -> str:

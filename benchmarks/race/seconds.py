@@ -37,7 +37,7 @@ WARM_UP = 4
 LINKS = (0.25, 1, 4)
 """Steps that an all-reduce of the gradients takes between two ranks."""
 CLUSTERS = (("language_model", 1), ("resnet", 1), ("distilgpt2", 1), ("language_model", 2))
-"""Task, and ranks a machine."""
+"""Task, and ranks a node."""
 
 
 def measure(task: str, ranks: int, link: float, names: Sequence[str]) -> list[Run]:

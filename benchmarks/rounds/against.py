@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import subprocess
 import sys
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,16 @@ def rounds_of(tree: Path, parameters: list[Any]) -> dict[str, Action]:
     for name in ("hard averaging", "ring gossip", "DPPF"):
         steps[name] = wrap(parameters, methods(package)[name], package).step
         steps[name]()  # allocates buffers, and imports the rest from this tree
+    if hasattr(package, "streaming"):  # since 0.2.0
+        steps["streaming"] = partial(step_and_wait, wrap(parameters, package.streaming(), package))
+        steps["streaming"]()
     return steps
+
+
+def step_and_wait(optimizer: Any) -> None:
+    """Wait for the round that a step launches, or it would run in the other tree's time."""
+    optimizer.step()
+    optimizer._rounds.drain()
 
 
 def measure(other: Path, pairs: int) -> dict[str, Any]:

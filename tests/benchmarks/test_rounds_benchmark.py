@@ -33,7 +33,7 @@ def test_half_of_the_rounds_are_those_of_the_commit(
     monkeypatch.setattr(against, "ROOT", tmp_path)
     main([f"--against={tree}", "--repetitions=1", f"--json={file}"])
     rows = json.loads(file.read_text())["2"].values()
-    assert len(steps.read_text()) == 2 * 3 * 2  # ranks, methods, a first round and a timed one
+    assert len(steps.read_text()) == 2 * 4 * 2  # ranks, methods, a first round and a timed one
     assert [r["ratio"] for r in rows] == pytest.approx([r["seconds"] / r["against"] for r in rows])
 
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from benchmarks import valley_tables
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
 from benchmarks.race import report as race
 from benchmarks.race.contenders import CONTENDERS, OURS
+from benchmarks.valley import tables as valley_tables
 from consensus_opt.cli import main
 from tests.docs import training_script
 
@@ -156,7 +156,7 @@ def test_measured_rows_are_those_of_the_results() -> None:
 
 
 def test_the_tables_of_the_valley_are_those_of_the_results() -> None:
-    """``python -m benchmarks.valley_tables`` prints them."""
+    """``python -m benchmarks.valley.tables`` prints them."""
     page = (ROOT / "docs" / "valley.md").read_text()
     assert [table for table in valley_tables.all_tables() if table not in page] == []
 
