@@ -1,8 +1,8 @@
-"""Train a PyTorch model on many machines without averaging gradients in every step.
+"""Train a PyTorch model on many nodes without averaging gradients in every step.
 
-The way through the package: :class:`ConsensusOptimizer` counts steps and, when a *timing* says so,
-forms an *average* with other workers over a *transport* and lets a *force* move the parameters. A
-*method* is a value that names these parts.
+:class:`ConsensusOptimizer` counts steps. When the *timing* says that a round is due, it forms an
+*average* with the other workers over a *transport*, and a *force* moves the parameters toward it.
+A *method* is an immutable value that holds these components.
 """
 
 from consensus_opt import sharpness
@@ -37,7 +37,7 @@ from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import StackedTransport, Transport
 
-__version__ = "0.1.0"
+__version__ = "0.3.0.dev0"
 
 __all__ = [
     "AllReduce",

@@ -1,12 +1,12 @@
 """How flat the training loss is around the mean model x_A.
 
-Each function is a collective call outside of ``averaged()``: it puts the mean in place, moves it
-about, and restores every bit. ``loss()`` returns the training loss of the model as it is then: on
+Each function is a collective call outside of ``averaged()``: it loads the mean model, perturbs
+it, and restores the state bitwise. ``loss()`` returns the current training loss: on
 the same data on all workers, in ``eval()`` mode; for stacked workers, one for each row. Workers
-evaluate different points side by side, so there is no ``mean_of()`` in it, which would mix them.
+evaluate different points in parallel, so ``loss()`` must not call ``mean_of()``.
 ``buffers`` are those of the mean model, as for ``averaged()``.
 
-Flatness depends on the scale of the parameters, so compare models whose norms are alike.
+Flatness depends on the scale of the parameters, so compare models of similar norm.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ class Sharpness:
         value: The measure.
         loss: ``L(x_A)``, the mean over the workers.
         norm: ``||x_A||``.
-        settings: What it was measured with.
+        settings: The arguments of the measurement.
         radius: Mean distance of the workers, or of the ends of a probe, from x_A.
-        distances: How far each worker went until the loss had risen, where that was looked for.
+        distances: For each worker, the distance at which the loss reached its limit, if searched.
     """
 
     value: float
@@ -63,7 +63,7 @@ def inverse_mean_valley(
     """Return ``1 / mean_m s_m``: how soon the loss rises along the workers' own directions.
 
     s_m is the distance from x_A, along ``u_m = (x_m - x_A) / ||x_m - x_A||``, at which the loss
-    reaches ``kappa L(x_A)``, to a hundredth.
+    reaches ``kappa L(x_A)``, within 1 %.
 
     Source: Dimlioglu & Choromanska, DPPF, UAI 2026, who name the measure; the definition is ours.
 
@@ -73,17 +73,18 @@ def inverse_mean_valley(
         kappa: Factor by which the loss rises.
         rise: Amount by which it rises, in place of ``kappa``; for losses near 0.
         probe: Takes local steps from x_A, on this worker's own data and with an optimizer of its
-            own. Their ends give the directions in place of the workers, which makes models
-            comparable, also those whose workers are equal: after synchronous SGD, for example.
-        buffers: Of the mean model, as for ``averaged()``; they stay the same on the way.
+            own. Their end points define the directions instead of the workers. This also works
+            if the workers are identical: after synchronous SGD, for example.
+        buffers: Of the mean model, as for ``averaged()``; they are the same at all points.
     """
-    above = positive(kappa - 1 if rise is None else rise, "the rise of the loss", "kappa=2.0")
+    above = positive(kappa - 1, "kappa - 1", "kappa=2.0") if rise is None else rise
+    above = positive(above, "rise", "rise=0.1")
     with _Mean(optimizer, loss).in_place(buffers, probe) as mean:
-        radii = mean.of_all(mean.radii)
+        radii = mean.gather(mean.radii)
         if not (radii > 1e-6 * mean.norm).all():
             raise ValueError(
                 f"workers, or the ends of their probes, are at distances of {radii.tolist()} from "
-                "their mean, and the directions to them are looked at: after a round of local SGD "
+                "their mean, too close to define directions: after a round of local SGD "
                 "all are equal. Measure between rounds, or on several processes with a probe= that "
                 "takes some steps from the mean, on batches and with an optimizer of its own"
             )
@@ -124,7 +125,7 @@ def low_pass(
     with _Mean(optimizer, loss).in_place(buffers) as mean:
         each = -(-draws // mean.workers)
         found = [mean.losses((mean.noise(i), mean.zeros + sigma)) for i in range(each)]
-        value = mean.of_all(torch.stack(found).mean(0)).mean().item()
+        value = mean.gather(torch.stack(found).mean(0)).mean().item()
         settings = {"sigma": sigma, "draws": each * mean.workers}
         return mean.result(value, mean.losses(), settings)
 
@@ -135,13 +136,13 @@ def along(
     distances: Sequence[float],
     buffers: Buffers = "average",
 ) -> Tensor:
-    """Return the loss at these distances from x_A on the way to each worker, shape (n, K).
+    """Return the loss at these distances from x_A toward each worker, shape (n, K).
 
-    Distances are in units of the worker's own: 0 is x_A, and 1 the worker.
+    The unit is the worker's own distance: 0 is x_A, and 1 the worker.
     """
     with _Mean(optimizer, loss).in_place(buffers) as mean:
         found = [mean.losses((mean.directions, mean.radii * s)) for s in distances]
-        return mean.of_all(torch.stack(found, dim=-1))
+        return mean.gather(torch.stack(found, dim=-1))
 
 
 def plane(
@@ -153,7 +154,7 @@ def plane(
 ) -> tuple[Tensor, Tensor]:
     """Return the loss over the plane through x_A that is parallel to that of the first 3 workers.
 
-    Half a side of it is ``reach`` times the largest distance of the three from x_A. Memory: three
+    Its half-width is ``reach`` times the largest distance of the three from x_A. Memory: three
     more models.
 
     Returns:
@@ -166,10 +167,10 @@ def plane(
                 f"there are {mean.workers} workers, and a plane needs three; write "
                 "sharpness.along(optimizer, loss, [0.0, 0.5, 1.0]) for fewer"
             )
-        gaps = [mean.gap_of(worker) for worker in range(3)]
-        products = torch.tensor([[mean.dots(a, b).flatten()[0] for b in gaps] for a in gaps])
+        offsets = [mean.offset_of(worker) for worker in range(3)]
+        products = torch.tensor([[mean.dots(a, b).flatten()[0] for b in offsets] for a in offsets])
         values, vectors = torch.linalg.eigh(products.double())
-        spread = values[-2:].clamp(min=1e-30).sqrt()  # two axes hold three gaps, or most of them
+        spread = values[-2:].clamp(min=1e-30).sqrt()  # the two principal axes of the offsets
         places = vectors[:, -2:] * spread
         half = reach * places.norm(dim=1).max().item()
         axes = vectors[:, -2:] / spread
@@ -179,7 +180,7 @@ def plane(
         for first in range(0, len(grid), mean.workers):
             index = torch.arange(first, first + mean.workers).clamp(max=len(grid) - 1)
             weights = optimizer.workers.own(grid[index]).unbind(-1)
-            found.append(mean.of_all(mean.losses(*zip(gaps, weights, strict=True))))
+            found.append(mean.gather(mean.losses(*zip(offsets, weights, strict=True))))
         return torch.cat(found)[: len(grid)].view(points, points), places / half
 
 
@@ -192,14 +193,13 @@ def hessian(
     """Return the largest eigenvalue and the trace of the Hessian of the loss.
 
     Of the mean model inside ``with optimizer.averaged():``, over all ``batches`` of inputs and
-    targets. Each of the two is estimated from as many ``products`` of the Hessian and a vector.
-    Needs the package hessian-eigenthings, ``pip install 'consensus-opt[hessian]'``, which has more
-    of the kind.
+    targets. Each of the two is estimated from ``products`` Hessian-vector products.
+    Needs the package hessian-eigenthings, ``pip install 'consensus-opt[hessian]'``.
     """
     import hessian_eigenthings as library
 
     data = list(batches)
-    usual = sum(len(y) for _, y in data) / len(data)  # the library counts all batches alike
+    usual = sum(len(y) for _, y in data) / len(data)  # the library weighs batches equally
     one = library.supervised_loss(lambda x, y: loss_function(x, y) * (len(y) / usual))
     operator = library.HessianOperator(model, data, one)
     steps = min(products, operator.size - 1)
@@ -208,7 +208,7 @@ def hessian(
 
 
 class _Mean:
-    """The mean model in place, and points around it; one point for each worker of this process.
+    """Evaluates points around the mean model, one for each worker of this process.
 
     Attributes:
         workers: Number of workers.
@@ -220,19 +220,19 @@ class _Mean:
 
     def __init__(self, optimizer: ConsensusOptimizer, loss: Loss) -> None:
         optimizer.mean_model.check_absent("a measure of sharpness")
-        self._optimizer, self._loss, self._way = optimizer, loss, optimizer.connect()
-        self.workers = self._way.size
-        self.zeros = torch.zeros(self._way.batch, dtype=torch.float64)
+        self._optimizer, self._loss, self._transport = optimizer, loss, optimizer.connect()
+        self.workers = self._transport.size
+        self.zeros = torch.zeros(self._transport.batch, dtype=torch.float64)
 
     @property
     def _x(self) -> Buckets:
-        """The parameters, where they lie now: a probe may put them elsewhere."""
+        """The parameters, looked up each time: a probe may replace their storage."""
         return self._optimizer.workers.parameters()
 
     @contextmanager
     def in_place(self, buffers: Buffers, probe: Callable[[], Any] | None = None) -> Iterator[_Mean]:
-        """Put the mean model in place, without gradients, and look where the workers are."""
-        gap, models = self._gap() if probe is None else [], self._optimizer.models
+        """Load the mean model, clear gradients, and measure the workers' offsets from it."""
+        offset, models = self._offset() if probe is None else [], self._optimizer.models
         with ExitStack() as restored, torch.no_grad():
             self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
@@ -247,47 +247,47 @@ class _Mean:
                 snapshot = Snapshot(models, (p for p in held if p.requires_grad))
                 with torch.enable_grad():
                     probe()
-                gap = self._gap()
+                offset = self._offset()
                 snapshot.restore()
                 self._optimizer.workers.refresh()
-            self.radii = self._length(gap)
-            self.directions = self._normalised(gap)
+            self.radii = self._length(offset)
+            self.directions = self._normalised(offset)
             yield self
 
     def first_rise(
         self, direction: Rows, limit: Callable[[Tensor], Tensor], settings: dict[str, Any]
     ) -> Sharpness:
-        """Return how soon the loss rises from that of x_A to a limit.
+        """Return the inverse of the distance from x_A at which the loss reaches a limit.
 
-        Steps are five times the last; then come bisections, to a hundredth.
+        The distance grows fivefold until it is bracketed, and is then bisected to 1 %.
         """
         start = self.losses()
         highest = limit(start)
-        if not (self.of_all(highest) > self.of_all(start)).all():
+        if not (self.gather(highest) > self.gather(start)).all():
             raise ValueError(
-                f"the loss of the mean model is {self.of_all(start).tolist()}, and no multiple of "
+                f"the loss of the mean model is {self.gather(start).tolist()}, and no multiple of "
                 "that is higher; write rise=0.1 in place of kappa"
             )
         low, high = self.zeros, torch.full_like(self.zeros, torch.inf)
         at = self.zeros + self.norm * 1e-3
         for _ in range(_TRIES):
-            risen = ~(self.losses((direction, at)) < highest)  # also where it is no number
+            risen = ~(self.losses((direction, at)) < highest)  # NaN counts as risen
             low, high = torch.where(risen, low, at), torch.where(risen, at, high)
             if bool((high - low <= 0.01 * high).all()) and bool(high.isfinite().all()):
                 break
             at = torch.where(high.isfinite(), (low + high) / 2, 5 * at)
-        distances = self.of_all(high)
+        distances = self.gather(high)
         found = self.result(1 / distances.mean().item(), start, settings)
         return replace(found, distances=tuple(distances.tolist()))
 
     def result(self, value: float, start: Tensor, settings: dict[str, Any]) -> Sharpness:
-        """Return a measure with what stands beside it; ``start`` is the loss at x_A."""
-        loss, radius = (self.of_all(each).mean().item() for each in (start, self.radii))
+        """Return a measure with its context; ``start`` is the loss at x_A."""
+        loss, radius = (self.gather(each).mean().item() for each in (start, self.radii))
         return Sharpness(value, loss, self.norm, settings, radius)
 
     @torch.no_grad()
     def losses(self, *steps: tuple[Rows, Tensor]) -> Tensor:
-        """Return the loss, shape ``batch``, after steps from x_A: directions, and how far."""
+        """Return the loss, shape ``batch``, at x_A plus these (direction, distance) steps."""
         torch._foreach_copy_(self._x.rows, self._centre)
         for direction, distance in steps:
             for row, part in zip(self._x.rows, direction, strict=True):
@@ -313,7 +313,7 @@ class _Mean:
                 tensor.copy_(torch.zeros_like(tensor) if tensor.grad is None else tensor.grad)
                 tensor.grad = None
             found = self._values()
-            if not self.of_all(self._length(found)).all():
+            if not self.gather(self._length(found)).all():
                 raise ValueError(
                     "loss() has no gradient in the parameters of the optimizer: they are copies of "
                     "the model's under ZeRO. Write sharpness.low_pass(optimizer, loss)"
@@ -321,31 +321,31 @@ class _Mean:
             return self._normalised(found)
 
     def noise(self, draw: int) -> Rows:
-        """Return a normal number for each parameter, others on each worker and in each draw."""
+        """Return standard normal noise, independent for each worker and draw."""
         found = []
         for i, row in enumerate(self._x.rows):
-            piece = 0 if i in self._x.uncounted else self._optimizer.workers.shards.rank
+            shard = 0 if i in self._x.uncounted else self._optimizer.workers.shards.rank
             generator = torch.Generator(row.device)
-            own = ((draw * 100_003 + self._way.rank) * 10_007 + piece) * 10_007 + i
+            own = ((draw * 100_003 + self._transport.rank) * 10_007 + shard) * 10_007 + i
             generator.manual_seed(own)
             found.append(torch.empty_like(row).normal_(generator=generator))
         return found
 
-    def gap_of(self, worker: int) -> Rows:
-        """Return ``x_m - x_A`` of one worker, on all."""
-        gap = [d * self.radii.to(d).unsqueeze(-1) for d in self.directions]
-        for row in gap:
-            self._way.broadcast(row, worker)
-        return gap
+    def offset_of(self, worker: int) -> Rows:
+        """Return ``x_m - x_A`` of one worker, on all ranks."""
+        offset = [d * self.radii.to(d).unsqueeze(-1) for d in self.directions]
+        for row in offset:
+            self._transport.broadcast(row, worker)
+        return offset
 
-    def of_all(self, values: Tensor) -> Tensor:
+    def gather(self, values: Tensor) -> Tensor:
         """Return the values of all workers, of shape ``batch`` or ``batch + (k,)`` on each."""
         if values.dim() > self.zeros.dim():
-            return self._way.gather(values)
-        return self._way.gather(values.unsqueeze(-1))[:, 0]
+            return self._transport.gather(values)
+        return self._transport.gather(values.unsqueeze(-1))[:, 0]
 
-    def _gap(self) -> Rows:
-        with self._optimizer.averaged("local"):  # a round that is on its way lands first
+    def _offset(self) -> Rows:
+        with self._optimizer.averaged("local"):  # a round in flight is applied first
             means = self._values()
         return [row.sub_(mean) for row, mean in zip(self._values(), means, strict=True)]
 
@@ -361,7 +361,7 @@ class _Mean:
         return [row.div_(length.to(row).unsqueeze(-1)) for row in rows]
 
     def dots(self, a: Rows, b: Rows) -> Tensor:
-        """Return the product of two directions of each worker, shape ``batch``."""
+        """Return the dot product of two directions of each worker, shape ``batch``."""
         counted = [i for i in range(len(a)) if i not in self._x.uncounted]
         each = [(a[i].double() * b[i].double()).sum(-1).cpu() for i in counted]
         return total(torch.stack(each).sum(0).unsqueeze(-1), self._optimizer.workers.shards)[..., 0]

@@ -1,8 +1,7 @@
-"""n virtual workers in one process, through the optimizer that runs on a cluster.
+"""n virtual workers in one process, with the same optimizer as on a cluster.
 
 All workers' parameters are the rows of one ``(n, P)`` parameter; ``torch.func.vmap`` runs the n
-models at once; a ``ConsensusOptimizer`` over a ``StackedTransport`` does everything else. There
-is no second implementation of any method that could drift from the first.
+models at once; a ``ConsensusOptimizer`` over a ``StackedTransport`` runs the real methods on them.
 """
 
 from __future__ import annotations
@@ -17,9 +16,11 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 from torch.nn.functional import cross_entropy
 
+from consensus_opt.errors import integer
 from consensus_opt.methods.method import Method
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 from consensus_opt.rounds.monitoring.telemetry import Sink
+from consensus_opt.topology.mixing_matrix import check_limit
 from consensus_opt.transports.stacked import StackedTransport
 
 Loss = Callable[[Tensor, Tensor], Tensor]
@@ -30,8 +31,8 @@ class Simulation:
     """Trains ``n`` workers that start from one model.
 
     Args:
-        model: The model; it is left as it is. Its parameters must be of one dtype.
-        n: Number of workers.
+        model: The model; it is not modified. Its parameters must be of one dtype.
+        n: Number of workers, at most 2^24; each takes the memory of one training.
         method: What the workers do, for example ``gossip_sgd("ring")``.
         optimizer: Makes the inner optimizer from a list of parameters. It must work elementwise
             (SGD, Adam, AdamW, ...): the rows of its one parameter are the workers.
@@ -55,13 +56,14 @@ class Simulation:
         total_steps: int | None = None,
         telemetry: Sink | Sequence[Sink] | None = None,
     ) -> None:
+        check_limit(integer(n, "n", "n=8"), 2**24, "n", "simulate fewer workers, such as n=64")
         self.model = copy.deepcopy(model)
         self._trainable = {k: p for k, p in self.model.named_parameters() if p.requires_grad}
         row = torch.cat([p.detach().flatten() for p in self._trainable.values()])
         self.n, self.flat = n, nn.Parameter(row.repeat(n, 1))
         buffers = dict(self.model.named_buffers())
         self._buffers = {k: b.expand(n, *b.shape).clone() for k, b in buffers.items()}
-        workers = nn.Module()  # the buffers of all, which are averaged with the parameters
+        workers = nn.Module()  # holds all workers' buffers, so that they are averaged too
         for name, buffer in self._buffers.items():
             workers.register_buffer(name.replace(".", "/"), buffer)
         self.optimizer = ConsensusOptimizer(
@@ -101,7 +103,7 @@ class Simulation:
         with torch.enable_grad():
             run = vmap(self._loss_of(self._loss), randomness="different")
             losses, buffers = run(rows, self._buffers, x, y)
-            (gradients,) = torch.autograd.grad(losses.sum(), rows)  # none is of another's row
+            (gradients,) = torch.autograd.grad(losses.sum(), rows)  # rows are independent
         for name, value in buffers.items():
             self._buffers[name].copy_(value.detach())
         return gradients, losses.detach()
@@ -146,6 +148,6 @@ class Simulation:
         return run
 
     def _unflatten(self, row: Tensor) -> dict[str, Tensor]:
-        pieces = torch.split(row, [p.numel() for p in self._trainable.values()])
-        items = zip(self._trainable.items(), pieces, strict=True)
-        return {name: piece.view(p.shape) for (name, p), piece in items}
+        chunks = torch.split(row, [p.numel() for p in self._trainable.values()])
+        items = zip(self._trainable.items(), chunks, strict=True)
+        return {name: chunk.view(p.shape) for (name, p), chunk in items}

@@ -1,4 +1,4 @@
-"""What ``plan`` prints: the estimates, and the lines to write for the best way."""
+"""What ``plan`` prints: the estimates, and the code for the best option."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import re
 from collections.abc import Iterator
 from textwrap import fill, indent
 
-from consensus_opt.cli.estimates import DDP, FP16, STEPS, Cluster, Way, choose, ways
+from consensus_opt.cli.estimates import DDP, FP16, STEPS, Cluster, Option, choose, estimate
 from consensus_opt.cli.units import scaled
 
-ONE_MACHINE = "Stay with DDP: all ranks are on one machine, so no gradient crosses a network."
+ONE_NODE = "Stay with DDP: all ranks are on one node, so no gradient crosses a network."
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"
     "model.register_comm_hook(None, default_hooks.fp16_compress_hook)",
@@ -21,10 +21,10 @@ _FP16 = {
 
 
 def advise(cluster: Cluster, params: int, step: float) -> str:
-    """Compare the ways to train on a cluster, and say what to write."""
-    if cluster.machines == 1:
-        return ONE_MACHINE
-    found = ways(cluster, params, step)
+    """Compare the training options on a cluster, and show the code for the best."""
+    if cluster.nodes == 1:
+        return ONE_NODE
+    found = estimate(cluster, params, step)
     best, seconds = choose(found), cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
     notes = (fill(note, 80) for note in _notes(cluster, best, step))
@@ -32,8 +32,8 @@ def advise(cluster: Cluster, params: int, step: float) -> str:
     return "\n\n".join(filter(None, parts))
 
 
-def verdict(found: list[Way]) -> str:
-    """Name the best way in a sentence."""
+def verdict(found: list[Option]) -> str:
+    """Name the best option in a sentence."""
     best = choose(found)
     if best.name == DDP:
         return "Stay with DDP: nothing else saves a tenth of its time."
@@ -43,16 +43,15 @@ def verdict(found: list[Way]) -> str:
     return f"{action}: DDP's loss in about {best.time / found[0].time:.0%} of the time."
 
 
-def _table(found: list[Way]) -> str:
+def _table(found: list[Option]) -> str:
     rows = [("estimates", "a step", "steps to DDP's loss", "time")]
-    rows += [
-        (way.name, scaled(way.seconds, "s"), f"{way.steps:.0%}", f"{way.time / found[0].time:.0%}")
-        for way in found
-    ]
+    for option in found:
+        time = option.time / found[0].time
+        rows += [(option.name, scaled(option.seconds, "s"), f"{option.steps:.0%}", f"{time:.0%}")]
     return "\n".join("{:<27}{:>9}{:>22}{:>7}".format(*row) for row in rows)
 
 
-def _code(cluster: Cluster, best: Way) -> str:
+def _code(cluster: Cluster, best: Option) -> str:
     if best.name in (DDP, FP16):
         return _FP16.get(cluster.engine, _FP16["torch"]) if best.name == FP16 else ""
     if cluster.engine == "deepspeed":
@@ -72,7 +71,7 @@ def _code(cluster: Cluster, best: Way) -> str:
     )
 
 
-def _notes(cluster: Cluster, best: Way, step: float) -> Iterator[str]:
+def _notes(cluster: Cluster, best: Option, step: float) -> Iterator[str]:
     if best.name not in (DDP, FP16):
         if cluster.engine == "deepspeed":
             yield "Add that to the JSON, and import consensus_opt in the script."
@@ -80,16 +79,17 @@ def _notes(cluster: Cluster, best: Way, step: float) -> Iterator[str]:
             keep = "Keep the model in DDP. " if cluster.engine == "torch" else ""
             yield f"{keep}Set NCCL_LAUNCH_ORDER_IMPLICIT=1, or NCCL may hang."
         if "int8" in best.name:
-            yield "For int8 the steps and the computing are assumed to be those of streaming()."
+            yield "For int8, step count and compute time are assumed to be those of streaming()."
         if best.seconds > 2 * step:
             yield (
                 "The link still takes most of the time. A longer period=, diloco() or DDP's "
-                "PowerSGD hook send less, at a price in loss that you have to measure."
+                "PowerSGD hook send less, at a cost in loss that you have to measure."
             )
     if cluster.replica_size < cluster.gpus:
-        yield "Each GPU is a worker here. With --engine torch a machine is one, which sends less."
+        yield "Each GPU is a worker here. With --engine torch a node is one, which sends less."
     beyond = f", extrapolated to {cluster.workers}" if cluster.workers > min(STEPS) else ""
+    beyond += f" (a guess: no run had more than {max(STEPS)})" * (cluster.workers > max(STEPS))
     yield (
-        f"The steps are those of the worst of our small tasks with {min(STEPS)} workers{beyond} "
-        "(docs/speed.md). Compare the loss of your own model in a short run."
+        f"The step counts come from our worst benchmark ({min(STEPS)} workers, small models; "
+        f"docs/speed.md){beyond}. Compare the loss of your own model in a short run."
     )

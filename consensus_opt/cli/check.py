@@ -1,4 +1,4 @@
-"""What a launched job finds out about itself: its machines, their faults, and the link."""
+"""``check``: a launched job lists its nodes, finds misconfigurations and measures the link."""
 
 from __future__ import annotations
 
@@ -16,71 +16,71 @@ import torch
 from consensus_opt import __version__
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.launcher import place
-from consensus_opt.cli.meeting import Meeting
+from consensus_opt.cli.meeting import Rendezvous
 from consensus_opt.cli.units import scaled
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _SMALLEST, _LARGEST = 1 << 14, 1 << 26
 """Bytes of a rank's message."""
 _ENOUGH = 0.4
-"""Seconds of a message beside which latency and the first burst do not count."""
+"""Seconds that a transfer has to take for latency and the initial burst to be negligible."""
 
 
 class Rank(NamedTuple):
-    """What a rank tells the others; ``gpu`` is a UUID, or empty."""
+    """What a rank reports about itself; ``gpu`` is a UUID, or empty."""
 
     rank: int
     host: str
-    machine: str
+    node: str
     gpu: str
     versions: str
     ordered_nccl: bool
 
 
 class Link(NamedTuple):
-    """The slowest link between machines: bytes a second each way, and seconds of a message."""
+    """The slowest link between nodes: bytes/s in each direction, and latency in seconds."""
 
     bandwidth: float
     latency: float
 
 
 class Findings(NamedTuple):
-    """The ranks of each machine, and the link if there are several machines."""
+    """The ranks of each node, and the link if there are several nodes."""
 
     backend: str
-    machines: list[list[Rank]]
+    nodes: list[list[Rank]]
     link: Link | None
 
     def describe(self) -> str:
-        """Return a line for each machine, for the link and for each fault."""
-        lines = [f"All {sum(map(len, self.machines))} ranks met, over {self.backend}."]
-        for ranks in self.machines:
+        """Return a line for each node, for the link and for each fault."""
+        lines = [f"All {sum(map(len, self.nodes))} ranks met, over {self.backend}."]
+        for ranks in self.nodes:
             gpus = len({each.gpu for each in ranks} - {""})
             numbers = [each.rank for each in ranks]
             lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
         if self.link is not None:
             speed, latency = scaled(8 * self.link.bandwidth, "bit/s"), self.link.latency
-            lines += [f"Between machines: {speed} each way, latency {scaled(latency, 's')}."]
+            lines += [f"Between nodes: {speed} each way, latency {scaled(latency, 's')}."]
         return "\n".join([*lines, *(f"Warning: {fault}" for fault in self._faults())])
 
     def has_equal_blocks(self) -> bool:
-        """Tell whether the machines have equally many consecutive ranks."""
-        ranks = [each.rank for machine in self.machines for each in machine]
-        return len({*map(len, self.machines)}) == 1 and ranks == sorted(ranks)
+        """Tell whether the nodes have equally many consecutive ranks."""
+        ranks = [each.rank for node in self.nodes for each in node]
+        return len({*map(len, self.nodes)}) == 1 and ranks == sorted(ranks)
 
     def _faults(self) -> Iterator[str]:
-        ranks = [each for machine in self.machines for each in machine]
+        ranks = [each for node in self.nodes for each in node]
         if len({each.versions for each in ranks}) > 1:
-            yield "the versions differ; install the same on all machines."
+            yield "the versions differ; install the same versions on all nodes."
         if not self.has_equal_blocks():
             yield (
-                "replica_size needs equally many ranks on each machine, with consecutive numbers "
+                "replica_size needs equally many ranks on each node, with consecutive numbers "
                 "(mpirun --map-by slot, srun --distribution=block)."
             )
         gpus = [each.gpu for each in ranks if each.gpu]
         if len({*gpus}) < len(gpus):
             yield "ranks share a GPU; start one rank for each GPU."
-        spans_gpus = self.backend == "nccl" and 1 < len(self.machines) < len(ranks)
+        spans_gpus = self.backend == "nccl" and 1 < len(self.nodes) < len(ranks)
         if spans_gpus and not all(each.ordered_nccl for each in ranks):
             yield "with replica_size NCCL may hang; set NCCL_LAUNCH_ORDER_IMPLICIT=1 on all ranks."
 
@@ -98,36 +98,36 @@ def examine(engine: str, timeout: float) -> Findings | None:
             "options of your training: torchrun ... -m consensus_opt check, deepspeed ... --module "
             "consensus_opt check, or mpirun, srun or horovodrun ... python -m consensus_opt check"
         )
-    meeting = Meeting(here, engine, timeout)
-    transport = meeting.connect()
-    with meeting.stage("exchange tensors", meeting.advice):
-        machines = _machines(transport)
-        gpus = {each.gpu for ranks in machines for each in ranks} - {""}
+    rendezvous = Rendezvous(here, engine, timeout)
+    transport = rendezvous.connect()
+    with rendezvous.stage("exchange tensors", rendezvous.advice):
+        nodes = _nodes(transport)
+        gpus = {each.gpu for ranks in nodes for each in ranks} - {""}
         device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
         transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
-    with meeting.stage("measure the link", meeting.advice):
-        numbers = [[each.rank for each in ranks] for ranks in machines]
-        link = measure(transport, numbers, device) if len(machines) > 1 else None
+    with rendezvous.stage("measure the link", rendezvous.advice):
+        numbers = [[each.rank for each in ranks] for ranks in nodes]
+        link = measure(transport, numbers, device) if len(nodes) > 1 else None
         gather_numbers(transport, [0])  # a barrier
-        meeting.close()
-    return Findings(meeting.backend, machines, link) if here.rank == 0 else None
+        rendezvous.close()
+    return Findings(rendezvous.backend, nodes, link) if here.rank == 0 else None
 
 
-def measure(transport: BackendTransport, machines: Sequence[Sequence[int]], device: str) -> Link:
-    """Let each rank send to its counterpart on the next machine, all at once. Collective."""
-    rings = [*zip(*machines, strict=False)]
+def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device: str) -> Link:
+    """Let each rank send to its counterpart on the next node, all at once. Collective."""
+    rings = [*zip(*nodes, strict=False)]
     own = [(ring, ring.index(transport.rank)) for ring in rings if transport.rank in ring]
 
     def seconds(size: int, repetitions: int) -> list[float]:
-        data, room = torch.zeros((2, size), dtype=torch.uint8, device=device)
+        data, buffer = torch.zeros((2, size), dtype=torch.uint8, device=device)
         sends = [(ring[(i + 1) % len(ring)], data) for ring, i in own]
-        receives = [(ring[i - 1], room) for ring, i in own]
+        receives = [(ring[i - 1], buffer) for ring, i in own]
         times = []
         for _ in range(repetitions):
             gather_numbers(transport, [0])  # a barrier
             start = time.perf_counter()
             transport.post(sends, receives).wait()
-            room[-1].item()  # waits for a GPU
+            buffer[-1].item()  # waits for a GPU
             times.append(time.perf_counter() - start)
         return gather_numbers(transport, times).amax(0).tolist()
 
@@ -137,20 +137,20 @@ def measure(transport: BackendTransport, machines: Sequence[Sequence[int]], devi
     return Link(len(rings) * size / min(seconds(size, 5)), latency)
 
 
-def _machines(transport: BackendTransport) -> list[list[Rank]]:
+def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     gpu = torch.cuda.get_device_properties("cuda").uuid if torch.cuda.is_available() else ""
     versions = f"torch {torch.__version__}, consensus-opt {__version__}"
     ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"
-    own = Rank(transport.rank, socket.gethostname(), _machine(), str(gpu), versions, ordered)
-    machines: dict[str, list[Rank]] = {}
+    own = Rank(transport.rank, socket.gethostname(), _node_id(), str(gpu), versions, ordered)
+    nodes: dict[str, list[Rank]] = {}
     for text in gather_texts(transport, json.dumps(own)):
         each = Rank(*json.loads(text))
-        machines.setdefault(each.machine, []).append(each)
-    return [*machines.values()]
+        nodes.setdefault(each.node, []).append(each)
+    return [*nodes.values()]
 
 
-def _machine() -> str:
-    """Identify this kernel and network stack: machines from one image may have one host name."""
+def _node_id() -> str:
+    """Identify this kernel and network stack: nodes from one image may have one host name."""
     with suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text()
         return boot + os.readlink("/proc/self/ns/net")

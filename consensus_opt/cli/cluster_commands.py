@@ -5,24 +5,25 @@ from __future__ import annotations
 import click
 
 from consensus_opt.cli import advice, check, meeting, planner, units
-from consensus_opt.cli.estimates import Cluster, ways
+from consensus_opt.cli.estimates import Cluster, estimate
 
 _ENGINES = click.Choice(["torch", "deepspeed", "horovod", "mpi"])
+_MAX_NODES = 16_384
 
 
 @click.command("plan")
-@click.option("--machines", type=click.IntRange(1), help="That the network connects.")
-@click.option("--gpus", type=click.IntRange(1), help="In each machine.  [default: 1]")
-@click.option("--engine", type=_ENGINES, help="Of your script.  [default: torch]")
+@click.option("--machines", type=click.IntRange(1, _MAX_NODES), help="Number of nodes.")
+@click.option("--gpus", type=click.IntRange(1, 1024), help="GPUs per node.  [default: 1]")
+@click.option("--engine", type=_ENGINES, help="What your script uses.  [default: torch]")
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
-@click.option("--bandwidth", required=True, help="Of a machine's link: 10Gbit")
-@click.option("--latency", default="50us", show_default=True, help="Of a message.")
-@click.option("--step-time", required=True, help="Of an optimizer step on one machine: 250ms")
-@click.option("-n", "--workers", type=click.IntRange(2), help="Plan plain local SGD instead.")
+@click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
+@click.option("--latency", default="50us", show_default=True, help="One-way latency.")
+@click.option("--step-time", required=True, help="Of an optimizer step on one node: 250ms")
+@click.option("-n", "--workers", type=click.IntRange(2, _MAX_NODES), help="Plan local SGD instead.")
 def show_plan(
     machines: int | None, gpus: int | None, engine: str | None, workers: int | None, **texts: str
 ) -> None:
-    """Estimate the time to DDP's loss, and print what to write."""
+    """Estimate the time to DDP's loss, and print the code to use; for at most 16,384 nodes."""
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
     size = texts.get("params")
     params = units.count("25.6M" if size is None else size)
@@ -38,7 +39,7 @@ def show_plan(
         click.echo(
             f"\nWith --machines {workers} for --workers, plan counts the loss too, and says:"
         )
-        click.echo(advice.verdict(ways(cluster, params, step)))
+        click.echo(advice.verdict(estimate(cluster, params, step)))
     else:
         raise click.UsageError(
             "Give either --machines, as in --machines 2 --gpus 8, or --workers without --machines, "
@@ -48,11 +49,11 @@ def show_plan(
 
 @click.command("check")
 @click.option("--params", help="Trainable parameters, for the plan: 124M")
-@click.option("--step-time", help="Of an optimizer step on one machine, for the plan: 250ms")
-@click.option("--engine", type=_ENGINES, help="Of your script.  [default: by the launcher]")
-@click.option("--timeout", default="30s", show_default=True, help="For the other ranks to answer.")
+@click.option("--step-time", help="Of an optimizer step on one node, for the plan: 250ms")
+@click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
+@click.option("--timeout", default="30s", show_default=True, help="To wait for the other ranks.")
 def show_check(params: str | None, step_time: str | None, engine: str | None, timeout: str) -> None:
-    """Check that a job's ranks meet, measure their link, and plan.
+    """Check that a job's ranks connect, measure their link, and plan.
 
     Start it with the launcher and the options of your training:
 
@@ -62,7 +63,7 @@ def show_check(params: str | None, step_time: str | None, engine: str | None, ti
         horovodrun ... python -m consensus_opt check --engine horovod
         mpirun ... python -m consensus_opt check      (or srun)
 
-    The exit status is 1 if the ranks do not meet.
+    The exit status is 1 if the ranks cannot connect.
     """  # noqa: D301
     if bool(params) != bool(step_time):
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
@@ -74,15 +75,15 @@ def show_check(params: str | None, step_time: str | None, engine: str | None, ti
 
 def _plan(found: check.Findings, engine: str, model: tuple[int, float] | None) -> str:
     if found.link is None:
-        return advice.ONE_MACHINE
+        return advice.ONE_NODE
     if not found.has_equal_blocks():
         return "There is no plan for this layout of ranks: see the warning."
-    cluster = Cluster(len(found.machines), len(found.machines[0]), *found.link, engine)
+    cluster = Cluster(len(found.nodes), len(found.nodes[0]), *found.link, engine)
     if model is not None:
         return advice.advise(cluster, *model)
     return (
         "For a plan, put your model's figures into the last line:\n\n"
-        f"    consensus-opt plan --machines {cluster.machines} --gpus {cluster.gpus} "
+        f"    consensus-opt plan --machines {cluster.nodes} --gpus {cluster.gpus} "
         f"--engine {engine} \\\n        --bandwidth {8e-6 * cluster.bandwidth:.1f}Mbit "
         f"--latency {1e6 * cluster.latency:.1f}us \\\n        --params 124M --step-time 500ms"
     )

@@ -1,7 +1,7 @@
-"""Which engines work on this machine, and what to type for the others.
+"""Which backends work on this node, and how to install the others.
 
-Importing an engine can write to the terminal or never return, so each one is imported by a process
-of its own, with a time limit.
+Importing a backend can write to the terminal or hang, so each one is imported in a subprocess,
+with a timeout.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NamedTuple
 
-ENGINES = {
+BACKENDS = {
     "torch": (
-        "import torch.distributed as engine",
-        "[b for b in ('gloo', 'nccl', 'mpi') if getattr(engine, f'is_{b}_available')()]",
+        "import torch.distributed as backend",
+        "[b for b in ('gloo', 'nccl', 'mpi') if getattr(backend, f'is_{b}_available')()]",
         "pip install torch, a build with distributed support",
     ),
     "mpi4py": (
@@ -28,8 +28,8 @@ ENGINES = {
         "apt-get install openmpi-bin libopenmpi-dev && pip install mpi4py",
     ),
     "horovod": (
-        "import horovod.torch as engine",
-        "[b for b in ('mpi', 'gloo', 'nccl', 'cuda') if getattr(engine, f'{b}_built')()]",
+        "import horovod.torch as backend",
+        "[b for b in ('mpi', 'gloo', 'nccl', 'cuda') if getattr(backend, f'{b}_built')()]",
         "HOROVOD_WITH_PYTORCH=1 HOROVOD_WITH_GLOO=1 pip install --no-build-isolation horovod "
         "(torch >= 2.1 needs a compiler set to C++17: in a clone, make engines)",
     ),
@@ -39,47 +39,47 @@ ENGINES = {
         "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'",
     ),
 }
-"""By package: what loads it, what it was built with, and what installs it."""
-_MARK = "consensus-opt found "
+"""By package: code that imports it, an expression for its build options, and its installation."""
+_PREFIX = "consensus-opt found "
 
 
-class Engine(NamedTuple):
-    """An engine, as it was found: it "works", is "missing", or is installed and "broken"."""
+class Status(NamedTuple):
+    """The status of a backend: it "works", is "missing", or is installed and "broken"."""
 
     package: str
     state: str
     details: str
 
 
-def examine(timeout: float = 60.0) -> Iterator[Engine]:
-    """Look at this machine; each engine gets ``timeout`` seconds to load."""
-    for package, (load, built, remedy) in ENGINES.items():
+def examine(timeout: float = 60.0) -> Iterator[Status]:
+    """Check this node; each backend gets ``timeout`` seconds to load."""
+    for package, (load, built, remedy) in BACKENDS.items():
         try:
             installed = version(package)
         except PackageNotFoundError:
-            yield Engine(package, "missing", remedy)
+            yield Status(package, "missing", remedy)
             continue
         works, details = run(f"{load}\nfound = {built}", timeout)
         if works:
-            yield Engine(package, "works", f"{installed}, {details}")
+            yield Status(package, "works", f"{installed}, {details}")
         else:
-            yield Engine(package, "broken", f"{details}; install it anew: {remedy}")
+            yield Status(package, "broken", f"{details}; reinstall it: {remedy}")
 
 
 def locks() -> list[Path]:
-    """Return files that a killed compiler left, for which DeepSpeed waits without end."""
+    """Return lock files that a killed compiler left behind; DeepSpeed waits for them forever."""
     built = os.environ.get("TORCH_EXTENSIONS_DIR", "~/.cache/torch_extensions")
     return sorted(Path(built).expanduser().glob("**/lock"))
 
 
 def run(code: str, timeout: float) -> tuple[bool, str]:
-    """Run code that sets ``found`` in a process of its own, and end all that it started.
+    """Run code that sets ``found`` in a subprocess, and kill its process group afterwards.
 
     Returns:
-        Whether it got to its end, and ``found``; otherwise why not.
+        Whether it finished, and ``found`` or else the error.
     """
     with subprocess.Popen(
-        [sys.executable, "-c", f"{code}\nprint({_MARK!r} + str(found), flush=True)"],
+        [sys.executable, "-c", f"{code}\nprint({_PREFIX!r} + str(found), flush=True)"],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -94,6 +94,6 @@ def run(code: str, timeout: float) -> tuple[bool, str]:
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-    if _MARK in output:
-        return True, output.split(_MARK, 1)[1].splitlines()[0]
+    if _PREFIX in output:
+        return True, output.split(_PREFIX, 1)[1].splitlines()[0]
     return False, (errors.strip() or f"ended with status {process.returncode}").splitlines()[-1]

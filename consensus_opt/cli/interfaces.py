@@ -1,4 +1,4 @@
-"""This machine's network interfaces, and which one to name where ranks cannot connect."""
+"""This node's network interfaces, and which one to select if ranks cannot connect."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SETTINGS = (
     "HOROVOD_GLOO_IFACE",
     "OMPI_MCA_btl_tcp_if_include",
 )
-_CURES = {
+_COMMANDS = {
     "horovod": "horovodrun --network-interface {0}",
     "mpi": "mpirun --mca btl_tcp_if_include {0}",
 }
@@ -23,19 +23,19 @@ _SIOCGIFADDR = 0x8915
 def advice(engine: str, peer: str = "") -> str:
     """Say which interfaces there are, which one is chosen, and how to choose another.
 
-    The suggested one leads to rank 0 or to ``peer``: on rank 0's machine, ``MASTER_ADDR`` is often
-    a name of the loopback.
+    The suggested one leads to rank 0 or to ``peer``: on rank 0's node, ``MASTER_ADDR`` often
+    resolves to the loopback address.
     """
     found, hosts = _addresses(), (os.environ.get("MASTER_ADDR"), peer)
     listed = ", ".join(f"{name} ({address})" for address, name in found.items())
     chosen = ", ".join(f"{name}={os.environ[name]}" for name in _SETTINGS if name in os.environ)
     routes = (own_address_toward(host) for host in hosts if host)
-    right = next((found[address] for address in routes if address in found), "NAME")
-    cure = _CURES.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
+    suggested = next((found[address] for address in routes if address in found), "NAME")
+    command = _COMMANDS.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
     return (
         f"Interfaces here: {listed or 'see ip -br address'}. Chosen: {chosen or 'none'}.\n"
-        f"Name the one that leads to the other machines: {cure.format(right)}\n"
-        "If it is named already, look for a firewall: ranks connect on arbitrary TCP ports."
+        f"Select the one that leads to the other nodes: {command.format(suggested)}\n"
+        "If it is selected already, look for a firewall: ranks connect on arbitrary TCP ports."
     )
 
 
@@ -53,7 +53,7 @@ def _addresses() -> dict[str, str]:
 
 
 def own_address_toward(host: str) -> str:
-    """Return the IPv4 address from which this machine reaches a host; empty without a route."""
+    """Return the IPv4 address from which this node reaches a host; empty without a route."""
     with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))  # chooses a route, and sends nothing
         return str(probe.getsockname()[0])

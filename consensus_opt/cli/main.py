@@ -1,6 +1,6 @@
-"""The ``consensus-opt`` command: checks a cluster or an installation, plans a run, holds a store.
+"""The ``consensus-opt`` command: checks a cluster or an installation, plans a run, serves a store.
 
-What is refused is said in one line, with exit status 2.
+A usage error is reported in one line, with exit status 2.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 @click.version_option(__version__, message="consensus-opt %(version)s")
 @click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:
-    """Train a PyTorch model on many machines without averaging gradients in every step."""
+    """Train a PyTorch model on many nodes without averaging gradients in every step."""
 
 
 command.add_command(show_check)
@@ -44,11 +44,11 @@ command.add_command(show_plan)
 @command.command("store")
 @click.argument("address", default="127.0.0.1:29511")
 @click.option(
-    "--machines", type=click.IntRange(1), default=1, show_default=True, help="To start a job with."
+    "--machines", type=click.IntRange(1), default=1, show_default=True, help="Nodes to wait for."
 )
-@click.option("--silence", default="5s", show_default=True, help="Until a machine counts as dead.")
-def hold_store(address: str, machines: int, silence: str) -> None:
-    """Hold the store in which the machines of one elastic job find each other.
+@click.option("--silence", default="5s", show_default=True, help="Until a node counts as dead.")
+def serve_store(address: str, machines: int, silence: str) -> None:
+    """Serve the rendezvous store for the nodes of one elastic job.
 
     It listens on ADDRESS alone, 127.0.0.1:29511 if none is given, and has no password.
     """
@@ -57,21 +57,21 @@ def hold_store(address: str, machines: int, silence: str) -> None:
     store.serve(
         store.Address.parse(address),
         store.Settings(machines, positive(units.duration(silence), "--silence", "--silence 5s")),
-        lambda bound: click.echo(f"start each machine with CONSENSUS_OPT_STORE={bound}"),
+        lambda bound: click.echo(f"start each node with CONSENSUS_OPT_STORE={bound}"),
     )
 
 
 @command.command("doctor")
-@click.option("--timeout", default="60s", show_default=True, help="For each engine to load.")
+@click.option("--timeout", default="60s", show_default=True, help="For each backend to load.")
 def show_doctor(timeout: str) -> int:
-    """Show which engines work here, and what to type for the others.
+    """Show which backends work here, and how to install the others.
 
     The exit status is 1 if something that is installed does not load.
     """
     broken = False
-    for engine in doctor.examine(units.duration(timeout)):
-        click.echo(f"{engine.package:<11} {engine.state:<8} {engine.details}")
-        broken |= engine.state == "broken"
+    for backend in doctor.examine(units.duration(timeout)):
+        click.echo(f"{backend.package:<11} {backend.state:<8} {backend.details}")
+        broken |= backend.state == "broken"
     for lock in doctor.locks():
         click.echo(f"unless something is being compiled now: rm {lock}")
     return int(broken)

@@ -1,6 +1,6 @@
-"""The ranks of ``check`` connect as those of a training would, or say in time why they cannot.
+"""The ranks of ``check`` connect as those of a training would, or report why they cannot.
 
-Engines wait for a peer inside calls that Python cannot interrupt, some of them without end. So a
+Backends wait for a peer inside calls that Python cannot interrupt, some with no timeout. So a
 timer prints the message and ends the process.
 """
 
@@ -27,22 +27,22 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
 
 _TORCH: Any = dist
-_SPARE = 3.0
-"""Seconds for an engine's own error, which says more than the timer's."""
+_GRACE = 3.0
+"""Grace period in seconds for the backend's own error, which is more specific than the timer's."""
 
 
 def engine_of_launcher() -> str:
-    """Return the engine that scripts under this process's launcher usually have."""
+    """Return the default of ``--engine`` for this process's launcher."""
     if "HOROVOD_RANK" in os.environ:  # over MPI, horovodrun looks like mpirun
         return "horovod"
     return "deepspeed" if "CROSS_RANK" in os.environ else "torch"
 
 
-class Meeting:
+class Rendezvous:
     """One rank's connection to the others; each stage has ``timeout`` seconds.
 
     Attributes:
-        backend: What carries the messages, once they are connected.
+        backend: The name of the communication backend, once the ranks are connected.
         advice: What to try where the ranks do not connect.
     """
 
@@ -51,12 +51,12 @@ class Meeting:
         self.backend, self.advice = "", interfaces.advice(engine)
 
     def connect(self) -> BackendTransport:
-        """Start the engine, and return a transport over all ranks."""
+        """Initialize the backend, and return a transport over all ranks."""
         if gpus := torch.cuda.device_count():
             torch.cuda.set_device(local_rank() % gpus)
         start = {"horovod": self._horovod, "mpi": self._mpi}.get(self._engine, self._torch)
         if start == self._torch and {"MASTER_ADDR", "MASTER_PORT"} <= {*os.environ}:
-            last = self._call_roll(os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"])
+            last = self._wait_for_ranks()
             advice = self.advice = interfaces.advice(self._engine, last)
         else:
             advice = f"Either a rank has not started, or the network is wrong.\n{self.advice}"
@@ -65,7 +65,7 @@ class Meeting:
         if transport.size != self._here.size:
             raise ValueError(
                 f"{self._here.launcher} started {self._here.size} ranks, and {self.backend} sees "
-                f"{transport.size}; start with that engine's own launcher, or give another --engine"
+                f"{transport.size}; use that backend's own launcher, or give another --engine"
             )
         return transport
 
@@ -77,14 +77,14 @@ class Meeting:
             who = f"rank {self._here.rank} on {socket.gethostname()}"
             sys.stderr.write(f"\nconsensus-opt: {who} could not {task}: {cause}\n{advice}\n\n")
             sys.stderr.flush()
-            time.sleep(_SPARE)  # the launcher ends the other ranks, which may know the cause
+            time.sleep(_GRACE)  # the launcher ends the other ranks, which may know the cause
             os._exit(1)
 
         late = f"no answer within {self._timeout:g} s (--timeout)"
-        timer = threading.Timer(self._timeout + _SPARE, fail, [late])
+        timer = threading.Timer(self._timeout + _GRACE, fail, [late])
         timer.start()
-        # The timer cannot run while an engine holds the GIL.
-        faulthandler.dump_traceback_later(self._timeout + 4 * _SPARE, exit=True)
+        # The timer cannot run while a backend holds the GIL.
+        faulthandler.dump_traceback_later(self._timeout + 4 * _GRACE, exit=True)
         try:
             yield
         except ImportError as error:
@@ -96,16 +96,17 @@ class Meeting:
             timer.cancel()
             faulthandler.cancel_dump_traceback_later()
 
-    def _call_roll(self, host: str, port: str) -> str:
+    def _wait_for_ranks(self) -> str:
         """Wait for all ranks at the store, to tell an absent rank from a wrong interface.
 
         Returns:
-            The address from which the last rank came.
+            The address from which the highest rank connected.
         """
+        host, port = os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"]
         rank, limit = self._here.rank, timedelta(seconds=self._timeout)
         serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
         advice = (
-            "Start the command on every machine, with the same address and port.\n"
+            "Start the command on every node, with the same address and port.\n"
             f"Rank 0 has to run on {host}, with port {port} free and open to the others."
         )
         with self.stage(f"meet the others at {host}:{port}", advice):
@@ -138,7 +139,7 @@ class Meeting:
         return MPITransport(timeout=self._timeout)
 
     def close(self) -> None:
-        """End the engine; under Horovod, a rank that ends first fails the others' last call."""
+        """Shut down; under Horovod, a rank that exits first fails the others' last call."""
         if self._engine == "horovod":
             sys.modules["horovod.torch"].barrier()
         elif dist.is_initialized():

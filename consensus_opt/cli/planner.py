@@ -14,7 +14,7 @@ import math
 from consensus_opt.cli.units import scaled
 
 _WORTH_IT = 0.05
-"""Part of the time that has to be lost."""
+"""Fraction of the time that communication has to cost for local SGD to be recommended."""
 
 _KNOWN = """\
 What is known about accuracy, from trainings that waited for their rounds:
@@ -29,13 +29,13 @@ What is known about accuracy, from trainings that waited for their rounds:
 def all_reduce_seconds(n: int, size: float, bandwidth: float, latency: float) -> float:
     """Return the seconds of a ring all-reduce of ``size`` bytes over n workers.
 
-    The bandwidth is that of a worker's link, each way, in bytes a second; the latency in seconds.
+    The bandwidth is that of a worker's link in each direction, in bytes/s; the latency in seconds.
     """
     return 2 * (n - 1) * (latency + size / n / bandwidth)
 
 
 def plan(communication: float, step: float) -> str:
-    """Say what an all-reduce in every step costs, and what to write instead.
+    """Say what an all-reduce in every step costs, and what to use instead.
 
     Args:
         communication: Seconds of the all-reduce.
@@ -48,14 +48,14 @@ def plan(communication: float, step: float) -> str:
     )
     if communication < _WORTH_IT * now:
         return f"{lost}\nKeep it: there is little to win."
-    steps = min(64, math.ceil(communication / step))  # that a round takes
-    period, travels = max(4, steps), "overlap=True" if steps <= 1 else f"delay={steps}"
+    steps = min(64, math.ceil(communication / step))  # steps that a round is in flight
+    period, option = max(4, steps), "overlap=True" if steps <= 1 else f"delay={steps}"
     then = max(step, communication / period)
     return f"""{lost}
 DDP hides a part of that behind the backward pass. This line averages parameters instead, every
 {period} steps, while the GPUs compute:
 
-    optimizer = ConsensusOptimizer(optimizer, local_sgd(period={period}, {travels}), model=model)
+    optimizer = ConsensusOptimizer(optimizer, local_sgd(period={period}, {option}), model=model)
 
 A step then takes {scaled(then, "s")}: training is up to {now / then:.1f} times as fast.
 That counts steps, not loss: local SGD needs more steps than DDP, above all with a long delay.

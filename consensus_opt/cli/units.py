@@ -1,6 +1,6 @@
 """Quantities as people write them: 25.6M parameters, 10Gbit a second, 50us.
 
-What has two meanings is refused: a factor of 8 or of 1000 in a plan is easy to miss.
+Ambiguous input is refused: a factor of 8 or of 1000 in a plan is easy to miss.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ def duration(text: str) -> float:
 
 def scaled(value: float, unit: str) -> str:
     """Write a number with three digits and a prefix: ``scaled(1.024e8, "B")`` is "102 MB"."""
+    if unit == "s" and value >= 999.5:  # nobody reads kiloseconds
+        return f"{value / 3600:,.1f} h" if value >= 3600 else f"{value / 60:.1f} min"
     return Quantity(value, unit).render(prec=2)
 
 
@@ -51,8 +53,8 @@ def _read(text: str, convert: Callable[[str, str], float], example: str) -> floa
     raise ValueError(f"{text!r} must be a positive number with its unit{cause}; write {example}")
 
 
-def _number(digits: str, is_whole: bool = False) -> float:
-    if re.fullmatch(r"[1-9]\d{0,2},(?!000)\d{3}", digits) and not is_whole:
+def _number(digits: str, is_integer: bool = False) -> float:
+    if re.fullmatch(r"[1-9]\d{0,2},(?!000)\d{3}", digits) and not is_integer:
         raise ValueError("the comma may separate thousands or decimals")
     has_thousands = re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+(\.\d*)?", digits)
     return float(digits.replace(",", "" if has_thousands else "."))
@@ -61,7 +63,7 @@ def _number(digits: str, is_whole: bool = False) -> float:
 def _count(digits: str, unit: str) -> float:
     if not unit and re.fullmatch(r"[1-9]\d{0,2}(\.\d{3})+", digits):
         digits = digits.replace(".", "")
-    value = _number(digits, is_whole=not unit) * _COUNTS[unit.lower()]
+    value = _number(digits, is_integer=not unit) * _COUNTS[unit.lower()]
     if value < 1 or not (unit or value.is_integer()):
         raise ValueError("a count is a whole number")
     return value

@@ -1,4 +1,4 @@
-"""What the workers do, as frozen values: timing + average + force + control."""
+"""Training methods, as immutable values: timing + average + force + control."""
 
 from consensus_opt.methods.method import Method
 

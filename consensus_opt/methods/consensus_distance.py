@@ -1,10 +1,9 @@
 """The consensus distance ``Xi = sqrt((1/n) sum_m ||x_m - x_A||^2)``, exact or sketched.
 
-Exact costs a mean over all workers. The *sketch* costs one pass over memory and a few kilobytes:
+The exact value costs an all-reduce. The *sketch* costs one pass over memory and a few kilobytes:
 with random signs, the same on all ranks, the vector is folded onto K values, ``y_k = sum_b s_kb
 x_kb``. It is linear, so sketches differ as the vectors do, and ``E ||y_i - y_A||^2 = ||x_i -
-x_A||^2``; and what exchanges will do to the vectors they do to the sketches, so that one
-measurement tells the distance after any number of exchanges that are not made yet.
+x_A||^2``. So one measurement predicts the distance after any number of future exchanges.
 
 Source: Kong et al., "Consensus Control for Decentralized Deep Learning", ICML 2021 (the distance);
 Alon, Matias & Szegedy, "The Space Complexity of Approximating the Frequency Moments", 1999 (the
@@ -22,7 +21,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from consensus_opt.topology.mixing_matrix import Matrix
+from consensus_opt.errors import integer_field
+from consensus_opt.topology.mixing_matrix import Matrix, check_limit
 from consensus_opt.transports.transport import SoloTransport, Transport, arithmetic_dtype, total
 
 _GOLDEN = 0x9E3779B97F4A7C15
@@ -35,7 +35,7 @@ class Distance:
     Attributes:
         value: Xi, in units of the parameters.
         error: Its standard error, relative.
-        extra: Means over the workers of what was measured beside it.
+        extra: Means over the workers of the extra values gathered with the sketch.
     """
 
     value: float
@@ -44,7 +44,7 @@ class Distance:
 
     @property
     def upper(self) -> float:
-        """The value and two standard errors."""
+        """The value plus two standard errors."""
         return self.value * (1 + 2 * self.error)
 
 
@@ -64,10 +64,14 @@ class Sketch:
     """Estimates Xi from K random projections of each worker.
 
     Args:
-        values: K, a power of two. A rank sends ``8 K`` bytes to each other, in a small all-gather.
+        values: K, a power of two, at most 2^26. A rank sends ``8 K`` bytes in an all-gather.
     """
 
     values: int = 512
+
+    def __post_init__(self) -> None:
+        integer_field(self, "values", "Sketch(512)")
+        check_limit(self.values, 2**26, "the size of a Sketch", "write Sketch(512)")
 
     def measure(self, vectors: Sequence[Tensor], transport: Transport, turn: int = 0) -> Distance:
         """Return an estimate of Xi; a collective call, with the arguments of :meth:`gather`."""
@@ -82,21 +86,21 @@ class Sketch:
         beside: Tensor | None = None,
         shards: Transport | None = None,
     ) -> tuple[Matrix, tuple[float, ...]]:
-        """Return all workers' sketches, ``(n, K)`` and the same bits everywhere; collective.
+        """Return all workers' sketches, ``(n, K)`` and bitwise identical on all ranks; collective.
 
         Args:
             vectors: The parameters of each device and dtype, or a sample: ``batch + (k,)``.
-            transport: The way to the other workers.
-            turn: Number of the measurement, the same on all ranks. Each takes other signs, so that
-                no direction stays hidden.
-            beside: Values of shape ``batch + (j,)`` whose means over the workers are returned too.
-            shards: The way to the other pieces of this replica, over which all values are summed.
+            transport: Connects the workers.
+            turn: Number of the measurement, the same on all ranks. Each uses new signs, so that no
+                direction is missed every time.
+            beside: Extra values, ``batch + (j,)``, whose means over the workers are returned too.
+            shards: Connects the shards of this replica, over which all values are summed.
         """
         shards = shards or SoloTransport()
         own = self.project(vectors, transport.batch, turn, (shards.rank, shards.size))
         row = own if beside is None else torch.cat([own, beside.to(own)], dim=-1)
-        for way in (shards, transport):
-            way.bytes_sent += (way.size - 1) * row.numel() * row.element_size()
+        for level in (shards, transport):
+            level.bytes_sent += (level.size - 1) * row.numel() * row.element_size()
         rows = transport.gather(total(row, shards))
         return rows[:, : self.values].numpy(), tuple(rows[:, self.values :].mean(0).tolist())
 
@@ -107,9 +111,9 @@ class Sketch:
         turn: int = 0,
         piece: tuple[int, int] = (0, 1),
     ) -> Tensor:
-        """Return ``y``, shape ``batch + (K,)``, fp64; each piece of a replica has other signs."""
-        number, pieces = piece
-        start, seed = self.values * number // pieces, (turn + 1) * 1_000_003 + number
+        """Return ``y``, shape ``batch + (K,)``, fp64; each shard of a replica has its own signs."""
+        shard, shards = piece
+        start, seed = self.values * shard // shards, (turn + 1) * 1_000_003 + shard
         device = vectors[0].device if vectors else "cpu"
         own = torch.zeros(*batch, self.values, dtype=torch.float64, device=device)
         for kind, values in enumerate(vectors):
@@ -119,18 +123,18 @@ class Sketch:
             rows = pad(signed, (0, -width % self.values)).view(*batch, -1, self.values)
             each = [row.sum(0) for row in rows.view(-1, *rows.shape[-2:])]
             fold = torch.stack(each).view(*batch, self.values).double()
-            own += fold.to(own.device).roll(start, -1)  # few values have a place of their own
+            own += fold.to(own.device).roll(start, -1)  # so that short vectors do not collide
             start += width
         return own
 
 
-@lru_cache(maxsize=4)  # DPPF's stay the same
+@lru_cache(maxsize=4)  # DPPF uses the same signs in every round
 def _signs(seed: int, count: int, device: torch.device, dtype: torch.dtype) -> Tensor:
-    """Return ``count`` random signs: bits of numbers that were mixed, the same on every device.
+    """Return ``count`` random signs: bits of hashed counters, identical on every device.
 
-    Source of the mixing: Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014.
+    Source of the hash: Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014.
     """
-    mixed = torch.arange(count, device=device).add_(seed * _GOLDEN % 2**62)
+    hashed = torch.arange(count, device=device).add_(seed * _GOLDEN % 2**62)
     for shift, factor in ((30, 0x3F58476D1CE4E5B9), (27, 0x14D049BB133111EB)):
-        mixed = (mixed ^ (mixed >> shift)) * factor
-    return (1 - 2 * ((mixed >> 40) & 1)).to(dtype)
+        hashed = (hashed ^ (hashed >> shift)) * factor
+    return (1 - 2 * ((hashed >> 40) & 1)).to(dtype)

@@ -1,8 +1,8 @@
 """How many exchanges a round makes, from the consensus distance that they will lead to.
 
-A control is a frozen value. Before a round it may ask how far apart workers are, and decides, once:
-the exchanges are made together, so that gossip can be accelerated. What it has to remember is kept
-in a plain dict, which goes into checkpoints. Rank 0's decision is everybody's (contract C3).
+A control is an immutable value. Before a round it may measure the consensus distance, and chooses
+the number of exchanges up front, so that gossip can be accelerated. Its state is a plain dict,
+which is saved in checkpoints. All ranks follow rank 0's decision (contract C3).
 
 Kong et al. (ICML 2021): while ``Xi^2 <= eta sigma^2 / (L n) + ||grad f(x_A)||^2 / (8 L^2)``,
 decentralized training converges as fast as centralized. The constants are unknown in practice,
@@ -18,9 +18,11 @@ from typing import Protocol, runtime_checkable
 
 from consensus_opt.errors import integer_field, not_negative
 from consensus_opt.methods.consensus_distance import Distance, Sketch
+from consensus_opt.topology.mixing_matrix import check_limit
 
 Memory = dict[str, float]
-"""What a control remembers from round to round."""
+"""The state that a control keeps between rounds."""
+MAX_EXCHANGES = 1_000_000
 
 
 @runtime_checkable
@@ -61,7 +63,7 @@ class GradientNorm:
             )
 
     def at(self, step: int, total: int | None, measured: Distance, memory: Memory) -> float:
-        """Update the average with what came along with the first measurement of the round."""
+        """Update the average with the gradient norms that were gathered with the sketch."""
         summed, steps = measured.extra  # workers that overflowed have fewer steps
         keep, squared = self.decay**steps, summed / steps if steps > 0 else 0.0
         memory["phi_sum"] = keep * memory.get("phi_sum", 0.0) + (1 - keep) * squared
@@ -73,8 +75,7 @@ class GradientNorm:
 Forecast = Iterator[Distance]
 """The consensus distance after 0, 1, 2, ... exchanges, before one is made.
 
-Sketches are linear, and so are exchanges: what is left of the differences between sketches after q
-exchanges is what is left of those between parameters, as far as the sketch tells.
+Sketches are linear, so exchanges shrink their differences as they do those of the parameters.
 """
 Measure = Callable[[Sketch], Forecast]
 """Measures how far apart the workers are; a collective call."""
@@ -100,7 +101,7 @@ class Control:
 
     @property
     def uses_gradients(self) -> bool:
-        """Whether a forecast must carry the mean squared gradient norm along."""
+        """Whether the mean squared gradient norm has to be gathered with the sketch."""
         return False
 
     def validate(self, total: int | None) -> None:
@@ -109,19 +110,20 @@ class Control:
     def decide(self, step: int, total: int | None, measure: Measure, memory: Memory) -> Outcome:
         """Decide on the round after ``step`` of ``total`` steps; the number may be unknown.
 
-        ``measure`` is called once or not at all, on all ranks alike; ``memory`` is there to change.
+        All ranks call ``measure`` once, or none does. ``memory`` is the control's mutable state.
         """
         return Outcome(1)
 
 
 @dataclass(frozen=True)
 class Fixed(Control):
-    """The same number of exchanges in every round."""
+    """The same number of exchanges in every round, at most 1,000,000."""
 
     exchanges: int = 1
 
     def __post_init__(self) -> None:
         integer_field(self, "exchanges", "gossip_sgd('ring', exchanges=2)")
+        check_limit(self.exchanges, MAX_EXCHANGES, "exchanges", "write exchanges=4")
 
     def decide(self, step: int, total: int | None, measure: Measure, memory: Memory) -> Outcome:
         return Outcome(self.exchanges)
@@ -132,17 +134,18 @@ class KeepBelow(Control):
     """Exchange until the consensus distance is at most its target.
 
     A round makes the fewest exchanges, at least one, after which the distance will be at most the
-    target; it counts with two standard errors on top. A target that ``max_exchanges`` do not reach
-    is left after them, and training goes on. Outside of ``during`` a round makes one exchange.
+    target, with a margin of two standard errors. If ``max_exchanges`` do not reach the target, the
+    round ends after them and training goes on. Outside ``during`` a round makes one exchange.
 
     Source: Kong et al., "Consensus Control for Decentralized Deep Learning", ICML 2021 (the rule:
-    repeat exchanges until the distance is below the target). To know the number beforehand is ours.
+    repeat exchanges until the distance is below the target). Predicting their number is ours.
 
     Args:
         target: What Xi must not exceed: a number, or a value such as ``GradientNorm(0.25)``.
         during: Part of training that is controlled, as two fractions of ``total_steps``; the first
-            half by default, for it is the one that decides.
-        max_exchanges: Most exchanges in a round (q_max).
+            half by default, where the distance matters most.
+        max_exchanges: Most exchanges in a round (q_max). Above 1,000,000 it means no limit, and
+            a round raises ``ValueError`` if the target cannot be reached.
         meter: How Xi is measured.
 
     Raises:
@@ -172,7 +175,7 @@ class KeepBelow(Control):
         return isinstance(self.target, Target) and self.target.uses_gradients
 
     def validate(self, total: int | None) -> None:
-        if total is None and self.during != (0, 1):
+        if total is None and tuple(self.during) != (0, 1):
             raise ValueError(
                 f"the control is on during {self.during} of training, and its length is not known; "
                 "write optimizer.total_steps = epochs * len(loader) before the first step, or "
@@ -187,10 +190,10 @@ class KeepBelow(Control):
         limit, now = self.target, next(forecast)
         if isinstance(limit, Target):
             limit = limit.at(step, total, now, memory)
-        # A distance that is not a number is above no limit: more exchanges would not mend it.
-        made, after = next(
-            (q, distance)
-            for q, distance in enumerate(forecast, start=1)
-            if q == self.max_exchanges or not distance.upper > limit
-        )
+        made, after = 1, next(forecast)
+        while made < self.max_exchanges and after.upper > limit:  # also ends at a NaN distance
+            if made == MAX_EXCHANGES or after.value <= 1e-9 * now.value:  # only rounding is left
+                advice = f"no number of exchanges reaches the target {limit:g}; write 16"
+                check_limit(self.max_exchanges, MAX_EXCHANGES, "max_exchanges", advice)
+            made, after = made + 1, next(forecast)
         return Outcome(made, after.value, limit if math.isfinite(limit) else None)

@@ -2,9 +2,9 @@
 
     s = mean_m || (x_m - x_A) now - (x_m - x_A) after the last round ||
 
-It contains learning rate, optimizer, batch, period and network, so that a radius in units of it
-suits them all. Gaps are not kept: sketches of a sample of the parameters tell their change well
-enough.
+It reflects the learning rate, optimizer, batch size, period and model, so a radius in units of the
+drift needs no tuning for them. The differences ``x_m - x_A`` are not stored: their change is
+estimated from sketches of a sample of the parameters.
 
 This unit is ours; DPPF's own radius is in units of the parameters.
 """
@@ -19,20 +19,19 @@ import numpy as np
 from consensus_opt.topology.mixing_matrix import Matrix
 
 _RECENT = 100
-_WIDEST = 0.02
+_CAP = 0.02
 
 
 class Drift(NamedTuple):
     """Measures s as the mean of a hundred rounds, and keeps the largest.
 
-    Rounds that are yet to come count as 0: where training ends before its loss has settled, a wide
-    radius costs accuracy. More than a fiftieth of the parameters' norm does not count: at a large
-    learning rate workers that are far apart drift more, and a radius would grow without end.
-
-    A round pushes by the drift that the rounds before it have measured.
+    In the first hundred rounds the missing ones count as 0: if training ends before its loss has
+    converged, a large radius costs accuracy. The drift is capped at 2 % of the parameters' norm: at
+    a large learning rate, workers that are far apart drift more, and the radius would diverge.
+    A round's push uses the drift measured up to the previous round.
 
     Attributes:
-        rows: Sketches of the workers since the last round; None where that is not known.
+        rows: Sketches of the workers after the last round; None if unknown.
         recent: The drift of the last rounds.
         largest: The largest drift so far, in units of the parameters.
     """
@@ -42,11 +41,11 @@ class Drift(NamedTuple):
     largest: float = 0.0
 
     def measured(self, before: Matrix, after: Matrix) -> Drift:
-        """Return the drift with one more round, from sketches of all workers around that round."""
+        """Return the drift updated with all workers' sketches before and after one more round."""
         if self.rows is None:
             return Drift(after, self.recent, self.largest)
         change = before - self.rows
         norms = np.linalg.norm(change - change.mean(0), axis=1)
         recent = [*self.recent, float(norms.mean())][-_RECENT:]
-        widest = _WIDEST * float(np.linalg.norm(after.mean(0)))
-        return Drift(after, recent, min(max(self.largest, sum(recent) / _RECENT), widest))
+        cap = _CAP * float(np.linalg.norm(after.mean(0)))
+        return Drift(after, recent, min(max(self.largest, sum(recent) / _RECENT), cap))

@@ -6,9 +6,9 @@ Both lie on one line, so they are one interpolation: ``x <- x + (alpha - lambda 
 The radius then obeys ``r' = |(1 - alpha) r + lambda|`` and settles at ``lambda / alpha``.
 
 Source: Dimlioglu & Choromanska, "Communication-Efficient Distributed Training for Collaborative
-Flat Optima Recovery in Deep Learning" (DPPF), UAI 2026. Where gossip hides the mean, its average
-stands for it; r is measured by a sketch, within 3 %; and where it is lost in rounding the direction
-is undefined, so that there is no push. These choices are ours, not the paper's.
+Flat Optima Recovery in Deep Learning" (DPPF), UAI 2026. Three choices are ours, not the paper's: in
+gossip the neighbours' average replaces the mean; r is measured by a sketch, within 3 %; and if r is
+below rounding error the direction is undefined, so there is no push.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
-from consensus_opt.methods.schedules import Constant, Schedule
+from consensus_opt.methods.schedules import Constant, Schedule, schedule
 
 
 @dataclass(frozen=True)
@@ -29,8 +29,8 @@ class Force:
         pull: alpha, in (0, 1].
         push: lambda, in units of the parameters; the radius settles at lambda / alpha.
         radius: The radius itself, in units of the drift: of how far the steps between two rounds
-            move a worker from the mean. It suits the network, the optimizer and the learning rate
-            by itself, and takes the place of ``push``.
+            move a worker from the mean. It adapts to the model, the optimizer and the learning
+            rate, and replaces ``push``.
 
     Raises:
         ValueError: If the pull leaves [0, 1] or never pulls, or the push is negative at any time.
@@ -41,11 +41,13 @@ class Force:
     radius: Schedule | None = None
 
     def __post_init__(self) -> None:
+        for name in ("pull", "push") if self.radius is None else ("pull", "push", "radius"):
+            object.__setattr__(self, name, schedule(getattr(self, name), name=name))
         low, high = self.pull.bounds
         if not (low >= 0 and 0 < high <= 1):
             raise ValueError(
                 f"the pull alpha must stay in (0, 1], and goes from {low} to {high}; "
-                "write dppf(alpha=0.1), or local_sgd(...) for hard averaging (alpha = 1)"
+                "write pull=0.1, or pull=1.0 for hard averaging"
             )
         for name, strength in (("push", self.push), ("radius", self.radius or Constant(0.0))):
             low, high = strength.bounds
@@ -60,7 +62,7 @@ class Force:
 def move(x: Tensor, mean: Tensor, pull: float, push: Tensor, target: Tensor | None = None) -> None:
     """Compute ``x <- x + pull (x_C - x) + push (x - x_A)`` in place, for a bucket.
 
-    ``mean`` is x_A, and ``target`` x_C where that is another; ``push`` is ``lambda / r`` of each
+    ``mean`` is x_A, and ``target`` x_C if it differs from x_A; ``push`` is ``lambda / r`` of each
     worker.
     """
     if target is None:
@@ -71,5 +73,5 @@ def move(x: Tensor, mean: Tensor, pull: float, push: Tensor, target: Tensor | No
 
 
 def _factor(weight: Tensor, like: Tensor) -> Any:
-    """Return a number for one worker: for a tensor the host would wait."""
+    """Return a Python number for one worker: copying a tensor to the GPU would block the host."""
     return weight.to(like).unsqueeze(-1) if weight.dim() else weight.item()

@@ -1,7 +1,6 @@
-"""An optimizer for whole rounds, beside the one for steps.
+"""The outer optimizer, which steps once a round.
 
-The way that the workers went since the last round, ``x_before - x_A``, is taken for a gradient. Any
-torch optimizer makes a step of it.
+Its pseudo-gradient is ``x_before - x_A``, the workers' mean change since the last round.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ class Outer:
     Attributes:
         optimizer: Makes it from a list of tensors, for example ``partial(torch.optim.SGD, lr=0.7,
             momentum=0.9, nesterov=True)``.
-        follows_lr: Whether its "gradient" is divided by the learning rate of the step, and its own
+        follows_lr: Whether the pseudo-gradient is divided by the inner learning rate, and the outer
             rate multiplied by it, as in SlowMo.
     """
 
@@ -31,7 +30,7 @@ class Outer:
 
     def __post_init__(self) -> None:
         make: Any = self.optimizer
-        made = make([torch.zeros(1)]) if callable(make) else None  # now, not in the first round
+        made = make([torch.zeros(1)]) if callable(make) else None  # fail now, not in round 1
         if len(getattr(made, "param_groups", ())) != 1:
             raise TypeError(
                 f"the outer optimizer is {self.optimizer!r}; it must make an optimizer with one "

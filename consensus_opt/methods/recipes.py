@@ -1,4 +1,4 @@
-"""The named recipes: each returns a :class:`Method` with the parts that its paper describes."""
+"""The named recipes: each returns a :class:`Method` with the components of its paper."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from consensus_opt.methods.method import Method as Method  # older pickles look 
 from consensus_opt.methods.outer import Outer, OuterOptimizer
 from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.schedules import Annealed, CosineUp, LrPower, Schedule
-from consensus_opt.methods.schedules import schedule as _shaped
+from consensus_opt.methods.schedules import schedule as _schedule
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.topology.graphs import Topology, Undirected
 from consensus_opt.topology.lookup import topology as _resolve
@@ -39,7 +39,7 @@ __getattr__ = moved(__name__, POLICIES="consensus_opt.methods.method.POLICIES")
 
 
 class Options(TypedDict, total=False):
-    """What every recipe takes beside its own arguments: fields of :class:`Method`."""
+    """Options that recipes take in addition to their own arguments: fields of :class:`Method`."""
 
     state: str
     overlap: bool
@@ -53,7 +53,7 @@ def streaming(
     """The recommended recipe: keep the settings that you have for DDP.
 
     In every step the workers average one of ``period`` parts of the model, while they compute
-    gradients. The link is used evenly, and no value is late by more than a step.
+    gradients. The link is loaded evenly, and no value is stale by more than one step.
 
     Sources: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025 (parts in
     turn); Marek et al., "Small Batch Size Training for Language Models", 2025 (beta2).
@@ -65,7 +65,7 @@ def streaming(
         translate: Fit the settings of Adam and AdamW to a worker's batch. Other optimizers keep
             theirs.
         compress: What is sent: "fp16", "bf16", None for fp32, or "int8", which halves the bytes
-            again and keeps references.
+            again and keeps error-feedback state.
     """
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull)
     return Method(overlap=True, compress=compress, parts=parts, translate=translate)
@@ -158,7 +158,7 @@ def consensus_control(
         during: Part of training that is controlled, as fractions of ``total_steps``.
         max_exchanges: Most exchanges in a round.
         period: Steps between rounds.
-        accelerated: Weigh exchanges that are made together so that they mix best; by default
+        accelerated: Weigh the exchanges of a round so that together they mix best; by default
             wherever the topology is fixed and undirected.
         **options: As for :func:`local_sgd`.
     """
@@ -176,7 +176,7 @@ def dsgd_ac(
     start: int = 0,
     minimum: float = 0.0,
 ) -> Method:
-    """D-SGD whose mixing fades with the learning rate (adaptive consensus).
+    """D-SGD whose mixing decays with the learning rate (adaptive consensus).
 
     ``x <- (1 - g) x + g W x`` before each local step, with
     ``g = minimum + (1 - minimum) (lr / lr_reference)^power`` after step ``start``; 1 up to it.
@@ -187,8 +187,8 @@ def dsgd_ac(
     Args:
         topology: The graph, its name, or a networkx graph over the ranks.
         lr_reference: Learning rate at which workers mix fully: the peak.
-        power: How fast the mixing fades.
-        start: Step from which it fades.
+        power: How fast the mixing decays.
+        start: Step from which it decays.
         minimum: Smallest g.
     """
     force = Force(pull=LrPower(lr_reference, power, minimum, start))
@@ -217,17 +217,17 @@ def dppf(
     The model to evaluate is the mean x_A, ``with optimizer.averaged():``.
 
     By default the workers settle at ``radius`` times the drift, which is how far the steps between
-    two rounds move a worker from the mean. It is measured all the time, so that one number suits
-    networks, optimizers and learning rates that differ; in a training of less than a hundred rounds
-    workers stay closer. As training settles, alpha falls from 1 to ``pull`` and the radius rises
-    from 0: with ``total_steps`` by half a cosine, without it as the learning rate falls. With
-    neither, this is local SGD.
+    two rounds move a worker from the mean. It is measured in every round, so that one radius suits
+    different models, optimizers and learning rates; in a training of less than a hundred rounds
+    workers stay closer. Over training, alpha falls from 1 to ``pull`` and the radius rises from 0,
+    along half a cosine. **Pass ``total_steps``**: without it they follow the decay of the learning
+    rate, and at a constant rate there is no push.
 
     With ``lam``, both strengths are those of the paper. The radius then settles at ``lam / alpha``,
-    in units of the parameters, and has to be chosen for each network.
+    in units of the parameters, and has to be tuned for each model.
 
     Source: Dimlioglu & Choromanska, "Communication-Efficient Distributed Training for Collaborative
-    Flat Optima Recovery in Deep Learning", UAI 2026. The unit of the radius is decided here, and so
+    Flat Optima Recovery in Deep Learning", UAI 2026. The unit of the radius is our choice, and so
     is the shape of lambda: ``lambda_t = lam (1 - cos(pi t / T)) / 2``, constant where
     ``total_steps`` is not given.
 
@@ -235,12 +235,12 @@ def dppf(
         period: Steps between rounds (tau).
         radius: Final radius in units of the drift.
         pull: Final alpha, in (0, 1].
-        alpha: The same, by the paper's letter.
+        alpha: The paper's name for ``pull``.
         lam: Final push lambda, at least 0, in units of the parameters; in place of ``radius``.
-            ``Constant(0.5)`` of :mod:`consensus_opt.methods.schedules` does not rise to it.
+            ``Constant(0.5)`` of :mod:`consensus_opt.methods.schedules` has no ramp-up.
         average: What the workers are pulled to, x_C: the mean, ``Leader()``, ``FlatMean()`` or
             ``MovingCentre()``.
-        topology: Average over neighbours in this graph; the gossip average stands for x_A too.
+        topology: Average over neighbours in this graph; the gossip average also replaces x_A.
         exchanges: Exchanges in a round, where there is a topology.
         **options: ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
     """
@@ -255,12 +255,13 @@ def dppf(
         warnings.warn(f"dppf() ignores {pull=} beside {alpha=}; leave one out", stacklevel=2)
     if lam is not None and radius != _RADIUS:
         warnings.warn(f"dppf() ignores {radius=} beside {lam=}; leave one out", stacklevel=2)
-    pull = pull if alpha is None else alpha
+    pull, name = (pull, "pull") if alpha is None else (alpha, "alpha")
+    final_pull = _schedule(pull, name=name)
     if lam is not None:
-        force = Force(_shaped(pull), _shaped(lam, CosineUp))
+        force = Force(final_pull, _schedule(lam, CosineUp, "lam"))
     else:
-        force = Force(_shaped(pull), radius=_shaped(radius, Annealed))  # refuses a final pull of 0
-        force = replace(force, pull=_shaped(pull, partial(Annealed, start=1.0)))
+        force = Force(final_pull, radius=_schedule(radius, Annealed, "radius"))  # refuses pull=0
+        force = replace(force, pull=_schedule(pull, partial(Annealed, start=1.0)))
     return Method(Every(period), average, force, Fixed(exchanges), **options)
 
 
@@ -269,7 +270,7 @@ def lsgd(period: int = 4, pull: float | Schedule = 0.1, **options: Unpack[Option
 
     ``dppf(average=Leader())`` pushes them apart too.
     """
-    return Method(Every(period), Leader(), Force(_shaped(pull)), **options)
+    return Method(Every(period), Leader(), Force(_schedule(pull, name="pull")), **options)
 
 
 def easgd(
@@ -284,7 +285,7 @@ def easgd(
     the round. The paper has ``pull = rate / n``. ``dppf(average=MovingCentre())`` pushes them apart
     too. Source: see :class:`MovingCentre`.
     """
-    return Method(Every(period), MovingCentre(rate), Force(_shaped(pull)), **options)
+    return Method(Every(period), MovingCentre(rate), Force(_schedule(pull, name="pull")), **options)
 
 
 def mgrawa(period: int = 32, pull: float | Schedule = 0.5, **options: Unpack[Options]) -> Method:
@@ -292,7 +293,7 @@ def mgrawa(period: int = 32, pull: float | Schedule = 0.5, **options: Unpack[Opt
 
     ``dppf(average=FlatMean())`` pushes them apart too. Source: see :class:`FlatMean`.
     """
-    return Method(Every(period), FlatMean(), Force(_shaped(pull)), **options)
+    return Method(Every(period), FlatMean(), Force(_schedule(pull, name="pull")), **options)
 
 
 _NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
@@ -306,8 +307,8 @@ def diloco(
 ) -> Method:
     """DiLoCo: local steps, and once a round a step of an outer optimizer.
 
-    Its "gradient" is ``x_before - x_A``, the way that the workers went since the last round. It
-    sees each parameter as a vector. Memory: one more model, and the outer optimizer's state.
+    Its pseudo-gradient is ``x_before - x_A``, the workers' mean change since the last round. It
+    gets each parameter flattened. Memory: one more model, and the outer optimizer's state.
 
     Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models",
     2023 (AdamW inside; over a graph, each worker has an outer optimizer of its own).

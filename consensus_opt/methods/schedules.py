@@ -1,8 +1,7 @@
 """Scalars that change over training: the strengths of pull and push.
 
-A schedule is a pure function of the communication clock, the number of steps that training will
-take and the learning rate. Where that number is not known, a schedule over training is constant at
-its ``value``.
+A schedule is a pure function of the step count, the total number of steps and the learning
+rate. If the total is unknown, a schedule over training is constant at its ``value``.
 """
 
 from __future__ import annotations
@@ -58,32 +57,32 @@ class Linear:
         return low, high
 
     def at(self, step: int, total: int | None, lr: float = 0.0, peak: float = 0.0) -> float:
-        return self.start + (self.value - self.start) * self._part(step, total, lr, peak)
+        return self.start + (self.value - self.start) * self._progress(step, total, lr, peak)
 
-    def _part(self, step: int, total: int | None, lr: float, peak: float) -> float:
+    def _progress(self, step: int, total: int | None, lr: float, peak: float) -> float:
         return 1.0 if total is None else min(step / total, 1.0)
 
 
 class CosineUp(Linear):
     """The same with ``p = (1 - cos(pi t / T)) / 2``: slow at both ends."""
 
-    def _part(self, step: int, total: int | None, lr: float, peak: float) -> float:
-        return (1 - math.cos(math.pi * super()._part(step, total, lr, peak))) / 2
+    def _progress(self, step: int, total: int | None, lr: float, peak: float) -> float:
+        return (1 - math.cos(math.pi * super()._progress(step, total, lr, peak))) / 2
 
 
 class Annealed(CosineUp):
-    """From ``start`` to ``value`` as training settles: :class:`CosineUp` where its length is known.
+    """From ``start`` to ``value`` over training: :class:`CosineUp` if its length is known.
 
-    Elsewhere p is what the learning rate has lost, ``1 - lr / peak``: the same under a cosine
-    schedule. At a constant rate of a training without end it stays at ``start``.
+    Otherwise p follows the decay of the learning rate, ``1 - lr / peak``, which is the same under
+    a cosine schedule. With an unknown length and a constant rate it stays at ``start``.
     """
 
     follows_lr = True
 
-    def _part(self, step: int, total: int | None, lr: float, peak: float) -> float:
+    def _progress(self, step: int, total: int | None, lr: float, peak: float) -> float:
         if total is None:
             return 1 - lr / peak if peak > 0 else 0.0
-        return super()._part(step, total, lr, peak)
+        return super()._progress(step, total, lr, peak)
 
 
 @dataclass(frozen=True)
@@ -127,17 +126,15 @@ class LrPower:
         return self.minimum + (1 - self.minimum) * share
 
 
-def schedule(value: float | Schedule, make: Callable[[float], Schedule] = Constant) -> Schedule:
+def schedule(
+    value: float | Schedule, make: Callable[[float], Schedule] = Constant, name: str = "value"
+) -> Schedule:
     """Return a schedule that reaches ``value``; schedules pass through.
 
     Raises:
-        TypeError: If ``value`` is neither a number nor a schedule.
+        TypeError: If ``value`` is neither a number nor a schedule; the message calls it ``name``.
     """
     if isinstance(value, Schedule):
         return value
-    number = real(
-        value,
-        f"a schedule's value must be a number or a Schedule, and is {value!r}; "
-        "write 0.5 or consensus_opt.methods.schedules.Linear(0.5)",
-    )
-    return make(number)
+    message = f"{name} is {value!r}; it must be a number or a Schedule; write {name}=0.5"
+    return make(real(value, message))

@@ -1,7 +1,7 @@
 """When a round is due.
 
 A timing is a pure function: from the step at which the last round ended to the step of the next
-one. It sees nothing that could differ between ranks (contract C3): the learning rate is rank 0's.
+one. It gets no input that could differ between ranks (contract C3); the learning rate is rank 0's.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class Timing(Protocol):
     """When rounds happen.
 
     Attributes:
-        uses_lr: Whether ``next_round`` looks at the learning rate.
+        uses_lr: Whether ``next_round`` depends on the learning rate.
     """
 
     uses_lr: bool = False

@@ -1,4 +1,4 @@
-"""Who mixes with whom: graphs over the workers, their mixing matrices and spectra.
+"""Communication graphs over the workers, their mixing matrices and spectra.
 
 Only numpy and networkx are used here. :func:`topology` takes a name or a graph; ``graphs`` has the
 named topologies, ``custom`` those made from a user's graph or matrix.

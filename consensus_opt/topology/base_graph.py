@@ -1,9 +1,9 @@
 """Base-(k+1) graphs: the exact mean in a handful of exchanges, for any number of workers.
 
 A hypercube averages exactly, but only 2^m workers. The Base-(k+1) graph (Takezawa et al., "Beyond
-Exponential Graph", NeurIPS 2023, arXiv 2305.11420) does so for every n while nobody talks to more
-than k peers at once. It is written here as plain combinatorics on ranks, without a matrix in sight,
-so that each step can be read next to the paper; `graphs.BaseGraph` turns a phase into a matrix.
+Exponential Graph", NeurIPS 2023, arXiv 2305.11420) does so for every n with at most k peers a
+rank in each phase. It is written here as combinatorics on ranks, without matrices, so that each
+step can be compared with the paper; `graphs.BaseGraph` turns a phase into a matrix.
 
 A phase is a tuple of links (i, j, w): i and j weigh each other with w, and each rank keeps what is
 left of 1.
@@ -41,21 +41,21 @@ def _grouped_base_graph(n: int, q: int, k: int) -> tuple[Phase, ...]:
     groups = [range(start, start + q) for start in range(0, n, q)]
     within = [_simple_base_graph(group, k) for group in groups]
     across = [_hyper_hypercube(range(position, n, q), k) for position in range(q)]
-    return _side_by_side(within) + _side_by_side(across)
+    return _in_parallel(within) + _in_parallel(across)
 
 
 def _simple_base_graph(ranks: Sequence[int], k: int) -> tuple[Phase, ...]:
     """Averages `ranks` by writing their number in base k+1, one set of ranks V_l for each digit.
 
     Every V_l first averages itself. Then V_1, V_2, ... in turn give all later ranks the share of
-    the mean that these lack, and spread among themselves what they received, while the next set is
-    at work.
+    the mean that these lack, and spread among themselves what they received, while the next set
+    sends its share.
     """
     if _fewest_factors(len(ranks), k + 1) is not None:
         return _hyper_hypercube(ranks, k)
     digits = _split_by_digits(ranks, k)
     sets = [[rank for part in parts for rank in part] for parts in digits]
-    opening = _side_by_side([_hyper_hypercube(members, k) for members in sets])
+    opening = _in_parallel([_hyper_hypercube(members, k) for members in sets])
     schedule: list[list[Link]] = [[] for _ in range(1 + len(_hyper_hypercube(digits[0][0], k)))]
     for turn, parts in enumerate(digits[:-1]):
         later = [rank for members in sets[turn + 1 :] for rank in members]
@@ -105,7 +105,7 @@ def _hyper_hypercube(ranks: Sequence[int], k: int) -> tuple[Phase, ...]:
     return tuple(phases)
 
 
-def _side_by_side(schedules: Sequence[tuple[Phase, ...]]) -> tuple[Phase, ...]:
+def _in_parallel(schedules: Sequence[tuple[Phase, ...]]) -> tuple[Phase, ...]:
     """Runs schedules on disjoint ranks at the same time; the shorter ones idle at the end."""
     return tuple(
         tuple(chain.from_iterable(phases)) for phases in zip_longest(*schedules, fillvalue=())
@@ -114,12 +114,12 @@ def _side_by_side(schedules: Sequence[tuple[Phase, ...]]) -> tuple[Phase, ...]:
 
 @lru_cache(maxsize=1024)
 def _fewest_factors(n: int, largest: int) -> tuple[int, ...] | None:
-    """The shortest way to write n as a product of factors <= largest; None where there is none."""
+    """The shortest factorization of n into factors <= largest; None if there is none."""
     if n == 1:
         return ()
-    ways = [
+    factorizations = [
         (factor, *rest)
         for factor in range(min(n, largest), 1, -1)
         if n % factor == 0 and (rest := _fewest_factors(n // factor, largest)) is not None
     ]
-    return min(ways, key=len, default=None)
+    return min(factorizations, key=len, default=None)

@@ -1,7 +1,6 @@
 """Topologies made from a user's own graph or matrix.
 
-Everything is checked when it is made: a graph that falls apart, or a matrix under which workers
-never agree, would otherwise show only as a model that does not learn.
+Both are validated at construction: otherwise a mistake shows only as a model that does not learn.
 """
 
 from __future__ import annotations
@@ -35,8 +34,8 @@ class _FixedSize(Topology):
 class FromGraph(Undirected, _FixedSize):
     """A user's connected undirected graph, with Metropolis-Hastings weights.
 
-    Edge attributes are not read (``FromMatrix`` takes weights); self-loops and double edges change
-    nothing. No edge at all stands for a single worker.
+    Edge attributes are not read (``FromMatrix`` takes weights); self-loops and parallel edges are
+    ignored. An empty edge list means a single worker.
 
     Attributes:
         edges: Sorted pairs of ranks i < j.
@@ -57,8 +56,9 @@ class FromGraph(Undirected, _FixedSize):
         if missing := set(range(len(graph))) - set(graph):
             raise ValueError(
                 f"the graph has {len(graph)} nodes, but no node {min(missing)}; they must be "
-                "exactly the ranks 0..n-1; write "
-                "FromGraph(networkx.convert_node_labels_to_integers(graph))"
+                "exactly the ranks 0..n-1, as integers; if they are strings such as '0', write "
+                "networkx.relabel_nodes(graph, int) or read the file with nodetype=int; otherwise "
+                "write networkx.relabel_nodes(graph, ranks) with a dict from each node to its rank"
             )
         first, *others = (min(component) for component in nx.connected_components(graph))
         if others:
@@ -83,7 +83,7 @@ class FromMatrix(_FixedSize):
 
     Raises:
         ValueError: If W is not square and non-negative with rows and columns that sum to 1 within
-            1e-9, or never reaches consensus: disconnected, or a mere swap of parameters.
+            1e-9, or never reaches consensus: disconnected, or a permutation; or beyond 8,192 rows.
     """
 
     weights: tuple[tuple[float, ...], ...]
@@ -96,7 +96,7 @@ class FromMatrix(_FixedSize):
             i, j = (int(index) for index in np.argwhere(matrix < 0.0)[0])
             raise ValueError(
                 f"weight [{i}, {j}] of the matrix is {matrix[i, j]:g}; weights must be >= 0; write "
-                "0 and correct the diagonal, or let FromGraph(graph) choose the weights"
+                "FromGraph(graph), which chooses such weights for the edges of a graph"
             )
         if mixing.lambda_2 > 1 - 1e-9:
             raise ValueError(

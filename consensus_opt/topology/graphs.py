@@ -1,4 +1,4 @@
-"""What a topology is, and the graphs that have a name.
+"""The ``Topology`` base class, and the named graphs.
 
 A topology is a value that turns (number of workers, phase) into one doubly stochastic matrix, and
 ``repr`` writes it out in full, so that ranks can compare theirs.
@@ -17,20 +17,21 @@ import numpy as np
 
 from consensus_opt.errors import integer
 from consensus_opt.topology.base_graph import base_graph
-from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
+from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix, check_limit
 
 
 @dataclass(frozen=True)
 class Topology(ABC):
-    """Who exchanges with whom, for every number of workers that fits.
+    """A communication graph with weights, for every supported number of workers.
 
     Topologies compare by value, pickle, and ``repr`` writes them out in full. Subclasses are frozen
-    dataclasses, because matrices are cached by their fields.
+    dataclasses, because matrices are cached by their fields. The limit is 2^24 workers.
     """
 
     def validate(self, n: int) -> None:
-        """Raise ``ValueError`` (``TypeError``: no integer) where n does not fit; say what does."""
-        integer(n, "the number of workers")
+        """Raise ``ValueError`` (``TypeError``: no integer) if n workers are not supported."""
+        name = "the number of workers"
+        check_limit(integer(n, name), 2**24, name, "use fewer workers")
 
     def cycle(self, n: int) -> int:
         """Return the number of phases after which they repeat."""
@@ -52,7 +53,7 @@ class Topology(ABC):
 
 
 class _ByRows(Topology):
-    """A topology whose rule gives a rank its row without the whole matrix."""
+    """A topology that computes a rank's row without building the dense matrix."""
 
     def _weights(self, n: int, phase: int) -> Matrix:
         return np.array(self._matrix(n, phase).weights)
@@ -92,7 +93,7 @@ class Undirected(_ByRows):
 
 @dataclass(frozen=True)
 class Complete(Undirected):
-    """Everybody with everybody, weights 1/n: the exact mean in one exchange."""
+    """All pairs of ranks are connected, weights 1/n: the exact mean in one exchange."""
 
     def _graph(self, n: int) -> nx.Graph:
         return nx.complete_graph(n)
@@ -113,7 +114,7 @@ class Ring(Undirected):
 
 @dataclass(frozen=True)
 class Star(Undirected):
-    """Rank 0 with everybody, weights 1/n: lambda_2 = 1 - 1/n from three workers on."""
+    """Rank 0 is connected to all others, weights 1/n: lambda_2 = 1 - 1/n for n >= 3."""
 
     def _graph(self, n: int) -> nx.Graph:
         return nx.star_graph(n - 1)
@@ -121,10 +122,10 @@ class Star(Undirected):
 
 @dataclass(frozen=True)
 class Torus(Undirected):
-    """A grid with joined edges: up to four neighbours. A torus of one row is a ring.
+    """A grid that wraps around: up to four neighbours. A torus of one row is a ring.
 
     Args:
-        rows: Number of rows, which divides the number of workers; as square as can be if not given.
+        rows: Number of rows, which divides the number of workers; by default the most square grid.
     """
 
     rows: int | None = None
@@ -160,7 +161,7 @@ class StaticExponential(_ByRows):
 
 @dataclass(frozen=True)
 class OnePeerExponential(_ByRows):
-    """In phase k, half from oneself and half from rank i + 2^k (mod n): one message each, directed.
+    """In phase k, rank i averages with rank i + 2^k (mod n): one message a rank, directed.
 
     The cycle of ceil(log2 n) phases gives the exact mean if n is a power of two.
 
@@ -184,7 +185,8 @@ class BaseGraph(_ByRows):
     k: int = 1
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "k", integer(self.k, "k of a Base-(k+1) graph"))
+        k = integer(self.k, "k of a Base-(k+1) graph", "BaseGraph(1), which is named 'base2'")
+        object.__setattr__(self, "k", k)
 
     def cycle(self, n: int) -> int:
         self.validate(n)

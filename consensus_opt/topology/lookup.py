@@ -1,4 +1,4 @@
-"""The way from a name, as a command line or a configuration has it, to a topology."""
+"""Look up a topology by the name that a command line or a configuration gives."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def topology(spec: str | nx.Graph | Topology) -> Topology:
         raise TypeError(
             f"a topology cannot be made from {type(spec).__name__}; it takes a name, a networkx "
             "graph or a Topology; write FromMatrix(weights) for a matrix, FromGraph(edges) for "
-            "edges"
+            "edges (both in consensus_opt.topology)"
         )
     if spec in _NAMED:
         return _NAMED[spec]

@@ -1,7 +1,6 @@
-"""Mixing matrices: what one exchange does to the workers, and how fast it brings them together.
+"""Mixing matrices: the weights of one gossip exchange, and its spectral gap.
 
-What a rank sends and what it waits for are both read off one matrix, so that two ranks cannot
-disagree on whether a message is on its way.
+A rank's sends and receives are derived from one matrix, so every send has a matching receive.
 """
 
 from __future__ import annotations
@@ -20,12 +19,19 @@ Line = Callable[[int], Matrix]
 _SUM_TOLERANCE = 1e-9
 
 
+def check_limit(size: int, limit: int, name: str, advice: str) -> None:
+    """Raise ``ValueError`` for a size that would exhaust memory or take hours."""
+    if size > limit:
+        raise ValueError(f"{name} is {size:,}; the limit is {limit:,}; {advice}")
+
+
 @dataclass(frozen=True, eq=False)
 class MixingMatrix:
     """One exchange: x_m <- sum_j W[m, j] x_j. Row m weighs what worker m keeps and receives.
 
     Attributes:
-        weights: W, (n, n) float64, read-only. Rows and columns sum to 1, so the mean is kept.
+        weights: W, (n, n) float64, read-only. Rows and columns sum to 1, so the mean is kept. The
+            named topologies build it on first access, for at most 32,768 workers (8 GiB).
 
     Raises:
         ValueError: If a row or column of W does not sum to 1, as where W is not square.
@@ -42,7 +48,7 @@ class MixingMatrix:
                 raise ValueError(
                     f"{line} {worst} of the mixing matrix sums to {sums[worst]:.12g}; rows and "
                     f"columns must sum to 1 within {_SUM_TOLERANCE:g} or the mean drifts; put the "
-                    "difference on the diagonal, or let FromGraph(graph) choose the weights"
+                    "difference on the diagonal if W is symmetric, or use FromGraph(graph)"
                 )
         weights.setflags(write=False)
         object.__setattr__(self, "weights", weights)
@@ -61,7 +67,10 @@ class MixingMatrix:
     def __getattr__(self, name: str) -> Matrix:
         if name != "weights" or "_n" not in vars(self):
             raise AttributeError(f"'MixingMatrix' object has no attribute {name!r}")
-        dense = MixingMatrix(np.stack([self._row(rank) for rank in range(self.n)]))
+        advice = "receives(rank) and sends(rank) need only one row, and so does plain gossip_sgd()"
+        check_limit(self.n, 32_768, "the number of workers of a dense mixing matrix", advice)
+        rows = map(self._row, range(self.n))
+        dense = MixingMatrix(np.fromiter(rows, np.dtype((np.float64, (self.n,))), count=self.n))
         vars(self).update(weights=dense.weights, _row=dense._row, _column=dense._column)
         return dense.weights
 
@@ -81,11 +90,11 @@ class MixingMatrix:
 
     @property
     def messages(self) -> int:
-        """Messages that one exchange sends in all: the non-zeros off the diagonal."""
+        """Total number of messages in one exchange: the non-zeros off the diagonal."""
         return int(np.count_nonzero(self.weights) - np.count_nonzero(self.weights.diagonal()))
 
     def self_weight(self, rank: int) -> float:
-        """Return W[rank, rank]: what ``rank`` keeps of its own."""
+        """Return W[rank, rank]: the weight of the rank's own parameters."""
         return float(self._row(rank)[rank])
 
     def receives(self, rank: int) -> tuple[tuple[int, float], ...]:
@@ -99,5 +108,11 @@ class MixingMatrix:
 
     @property
     def lambda_2(self) -> float:
-        """Second largest modulus of an eigenvalue, 0 for n = 1; the spectral gap is 1 minus it."""
-        return min(float(np.abs(np.linalg.eigvals(self.weights - 1.0 / self.n)).max()), 1.0)
+        """Second largest modulus of an eigenvalue (1 - spectral gap); O(n^3), for n <= 8,192."""
+        self._check_spectrum("read lambda_2 of a smaller graph, or pass a named topology")
+        centred = self.weights - 1.0 / self.n
+        solver = np.linalg.eigvalsh if np.array_equal(centred, centred.T) else np.linalg.eigvals
+        return min(float(np.abs(solver(centred)).max()), 1.0)
+
+    def _check_spectrum(self, advice: str) -> None:
+        check_limit(self.n, 8_192, "the number of workers for eigenvalues", advice)

@@ -1,4 +1,4 @@
-"""More consensus from the same number of exchanges: polynomials of the mixing matrix.
+"""Accelerated gossip: faster mixing from the same number of exchanges, by polynomials of W.
 
 ``q`` exchanges with one matrix W multiply the graph mode of eigenvalue l by ``l^q``. Any
 polynomial P of degree q with ``P(1) = 1`` keeps the mean just as well and costs the same messages.
@@ -9,10 +9,10 @@ With its roots r_j it is a product of exchanges with the matrices
 each over the edges of W and with rows and columns that sum to 1: plain gossip, with other weights.
 
 Which P? Chebyshev's is best for the worst mode, and poor on the others until q is large (on a ring
-of 32 it loses to plain gossip below 10 exchanges). Training feeds every mode alike, round after
-round: in the long run a mode holds ``P(l)^2 / (1 - P(l)^2)`` of the energy that a round adds to it,
-and the sum over the modes is the squared consensus distance. The polynomial here makes that sum
-small, for the spectrum at hand; it is never worse than plain or Chebyshev gossip in that sense, and
+of 32 it loses to plain gossip below 10 exchanges). Noise excites all modes equally in every
+round: in steady state a mode holds ``P(l)^2 / (1 - P(l)^2)`` of the energy that a round adds to it,
+and the sum over the modes is the squared consensus distance. The polynomial here minimizes that sum
+for the given spectrum; it is never worse than plain or Chebyshev gossip in that sense, and
 exact once q reaches the number of distinct eigenvalues. (The choice of P is ours; that of Chebyshev
 is classical.)
 """
@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 from numpy.polynomial import chebyshev
 
-from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
+from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix, check_limit
 
 Vector = npt.NDArray[np.float64]
 
@@ -34,10 +34,12 @@ _SWEEPS = 60
 
 @lru_cache(maxsize=64)
 def polynomial_exchanges(mixing: MixingMatrix, exchanges: int) -> tuple[MixingMatrix, ...]:
-    """Return the matrices of so many exchanges, for a connected and symmetric W.
+    """Return the matrices of the exchanges: at most 4,096, over at most 8,192 workers.
 
-    The modes of others are not orthogonal.
+    W must be connected and symmetric: otherwise its eigenvectors are not orthogonal.
     """
+    mixing._check_spectrum("set accelerated=False")
+    check_limit(exchanges, 4_096, "the number of accelerated exchanges", "set exchanges=4")
     weights, identity = mixing.weights, np.eye(mixing.n)
     others = np.linalg.eigvalsh(weights)[:-1].astype(np.float64)
     roots = polynomial_roots(others, exchanges) if len(others) else np.zeros(exchanges)
@@ -47,7 +49,7 @@ def polynomial_exchanges(mixing: MixingMatrix, exchanges: int) -> tuple[MixingMa
 
 @lru_cache(maxsize=64)
 def polynomial(mixing: MixingMatrix, exchanges: int) -> Matrix:
-    """Return P(W): what these exchanges, or none, do together."""
+    """Return P(W): the product of the exchanges' matrices, or I for no exchange."""
     matrices = polynomial_exchanges(mixing, exchanges) if exchanges else ()
     return reduce(np.matmul, (each.weights for each in reversed(matrices)), np.eye(mixing.n))
 
@@ -55,9 +57,9 @@ def polynomial(mixing: MixingMatrix, exchanges: int) -> Matrix:
 def polynomial_roots(modes: Vector, degree: int) -> Vector:
     """Return the roots of the polynomial with the smallest stationary distance.
 
-    From Chebyshev's on, each sweep minimizes ``sum_i w_i P(l_i)^2`` under ``P(1) = 1``, with
-    weights that end as ``1 / (1 - P(l_i)^2)^2``: there the stationary distance has no slope left. A
-    quarter of the way to them (in the logarithm) is taken at a time; the whole of it overshoots.
+    Starting from Chebyshev's, each sweep minimizes ``sum_i w_i P(l_i)^2`` under ``P(1) = 1``.
+    The weights converge to ``1 / (1 - P(l_i)^2)^2``, where the gradient of the stationary distance
+    vanishes. Their update is damped to a quarter, in log space, because a full one overshoots.
     """
     distinct = modes[np.r_[True, np.diff(modes) > 1e-9]]
     if degree >= len(distinct):
@@ -80,7 +82,7 @@ def polynomial_roots(modes: Vector, degree: int) -> Vector:
 
 
 def _in_stable_order(roots: Vector) -> Vector:
-    """Order the roots so that rounding errors of an exchange do not grow in those after it.
+    """Order the roots so that rounding errors of an exchange are not amplified by later ones.
 
     The exchange of a root near 1 magnifies other modes a hundredfold. It comes first, when it
     magnifies differences between workers and no rounding errors yet; after it Leja's order (each

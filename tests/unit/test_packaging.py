@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 MODULES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.py")}
@@ -48,6 +49,13 @@ def test_wheel_and_sdist_hold_each_module_once(built: Path) -> None:
     for names in in_wheel, in_sdist:
         assert sorted(name for name in names if name.endswith(".py")) == sorted(MODULES)
         assert "consensus_opt/py.typed" in names
+
+
+def test_pip_takes_the_wheel_for_newer_than_every_release(built: Path) -> None:
+    (wheel,) = built.glob("*.whl")
+    archives = (ROOT / "tests" / "released").glob("*.tar.xz")
+    newest = max(Version(archive.name.removesuffix(".tar.xz")) for archive in archives)
+    assert Version(wheel.name.split("-")[1]) > newest
 
 
 def test_hosted_jobs_call_what_everybody_calls() -> None:

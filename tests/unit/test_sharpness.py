@@ -147,7 +147,7 @@ def test_equal_workers_and_what_cannot_be_measured_are_refused() -> None:
     with pytest.raises(ValueError, match=r"has no gradient.*sharpness\.low_pass"):
         sharpness.epsilon_sharpness(optimizer, lambda: loss() * 0)
     for wrong in ({"kappa": 0.5}, {"rise": -1.0}):
-        with pytest.raises(ValueError, match=r"above 0; write kappa=2\.0"):
+        with pytest.raises(ValueError, match=f"above 0; write {next(iter(wrong))}="):
             sharpness.inverse_mean_valley(optimizer, loss, **wrong)
 
 

@@ -45,7 +45,7 @@ def test_each_launcher_starts_it(launcher: str, arguments: str, backend: str) ->
     shown = launchers.run(launcher, 2, "consensus_opt", line, 200).checked().output
     assert shown.count(f"All 2 ranks met, over {backend}.") == 1
     assert "ranks [0, 1]" in shown
-    assert "Between machines" not in shown
+    assert "Between nodes" not in shown
 
 
 @pytest.mark.usefixtures("as_root")
@@ -57,7 +57,7 @@ def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
         runs = by_hand(lines, 4, MASTER_ADDR="10.0.0.1", GLOO_SOCKET_IFNAME="eth0")
     shown = "".join(run.checked().output for run in runs)
     assert re.findall(r"ranks (\[.*\])", shown) == ["[0, 1]", "[2, 3]"]
-    (measured,) = re.findall(r"Between machines: (.*) each way", shown)
+    (measured,) = re.findall(r"Between nodes: (.*) each way", shown)
     assert 0.5 < units.bandwidth(measured) / rate < 1.05
 
 

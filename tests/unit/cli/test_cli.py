@@ -147,7 +147,7 @@ def test_plan_begins_with_what_gradients_cost_and_ends_with_sources(
         (f"{PLAN} --latency 50uz", ["'50uz'", "must be", "write 50us"]),
         (f"{PLAN} --params many", ["'many'", "must be", "write 25.6M"]),
         (f"{PLAN} --step-time 0", ["'0'", "must be", "or 0.25"]),
-        (f"{PLAN} --workers 1", ["--workers", "x>=2", "Write"]),
+        (f"{PLAN} --workers 1", ["--workers", "2<=x", "Write"]),
         ("fly", ["'fly'", "Write consensus-opt --help"]),
         ("", ["Missing command", "Write consensus-opt --help"]),
     ],
@@ -185,7 +185,7 @@ def test_doctor_names_what_does_not_load_and_what_is_missing(
         "numpy": ("import no_such_engine", "1", "pip install numpy"),
         "no-such-package": ("", "1", "pip install none"),
     }
-    monkeypatch.setattr(doctor, "ENGINES", engines)
+    monkeypatch.setattr(doctor, "BACKENDS", engines)
     assert main(["doctor"]) == 1
     good, bad, none = (line.split(maxsplit=2) for line in capsys.readouterr().out.splitlines())
     assert good[:2] == ["torch", "works"]
@@ -230,7 +230,7 @@ def test_doctor_warns_of_a_lock_that_a_killed_compiler_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
-    monkeypatch.setattr(doctor, "ENGINES", {})
+    monkeypatch.setattr(doctor, "BACKENDS", {})
     lock = tmp_path / "some_op" / "lock"
     lock.parent.mkdir()
     lock.touch()

@@ -14,16 +14,16 @@ from benchmarks.race import report
 from benchmarks.race.contenders import DDP, FP16, OURS
 from benchmarks.race.losses import SHORTER, by_seed, steps_needed
 from consensus_opt import streaming
-from consensus_opt.cli import estimates, main
+from consensus_opt.cli import estimates, main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.estimates import Cluster, ways
+from consensus_opt.cli.estimates import Cluster, estimate
 
 PARAMS = 10**8
 
 
-def cluster(link: float, machines: int = 2, gpus: int = 8, engine: str = "torch") -> Cluster:
-    """Between two of its machines, an all-reduce of fp32 gradients takes `link` seconds."""
-    return Cluster(machines, gpus, 4 * PARAMS / link, 0.0, engine)
+def cluster(link: float, nodes: int = 2, gpus: int = 8, engine: str = "torch") -> Cluster:
+    """Between two of its nodes, an all-reduce of fp32 gradients takes `link` seconds."""
+    return Cluster(nodes, gpus, 4 * PARAMS / link, 0.0, engine)
 
 
 def code(text: str) -> str:
@@ -33,7 +33,7 @@ def code(text: str) -> str:
 @pytest.mark.parametrize(
     ("where", "verdict"),
     [
-        (cluster(4, machines=1), "Stay with DDP: all ranks are on one machine"),
+        (cluster(4, nodes=1), "Stay with DDP: all ranks are on one node"),
         (cluster(0.25), "Stay with DDP: nothing"),
         (cluster(0.8), "Stay with DDP, and send gradients in fp16"),
         (cluster(4), "Use streaming():"),
@@ -41,7 +41,7 @@ def code(text: str) -> str:
         (cluster(4, engine="horovod"), "Stay with DDP, and send gradients in fp16"),
     ],
 )
-def test_the_simplest_fast_way_is_recommended(where: Cluster, verdict: str) -> None:
+def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -> None:
     assert verdict in advise(where, PARAMS, 1.0)
 
 
@@ -82,7 +82,7 @@ def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]
 def test_estimated_steps_take_as_long_as_the_kept_ones(link: float) -> None:
     runs = store.read(report.KEPT)
     kept = [report.step_time(runs, "language_model", name, link) for name in (DDP, FP16, OURS)]
-    estimated = [way.seconds for way in ways(cluster(link), PARAMS, 1.0)[:3]]
+    estimated = [option.seconds for option in estimate(cluster(link), PARAMS, 1.0)[:3]]
     assert estimated == pytest.approx(kept, rel=0.1)
 
 
@@ -95,3 +95,23 @@ def test_the_price_in_steps_is_that_of_the_worst_kept_task() -> None:
     )
     growth = SHORTER ** ((two - eight) / (short - two))
     assert [*estimates.STEPS.values()] == pytest.approx([worst, worst * growth], abs=0.01)
+
+
+@pytest.mark.parametrize("given", ["--machines 1000000", "-n 16385", "--machines 2 --gpus 1025"])
+def test_a_cluster_beyond_the_limit_is_refused(
+    given: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(f"plan --params 1B --bandwidth 1Gbit --step-time 1s {given}".split()) == 2
+    assert re.search(r"not in the range \d<=x<=(16384|1024)", capsys.readouterr().err)
+
+
+def test_steps_beyond_the_measured_workers_are_called_a_guess() -> None:
+    assert "guess" not in advise(cluster(4, nodes=8), PARAMS, 1.0)
+    assert "guess" in advise(cluster(4, nodes=9), PARAMS, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"), [(999, "999 s"), (999.9, "16.7 min"), (5400, "1.5 h"), (2.24e6, "622.2 h")]
+)
+def test_long_times_are_in_minutes_and_hours(seconds: float, text: str) -> None:
+    assert units.scaled(seconds, "s") == text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import networkx as nx
 import numpy as np
@@ -13,6 +14,7 @@ from torch import nn
 from benchmarks.control.reference_target import OfReference
 from consensus_opt import (
     ConsensusOptimizer,
+    Force,
     GradientNorm,
     Method,
     MixingMatrix,
@@ -81,20 +83,20 @@ METHODS: dict[str, Case] = {
     "pull zero": (
         lambda: dppf(pull=0.0),
         ValueError,
-        "from 0.0 to 0.0 | (0, 1] | dppf(alpha=",
+        "from 0.0 to 0.0 | (0, 1] | pull=0.1",
     ),
-    "alpha above one": (lambda: dppf(pull=1.5), ValueError, "1.5 | (0, 1] | dppf(alpha=0.1)"),
-    "alpha negative": (lambda: dppf(pull=-0.1), ValueError, "-0.1 | (0, 1] | dppf(alpha=0.1)"),
-    "alpha nan": (lambda: dppf(pull=math.nan), ValueError, "nan | (0, 1] | dppf(alpha=0.1)"),
+    "alpha above one": (lambda: dppf(pull=1.5), ValueError, "1.5 | (0, 1] | pull=0.1"),
+    "alpha negative": (lambda: dppf(pull=-0.1), ValueError, "-0.1 | (0, 1] | pull=0.1"),
+    "alpha nan": (lambda: dppf(pull=math.nan), ValueError, "nan | (0, 1] | pull=0.1"),
     "alpha grows above one": (
         lambda: dppf(pull=Linear(2.0, 0.5)),
         ValueError,
-        "from 0.5 to 2.0 | (0, 1] | dppf(",
+        "from 0.5 to 2.0 | (0, 1] | pull=0.1",
     ),
     "pull a word": (
         lambda: dppf(pull="a"),
         TypeError,
-        "is 'a' | a number or a Schedule | write 0.5",
+        "pull is 'a' | a number or a Schedule | write pull=0.5",
     ),
     "lambda negative": (lambda: dppf(lam=-1), ValueError, "-1.0 | at least 0 | dppf(lam=0.5)"),
     "lambda infinite": (lambda: dppf(lam=math.inf), ValueError, "inf | finite | dppf(lam=0.5)"),
@@ -191,7 +193,7 @@ TOPOLOGIES: dict[str, Case] = {
     "graph of words": (
         lambda: gossip_sgd(nx.Graph([("a", "b")])),
         ValueError,
-        "no node 0 | ranks 0..n-1 | convert_node_labels_to_integers",
+        "no node 0 | ranks 0..n-1 | relabel_nodes",
     ),
     "row that does not sum to one": (
         lambda: FromMatrix([[0.5, 0.4], [0.5, 0.6]]),
@@ -210,3 +212,13 @@ CASES = {**METHODS, **CONTROLS, **TOPOLOGIES}
 @pytest.mark.parametrize("case", CASES)
 def test_a_wrong_argument_fails_at_once_and_says_what_to_write(case: str) -> None:
     assert_says(CASES[case])
+
+
+@pytest.mark.parametrize(
+    ("make", "name"),
+    [*((dppf, name) for name in ("radius", "pull", "alpha", "lam")), (Force, "push")],
+)
+def test_a_strength_that_is_no_number_is_named(make: Callable[..., object], name: str) -> None:
+    with pytest.raises(TypeError, match=f"^{name} is 'wide'; .*; write {name}=0.5$"):
+        make(**{name: "wide"})
+    make(**{name: 0.5})

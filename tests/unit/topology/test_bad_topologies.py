@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import networkx as nx
@@ -91,7 +92,7 @@ def test_configuration_of_the_wrong_kind_fails_at_construction() -> None:
         ),
         (nx.empty_graph(2), r"falls into 2 components; it must be connected.* as \(0, 1\)"),
         (nx.DiGraph([(0, 1)]), r"directed graph; it must be undirected.*; write .*to_undirected"),
-        (nx.Graph([(1, 2)]), r"2 nodes, but no node 0; .* exactly .* 0\.\.n-1; write .*convert"),
+        (nx.Graph([(1, 2)]), r"2 nodes, but no node 0; .* exactly .* 0\.\.n-1, .* write .*relabel"),
         (nx.Graph([("a", "b")]), r"2 nodes, but no node 0; they must be exactly the ranks"),
     ],
     ids=str,
@@ -109,7 +110,7 @@ def test_a_graph_that_cannot_work_is_refused(graph: nx.Graph, message: str) -> N
             np.eye(3),
             r"never agree .*lambda_2 = 1.*; it must connect them all.*; write \(W \+",
         ),
-        ([[1.5, -0.5], [-0.5, 1.5]], r"weight \[0, 1\] .* is -0\.5; weights must be >= 0; write 0"),
+        ([[1.5, -0.5], [-0.5, 1.5]], r"weight \[0, 1\] .* is -0\.5; weights must be >= 0; write F"),
         (
             np.roll(np.eye(3), 1, axis=1),
             r"never agree .*; .* some must keep a part of their own; write \(W \+ I\)/2",
@@ -137,3 +138,14 @@ def test_a_connected_graph_mixes_and_a_disconnected_one_is_refused(n: int, seed:
     else:
         with pytest.raises(ValueError, match="components"):
             FromGraph(graph)
+
+
+def test_the_advice_for_nodes_that_are_strings_keeps_the_links() -> None:
+    lines = ["0 2", "2 1", "1 3", "3 0"]
+    graph = nx.parse_edgelist(lines)
+    with pytest.raises(ValueError, match="nodetype=int") as raised:
+        FromGraph(graph)
+    names = {"networkx": nx, "graph": graph, "ranks": {str(m): m for m in range(4)}}
+    calls = re.findall(r"networkx\.\w+\(.*?\)", str(raised.value))
+    followed = [*(eval(call, names) for call in calls), nx.parse_edgelist(lines, nodetype=int)]
+    assert [FromGraph(each).edges for each in followed] == [((0, 2), (0, 3), (1, 2), (1, 3))] * 3
