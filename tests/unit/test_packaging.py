@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import shutil
 import subprocess
@@ -87,3 +88,30 @@ def test_the_wheel_runs_without_this_checkout(built: Path, tmp_path: Path) -> No
     place, version = output.splitlines()
     assert Path(place).is_relative_to(tmp_path)
     assert f"{version.replace('consensus-opt ', 'consensus_opt-')}-py3-none-any.whl" == wheel.name
+
+
+def test_R079_the_wheel_is_pure_python_and_holds_the_integrations(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    for name in ("consensus_opt", "integrations"):
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    build = "import setuptools.build_meta as b; print(b.build_wheel('..'))"
+    run = subprocess.run(
+        [sys.executable, "-c", build], cwd=source, capture_output=True, text=True, timeout=120
+    )
+    assert run.returncode == 0, run.stderr
+    (wheel,) = tmp_path.glob("*.whl")
+    assert wheel.name.endswith("-py3-none-any.whl")
+    files = zipfile.ZipFile(wheel).namelist()
+    assert "consensus_opt/backends/torch_distributed.py" in files
+    assert not [name for name in files if name.endswith((".so", ".pyd", ".cu", ".cpp"))]
+
+
+def test_R078_of_mpi_only_two_sided_and_collective_calls_are_used() -> None:
+    one_sided = {"Win", "Put", "Get", "Accumulate", "Rput", "Rget", "Lock", "Fence"}
+    for path in (ROOT / "integrations").glob("mpi*.py"):
+        names = {
+            n.attr for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.Attribute)
+        }
+        assert not names & one_sided, path.name

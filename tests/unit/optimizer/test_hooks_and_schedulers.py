@@ -9,12 +9,19 @@ from typing import Any
 
 import pytest
 import torch
-from torch.optim import SGD, Optimizer
+from torch import nn
+from torch.amp import GradScaler
+from torch.optim import SGD, Optimizer, lr_scheduler
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from consensus_opt import ConsensusOptimizer, dppf, gossip_sgd, local_sgd
-from tests.support.problems import mlp, random_rows, same, stacked, train
+from consensus_opt import (
+    ConsensusOptimizer,
+    dppf,
+    gossip_sgd,
+    local_sgd,
+)
+from tests.support.problems import loss_of, mlp, random_rows, same, stacked, train
 
 Scheduler = Callable[[Optimizer], Any]
 SCHEDULERS: dict[str, Scheduler] = {
@@ -209,3 +216,45 @@ def test_R118_a_compiled_step_gives_the_same_bits_with_few_compilations() -> Non
         results.append(parameter.detach())
     assert same(*results)
     assert len(compilations) <= 4
+
+
+def rates_with_overflow(wrap: bool) -> list[float]:
+    """Learning rates of a scheduler that is stepped each time, the first step overflows."""
+    model = mlp()
+    optimizer: Optimizer = SGD(model.parameters(), lr=0.1)
+    if wrap:
+        optimizer = ConsensusOptimizer(optimizer, local_sgd(2))
+    scheduler = lr_scheduler.CosineAnnealingLR(optimizer, T_max=5)
+    scaler, rates = GradScaler("cpu"), []
+    for step in range(4):
+        optimizer.zero_grad()
+        loss = loss_of(model, 0, step)
+        scaler.scale(loss * torch.inf if step == 0 else loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        scheduler.step()
+        rates.append(optimizer.param_groups[0]["lr"])
+    return rates
+
+
+def test_R008_after_an_overflow_the_learning_rates_are_those_of_the_bare_optimizer() -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns of the bare optimizer, which was not stepped
+        bare = rates_with_overflow(wrap=False)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert rates_with_overflow(wrap=True) == bare
+
+
+def test_R110_a_scheduler_on_the_wrapper_reaches_an_inner_optimizer_stepped_by_an_engine() -> None:
+    parameter = nn.Parameter(torch.zeros(1))
+    inner = SGD([parameter], lr=1.0)
+    wrapped = ConsensusOptimizer(inner, local_sgd(1))
+    scheduler = lr_scheduler.StepLR(wrapped, step_size=1, gamma=0.1)
+    parameter.grad = torch.ones(1)
+    inner.step()
+    with pytest.warns(UserWarning, match=r"lr_scheduler.step\(\)` before `optimizer.step"):
+        scheduler.step()  # rightly: the wrapper's step, which makes the rounds, was not called
+    inner.step()
+    torch.testing.assert_close(parameter.detach(), torch.tensor([-1.1]))
+    assert wrapped.clock == 0

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.optim import SGD
 
 from benchmarks.common import models
 from benchmarks.common.data import load
@@ -194,3 +195,18 @@ def test_what_cannot_be_quasi_global_is_refused() -> None:
             ConsensusOptimizer(inner, method, transport=StackedTransport(N))
     with pytest.raises(ValueError, match=r"must be one of .*quasi_global.*; write"):
         gossip_sgd("ring", state="global")
+
+
+def test_momentum_survives_a_warm_restart() -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 1))
+    sgd = partial(SGD, lr=0.05, momentum=0.9)
+    method = local_sgd(16, state="quasi_global")
+    simulation = Simulation(model, 2, method, sgd, nn.functional.mse_loss)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(simulation.optimizer, 320)
+    losses = []
+    for _ in range(340):
+        x = torch.randn(2, 16, 8)
+        losses.append(simulation.step(x, x.sum(-1, keepdim=True).sin()).mean().item())
+        schedule.step()
+    assert sum(losses[320:]) < 2 * sum(losses[300:320])

@@ -1,10 +1,6 @@
-"""Real ranks: how training starts, what averaging leaves behind, what is sent."""
+"""Rounds on real ranks: their result, their bytes, subgroups and several optimizers."""
 
 from __future__ import annotations
-
-import copy
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
@@ -15,7 +11,6 @@ from torch.optim import SGD
 from consensus_opt import (
     ConsensusOptimizer,
     Method,
-    checkpoint,
     dppf,
     gossip_sgd,
     local_sgd,
@@ -23,109 +18,8 @@ from consensus_opt import (
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.topology import topology
 from tests.support.harness import run_ranks
+from tests.support.net_with_buffers import wrap
 from tests.support.problems import batch, flat, mlp, random_rows, same, train
-
-State = dict[str, Tensor]
-
-
-class Net(nn.Module):
-    """BatchNorm, a frozen weight, and buffers of integers and truth values."""
-
-    def __init__(self, rank: int) -> None:
-        super().__init__()
-        torch.manual_seed(rank)
-        self.layers = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-        self.frozen = nn.Parameter(torch.full((2,), float(rank)), requires_grad=False)
-        self.register_buffer("count", torch.tensor([rank, 2**40 + rank]))
-        self.register_buffer("mask", torch.tensor([rank % 2 == 0, rank % 2 == 1]))
-        self.register_buffer("nothing", torch.zeros(0))
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.layers(x)
-
-
-def snapshot(model: nn.Module) -> State:
-    return copy.deepcopy(dict(model.state_dict()))
-
-
-def wrap(model: nn.Module, method: Method, **options: Any) -> ConsensusOptimizer:
-    inner = SGD(model.parameters(), lr=0.1, momentum=0.9)
-    return ConsensusOptimizer(inner, method, model=model, timeout=60, **options)
-
-
-def start(rank: int, share: bool) -> tuple[State, State]:
-    model = Net(rank)
-    own = snapshot(model)
-    wrap(model, gossip_sgd("ring"), broadcast=share)
-    return own, snapshot(model)
-
-
-@pytest.mark.parametrize("share", [True, False])
-def test_R066_training_starts_from_rank_0_or_from_each_ranks_own(share: bool) -> None:
-    outcomes = run_ranks(4, start, share)
-    for own, now in outcomes:
-        assert same(now, outcomes[0][0] if share else own)
-
-
-def refused_inside(model: nn.Module, optimizer: ConsensusOptimizer) -> list[Callable[[], Any]]:
-    """What would be undone at the end of ``averaged()``, or would keep the mean as one's own."""
-    return [
-        optimizer.step,
-        optimizer.synchronize,
-        lambda: optimizer.load_state_dict(optimizer.state_dict()),
-        lambda: checkpoint.save("nowhere", model, optimizer),
-        lambda: checkpoint.load("nowhere", model, optimizer),
-    ]
-
-
-def evaluate_mean(rank: int) -> dict[str, Any]:
-    model = Net(rank)
-    optimizer = wrap(model, gossip_sgd("one_peer_exponential"), broadcast=False)
-    train(model, optimizer, range(3), rank)
-    seen: dict[str, Any] = {"before": snapshot(model)}
-    with optimizer.averaged():
-        seen["inside"] = snapshot(model)
-        model(batch(rank, 99)[0])  # BatchNorm counts and moves its statistics
-    seen["after"] = snapshot(model)
-    with pytest.raises(ZeroDivisionError), optimizer.averaged():
-        _ = 1 / 0
-    seen["after an error"] = snapshot(model)
-    with optimizer.averaged():
-        with optimizer.averaged():
-            seen["nested"] = snapshot(model)
-        for call in refused_inside(model, optimizer):
-            with pytest.raises(RuntimeError, match=r"\(\) was called inside 'with optimizer.av"):
-                call()
-    seen["clock"] = optimizer.clock
-    seen["distance"] = optimizer.consensus_distance()
-    optimizer.synchronize()
-    seen["synchronized"] = snapshot(model)
-    return seen
-
-
-def test_R067_R140_the_mean_model_is_put_in_place_and_every_bit_is_restored() -> None:
-    outcomes = run_ranks(4, evaluate_mean)
-    names = [name for name, value in outcomes[0]["before"].items() if value.is_floating_point()]
-    means = {n: torch.stack([o["before"][n] for o in outcomes]).mean(0) for n in names}
-    for outcome in outcomes:
-        for key in ("inside", "nested", "synchronized"):
-            for name in names:
-                torch.testing.assert_close(outcome[key][name], means[name])
-                assert same(outcome[key][name], outcomes[0][key][name])
-            for name in set(outcome["before"]) - set(names):
-                assert same(outcome[key][name], outcome["before"][name])
-        assert same(outcome["after"], outcome["before"])
-        assert same(outcome["after an error"], outcome["before"])
-        assert outcome["clock"] == 3
-
-
-def test_the_consensus_distance_is_exact_and_the_same_on_all_ranks() -> None:
-    outcomes = run_ranks(4, evaluate_mean)
-    trained = [n for n in outcomes[0]["before"] if n.endswith(("weight", "bias", "frozen"))]
-    rows = torch.stack([torch.cat([o["before"][n].flatten() for n in trained]) for o in outcomes])
-    expected = (rows - rows.mean(0)).double().square().sum(1).mean().sqrt()
-    assert len({outcome["distance"] for outcome in outcomes}) == 1
-    assert outcomes[0]["distance"] == pytest.approx(float(expected), rel=1e-5)
 
 
 def train_with_own_collectives(rank: int) -> tuple[Tensor, list[float]]:
@@ -281,20 +175,3 @@ def train_nothing(rank: int) -> list[tuple[int, float]]:
 
 def test_a_model_with_nothing_to_average_goes_through_its_rounds() -> None:
     assert run_ranks(2, train_nothing) == [[(1, 0.0)] * 6] * 2
-
-
-def hold_addresses(rank: int) -> bool:
-    model = Net(rank)
-    optimizer = wrap(model, gossip_sgd("ring"))
-    held, views = model.state_dict(), [p.detach() for p in model.parameters()]
-    train(model, optimizer, range(3), rank)
-    with optimizer.averaged():
-        pass
-    optimizer.synchronize()
-    own = [p.detach() for p in model.parameters()]
-    return same(dict(held), dict(model.state_dict())) and same(views, own)
-
-
-def test_what_is_taken_of_a_model_after_it_was_wrapped_follows_it() -> None:
-    """So does a CUDA graph, which reads and writes fixed addresses."""
-    assert run_ranks(2, hold_addresses) == [True, True]
