@@ -110,7 +110,9 @@ def test_R079_the_wheel_is_pure_python_and_holds_the_integrations(tmp_path: Path
 
 def test_R078_of_mpi_only_two_sided_and_collective_calls_are_used() -> None:
     one_sided = {"Win", "Put", "Get", "Accumulate", "Rput", "Rget", "Lock", "Fence"}
-    for path in (ROOT / "integrations").glob("mpi*.py"):
+    paths = [*(ROOT / "consensus_opt" / "backends" / "mpi").glob("*.py")]
+    assert paths
+    for path in paths:
         names = {
             n.attr for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.Attribute)
         }
