@@ -191,7 +191,7 @@ def test_doctor_names_what_does_not_load_and_what_is_missing(
     assert good[:2] == ["torch", "works"]
     assert good[2].endswith(", 4")
     assert bad[:2] == ["numpy", "broken"]
-    assert "No module named 'no_such_engine'; install it anew: pip install numpy" in bad[2]
+    assert "No module named 'no_such_engine'; reinstall it: pip install numpy" in bad[2]
     assert none[1:] == ["missing", "pip install none"]
 
 
