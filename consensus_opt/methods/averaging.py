@@ -53,6 +53,8 @@ class Gossip:
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the topology does not fit this number of workers."""
         mixing, fixed = self.topology.mixing(size), self.topology.cycle(size) == 1
+        if self.accelerated:
+            mixing._check_spectrum("set accelerated=False")
         if self.accelerated and not (fixed and np.allclose(mixing.weights, mixing.weights.T)):
             raise ValueError(
                 f"{type(self.topology).__name__} is not symmetric or changes over time, and only "

@@ -92,7 +92,7 @@ def test_adam_is_translated_and_says_so_once(
 ) -> None:
     found = train(start(exact(), inner))
     torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
-    assert len(caplog.records) == (rates is TRANSLATED)
+    assert caplog.text.count("translated for") == (rates is TRANSLATED)
     assert ("weight_decay 0.2 -> 0.1" in caplog.text) == ("weight_decay" in settings)
 
 
