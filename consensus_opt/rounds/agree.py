@@ -54,6 +54,7 @@ class Check:
 
     Attributes:
         own: The header of this rank.
+        period: That of the state.
         headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
     """
 
@@ -69,6 +70,7 @@ class Check:
         is_ahead: bool = False,
     ) -> None:
         self._context, self._call, self._x = context, call, parameters.x
+        self.period = state.period
         self._levels = [*reversed(context.transport.levels())]
         self._levels += [context.shards] if context.shards.size > 1 else []
         self._texts = {"fingerprint": parameters.text, "extra": extra, "replica": self._replica()}

@@ -3,7 +3,7 @@
 A rank goes ahead only with the layout that all ranks agreed on in the last round. A rank that has
 changed anything, or is in another call, waits for the headers. If they show that others went ahead
 with a round that cannot count, it sends a filler of the agreed layout. So every message finds its
-match, each rank gets the check's error, and the result is discarded.
+match, and the result is discarded. Then all ranks raise the check's error, or repeat the round.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Local SGD, gossip and DPPF in plain loops. Read this first: the package computes the same.
+"""Local SGD, gossip, DPPF and streaming in plain loops: the package computes the same.
 
 A worker is one tensor. Nothing imports this module but the tests, for which it is an oracle.
 """
@@ -40,3 +40,20 @@ def dppf(x: Workers, pull: float, push: float) -> Workers:
     """Pull every worker toward the mean, and push it away: it settles at ``push / pull``."""
     mean = torch.stack(x).mean(0)
     return [x_m + pull * (mean - x_m) + push * (x_m - mean) / torch.dist(x_m, mean) for x_m in x]
+
+
+def streaming(
+    x: Workers, update: Callable[[int, Tensor, Tensor], Tensor], parts: int, pull: float, steps: int
+) -> Workers:
+    """In each step, average one part of the model while the gradients are computed.
+
+    ``update(m, x_m, at)`` steps from ``x_m`` with the gradient at ``at``: the values from before
+    the round, which was still in flight during the backward pass.
+    """
+    size = len(x[0])
+    for clock in range(steps):
+        turn, mean = clock % parts, torch.stack(x).mean(0)
+        is_sent = torch.zeros(size, dtype=torch.bool)
+        is_sent[size * turn // parts : size * (turn + 1) // parts] = True
+        x = [update(m, x_m + pull * (mean - x_m) * is_sent, x_m) for m, x_m in enumerate(x)]
+    return x

@@ -61,7 +61,8 @@ class Rounds(Worker):
         self._measures = method.uses_gradients and self.context.has_rounds
         if self._measures and step.has_gradients:
             self._measure_gradients()
-        if self._flight and self.state.clock + 1 >= self._flight.plan.clock + method.delay:
+        flight = self._flight
+        if self._unread or (flight and self.state.clock + 1 >= flight.plan.clock + method.delay):
             self.apply_flight(before_step=True)
         if method.mix_first:
             self._mark_moved()
@@ -144,11 +145,9 @@ class Rounds(Worker):
         with record_function("consensus_opt::round"), torch.no_grad(), context.guard.hold():
             at = self.state._replace(clock=clock)
             agreed, x, sends, check = self._agree(call, at, may_go_ahead=background)
-            if agreed.call is not Call.STEP:
+            if agreed.call is not Call.STEP or agreed.is_void:
                 return agreed.call
             self.begin_period(agreed.clock, agreed.lr)
-            if agreed.is_void:
-                return Call.STEP
             start = self.state._replace(clock=agreed.clock, launched=None)
             needs_snapshot = background and context.method.delay > 1
             snapshot = start.buffers.copy_of("snapshot", x) if needs_snapshot else None
@@ -240,8 +239,6 @@ class Rounds(Worker):
             then = {name: getattr(launched, name) for name in names}
             at = self.state._replace(**then, clock=launched.clock)
             agreed, x, sends, _ = self._agree(Call.STEP, at, lr=launched.period.agreed_lr)
-            if agreed.is_void:
-                return
             now, then["period"] = self.state, launched.period._replace(agreed_lr=agreed.lr)
             start = now._replace(**then, clock=agreed.clock, launched=None)
             snapshot = now.buffers.get("snapshot", x) if self.context.method.delay > 1 else None

@@ -100,6 +100,10 @@ class Worker:
             return agreed, parameters.x, [], None
         self._follow(agreed, at.clock)
         self._has_agreed = not agreed.is_void
+        if agreed.is_void and not may_go_ahead:  # the others repeat the round in their next step
+            self.workers.commit(lambda: None, background=False)
+            at = at._replace(clock=agreed.clock, exchanges=agreed.exchanges)
+            return self._agree(call, at._replace(compressors=(), has_arrived=False), extra, lr)
         if call is Call.START or not parameters.is_ordered:
             self.context = alignment.with_common_order(self.context, parameters.names)
         if self._compares_shards:
@@ -140,10 +144,12 @@ class Worker:
         flight.wait()
         if check.is_void():
             self._void()
+            self._assign(period=check.period)  # so the round is due again
         agreed = check.result()
-        period = self.state.period._replace(last_round=agreed.clock, agreed_lr=agreed.lr)
-        self._assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
         self._follow(agreed, check.own.clock)
+        if not agreed.is_void:
+            period = self.state.period._replace(last_round=agreed.clock, agreed_lr=agreed.lr)
+            self._assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
 
     def _void(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""

@@ -24,8 +24,10 @@ from consensus_opt import (
     quadratic_sync,
 )
 from consensus_opt.integrations.ddp import local_gradients
+from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.rounds.handshake import Header
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
+from consensus_opt.transports import HierarchicalTransport, SoloTransport
 from tests.support.harness import run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, stacked, train
 from tests.support.problems import random_rows as rows_of
@@ -244,3 +246,24 @@ def plateaus_of_their_own(rank: int) -> list[int]:
 @pytest.mark.filterwarnings("ignore:ranks have different learning rates")
 def test_rounds_follow_the_rate_of_rank_0_where_others_have_theirs() -> None:
     assert run_ranks(2, plateaus_of_their_own) == [list(range(1, 41))] * 2
+
+
+def one_worker(rank: int) -> list[str]:
+    found = []
+    for options in (
+        {"transport": HierarchicalTransport(TorchTransport(), SoloTransport())},
+        {"transport": SoloTransport(), "shards": TorchTransport()},
+    ):
+        optimizer = ConsensusOptimizer(
+            torch.optim.SGD([nn.Parameter(torch.ones(2))]), local_sgd(4), **options
+        )
+        with pytest.warns(UserWarning, match="one worker") as caught:
+            optimizer.step()
+        found += [str(each.message) for each in caught]
+    return found
+
+
+def test_one_worker_of_several_ranks_is_told() -> None:
+    for texts in run_ranks(2, one_worker):
+        assert len(texts) == 2
+        assert all("all 2 ranks are one worker" in t and "replica_size=1" in t for t in texts)

@@ -11,7 +11,16 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from consensus_opt import AllReduce, ConsensusOptimizer, Every, Method, dppf, gossip_sgd, local_sgd
+from consensus_opt import (
+    AllReduce,
+    ConsensusOptimizer,
+    Every,
+    Method,
+    dppf,
+    gossip_sgd,
+    local_sgd,
+    streaming,
+)
 from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import finite, reference
 from consensus_opt.transports import SoloTransport
@@ -47,6 +56,21 @@ def descend(x: Tensor, optimizer: ConsensusOptimizer, steps: int) -> Tensor:
 def test_methods_are_those_of_the_reference(method: Method, run_round: Any) -> None:
     found = descend(*stacked(START, method, lr=0.1), 20)
     torch.testing.assert_close(found, by_reference(run_round, 20))
+
+
+@pytest.mark.parametrize("parts", [1, 2, 7])
+def test_streaming_is_that_of_the_reference(parts: int) -> None:
+    def update(m: int, x: Tensor, at: Tensor) -> Tensor:
+        return x - 0.1 * (at - OPTIMA[m])
+
+    found = descend(*stacked(START, streaming(parts, compress=None), lr=0.1), 20)
+    expected = reference.streaming(list(START), update, parts, pull=1.5, steps=20)
+    torch.testing.assert_close(found, torch.stack(expected))
+
+
+def test_more_parts_than_the_limit_are_refused_at_once() -> None:
+    with pytest.raises(ValueError, match=r"period is 1000000000.*at most 65536.*local_sgd"):
+        streaming(period=10**9)
 
 
 @dataclass(frozen=True)

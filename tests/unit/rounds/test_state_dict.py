@@ -107,7 +107,12 @@ CONTROL = consensus_control("ring", during=(0.0, 1.0))
         (easgd(2), local_sgd(2), 4, "the saved centre"),
         (local_sgd(2), easgd(2), 4, "the centre of this method"),
         (local_sgd(2, compress="int8"), local_sgd(2), 4, "error-feedback state"),
-        (gossip_sgd("ring", compress="int8"), gossip_sgd("complete", compress="int8"), 4, "topology"),
+        (
+            gossip_sgd("ring", compress="int8"),
+            gossip_sgd("complete", compress="int8"),
+            4,
+            "topology",
+        ),
         (CONTROL, CONTROL, 3, "the state of the control: the state is of 4 workers, not 3"),
         (local_sgd(2, delay=1), local_sgd(2, delay=1), 3, "the round in flight"),
     ],

@@ -1,0 +1,168 @@
+"""A run says what it does: the start line, the summaries, and what it has failed to do."""
+
+from __future__ import annotations
+
+import gc
+import logging
+
+import pytest
+
+from consensus_opt import (
+    ConsensusOptimizer,
+    Method,
+    RoundRecord,
+    consensus_control,
+    diloco,
+    dppf,
+    gossip_sgd,
+    local_sgd,
+    streaming,
+)
+from consensus_opt.methods import recipes
+from consensus_opt.rounds.monitoring import run_log
+from tests.support.problems import random_rows, stacked
+
+
+@pytest.fixture(autouse=True)
+def only_this_tests_lines(caplog: pytest.LogCaptureFixture) -> None:
+    gc.collect()  # an optimizer of an earlier test prints its summary when it is freed
+
+
+def trained(method: Method, steps: int, **options: object) -> ConsensusOptimizer:
+    x, optimizer = stacked(random_rows(4, 1000), method, lr=0.1, **options)
+    for step in range(steps):
+        x.grad = random_rows(4, 1000, seed=step)
+        optimizer.step()
+    return optimizer
+
+
+def test_the_start_line_names_method_workers_ranks_and_backend(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    optimizer = trained(local_sgd(4), 8)
+    method = "local_sgd [timing=Every(period=4)]"
+    assert caplog.messages == [
+        f"consensus_opt: 4 workers of 1 rank, backend simulation, method {method}"
+    ]
+    assert repr(optimizer).startswith(f"ConsensusOptimizer({method}, workers=4) around SGD (")
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        *(
+            (name, ())
+            for name in ("streaming", "dppf", "diloco", "slowmo", "lsgd", "easgd", "mgrawa")
+        ),
+        *((name, ("ring",)) for name in ("gossip_sgd", "consensus_control")),
+        *((name, (4,)) for name in ("local_sgd", "post_local", "quadratic_sync")),
+        ("dsgd_ac", ("ring", 0.1)),
+    ],
+)
+def test_a_method_is_called_by_its_recipe(name: str, arguments: tuple[object, ...]) -> None:
+    assert getattr(recipes, name)(*arguments).name == name
+
+
+@pytest.mark.parametrize(
+    ("method", "share"), [(local_sgd(4), 1 / 4), (streaming(4), 1 / 8)], ids=str
+)
+def test_the_summary_compares_the_bytes_with_an_all_reduce(method: Method, share: float) -> None:
+    found = trained(method, 8).summary()
+    assert found.keys() == {"rounds", "bytes_sent", "ddp_bytes", "wait_share"}
+    assert found["ddp_bytes"] == 8 * 2 * (4 - 1) * 1000 * 4
+    assert found["bytes_sent"] == share * found["ddp_bytes"]
+
+
+def test_an_evaluation_during_a_streamed_round_is_not_counted_as_its_bytes() -> None:
+    records: list[RoundRecord] = []
+    optimizer = trained(streaming(), 2, telemetry=records.append)
+    with optimizer.averaged():
+        pass
+    optimizer.step()
+    assert [record.bytes_sent for record in records] == 3 * [2 * (4 - 1) * 500 * 2]
+
+
+def test_the_summary_has_distance_target_and_push_of_the_records(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    records: list[RoundRecord] = []
+    optimizer = trained(
+        consensus_control("ring", 0.5), 20, total_steps=20, telemetry=records.append
+    )
+    optimizer.eval()
+    assert (
+        f"distance {records[9].distance:.3g}, target 0.5 (last measured at step 10)" in caplog.text
+    )
+    assert f"20 rounds with {sum(record.exchanges for record in records)} exchanges" in caplog.text
+    found = trained(dppf(), 20, total_steps=20, telemetry=records.append).summary()
+    assert (found["distance"], found["push"]) == (records[-1].distance, records[-1].push)
+    assert found["push"] > 0
+
+
+def test_evaluations_print_a_summary_at_most_once_a_minute(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    optimizer, now = trained(local_sgd(4), 6), run_log.time.monotonic()
+    for seconds, lines in (0, 1), (59, 1), (61, 2), (62, 2):
+        with monkeypatch.context() as clock:
+            clock.setattr(run_log.time, "monotonic", lambda later=now + seconds: later)
+            with optimizer.averaged():
+                assert (
+                    caplog.text.count("step 6: 1 rounds, sent 24 kB against DDP's 144 kB") == lines
+                )
+
+
+@pytest.mark.parametrize(
+    ("method", "steps", "evaluates", "told"),
+    [
+        (streaming(), 8, True, []),
+        (local_sgd(4), 8, False, []),  # the last step has averaged
+        (local_sgd(4), 9, False, ["the mean model was never formed"]),
+        (gossip_sgd("ring"), 8, False, ["the mean model was never formed"]),
+        (diloco(), 8, True, ["no round came in 8 steps"]),
+        (dppf(), 8, True, ["DPPF never pushed"]),
+    ],
+    ids=str,
+)
+def test_the_end_has_a_summary_and_names_what_never_happened(
+    caplog: pytest.LogCaptureFixture, method: Method, steps: int, evaluates: bool, told: list[str]
+) -> None:
+    optimizer = trained(method, steps)
+    if evaluates:
+        optimizer.synchronize()
+    del optimizer
+    gc.collect()
+    warned = [each.message for each in caplog.records if each.levelno == logging.WARNING]
+    assert caplog.text.count(f"ended at step {steps}: ") == 1
+    assert len(warned) == len(told)
+    assert all(text in message for text, message in zip(told, warned, strict=True))
+
+
+def test_lines_are_visible_by_default_and_one_line_silences_them(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    request: pytest.FixtureRequest,
+) -> None:
+    request.addfinalizer(lambda: run_log.LOG.setLevel(logging.INFO))
+    with monkeypatch.context() as script:
+        script.setattr(logging.root, "handlers", [])  # those of pytest
+        trained(local_sgd(4), 4).log_summary()
+        assert len(capsys.readouterr().err.splitlines()) == 2
+        logging.getLogger("consensus_opt").setLevel("WARNING")
+        trained(local_sgd(4), 4).log_summary()
+        assert capsys.readouterr().err == ""
+
+
+def test_a_script_with_a_handler_of_its_own_gets_each_line_once(
+    caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    optimizer = trained(local_sgd(4), 1)
+    assert (optimizer.clock, len(caplog.records), capsys.readouterr().err) == (1, 1, "")
+
+
+def test_a_record_says_pushed_only_with_a_push() -> None:
+    records: list[RoundRecord] = []
+    with pytest.warns(UserWarning, match="DPPF does not push"):
+        trained(dppf(), 40, telemetry=records.append)
+    assert {(record.push, record.pushed) for record in records} == {(0.0, False)}
+    assert min(record.radius for record in records) > 0
