@@ -7,9 +7,9 @@
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     optimizer = fsdp.consensus(model, optimizer, dppf(period=4), mesh)
 
-Each rank exchanges the pieces that it holds, the local tensors of the parameters, with the ranks
-that hold the same pieces of the other replicas. Whatever a round or ``averaged()`` changes,
-parameters that were gathered before it are dropped.
+Each rank averages its shards (the local tensors of the parameters) with the ranks that hold the
+same shards of the other replicas. After a round or ``averaged()`` has changed the shards, the model
+is resharded, so that no stale all-gathered parameters remain.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from torch.distributed.checkpoint.state_dict import (
 from torch.distributed.checkpoint.state_dict_loader import load as load_state
 from torch.distributed.checkpoint.state_dict_saver import save as save_state
 from torch.distributed.checkpoint.utils import _DistWrapper
+from torch.distributed.constants import default_pg_nccl_timeout, default_pg_timeout
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Shard
@@ -44,17 +45,19 @@ from consensus_opt.checkpoint import files, model_state
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
+from consensus_opt.patching import patched
 from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 
 
 class FullyShardedEngine(Engine):
-    """An optimizer over the pieces of parameters that ``fully_shard`` has split.
+    """An optimizer over parameters that ``fully_shard`` has sharded.
 
     Args:
         optimizer: The optimizer.
-        model: The module, which gathers parameters for a while.
+        model: The module, which may hold all-gathered parameters.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
@@ -62,7 +65,7 @@ class FullyShardedEngine(Engine):
         self._model = model
 
     def refresh(self) -> None:
-        """Drop gathered parameters, which are not those of the pieces any more."""
+        """Free all-gathered parameters, which are stale now."""
         for module in self._model.modules():
             if isinstance(module, FSDPModule):
                 module.reshard()
@@ -83,12 +86,13 @@ def consensus(
 
     Args:
         model: The module, after ``fully_shard(model, mesh=mesh[shard])``.
-        optimizer: Any optimizer over its parameters, made after that.
-        method: What to do, for example ``dppf()``.
+        optimizer: Any optimizer over its parameters, constructed after that.
+        method: The consensus method, for example ``streaming()``.
         mesh: The device mesh of all ranks, with two named dimensions.
-        replicate: Its dimension along which replicas differ.
-        shard: Its dimension along which a replica is sharded.
-        timeout: Seconds to wait for a peer.
+        replicate: The mesh dimension across replicas.
+        shard: The mesh dimension along which a replica is sharded.
+        timeout: Seconds to wait for a peer. By default the timeout that was set for the mesh
+            dimension's process group, or else the one given to ``init_process_group``.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
 
     Raises:
@@ -105,101 +109,105 @@ def consensus(
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             _check(parameter, mesh[shard], shard)
-    across = TorchTransport(mesh[replicate].get_group(), timeout)
-    inside = TorchTransport(mesh[shard].get_group(), timeout)
     return ConsensusOptimizer(
         optimizer,
         method,
         model=model,
-        transport=across,
-        shards=inside,
+        transport=_transport(mesh[replicate], timeout),
+        shards=_transport(mesh[shard], timeout),
         timeout=timeout,
         engine=FullyShardedEngine(optimizer, model),
         **options,
     )
 
 
+def _transport(dimension: DeviceMesh, timeout: float | None) -> TorchTransport:
+    """Connect the ranks of a mesh dimension, whose group has torch's default timeout if not set."""
+    group: Any = dimension.get_group()
+    options = getattr(group._get_backend(torch.device(dimension.device_type)), "options", None)
+    defaults = (default_pg_timeout, default_pg_nccl_timeout)
+    if timeout is None and options is not None and options._timeout not in defaults:
+        timeout = options._timeout.total_seconds()
+    return TorchTransport(group, timeout)
+
+
 @contextmanager
 def _in_subgroups() -> Iterator[None]:
-    """Mend checkpoints of torch 2.6, which send to global rank 0 in place of the group's first."""
-    wrapper: Any = _DistWrapper
-    usual = wrapper.__init__
+    """Fix checkpoints of torch 2.6, which send to global rank 0 instead of the group's rank 0."""
+    original = _DistWrapper.__init__
 
-    def mended(self: Any, group: Any, *arguments: Any) -> None:
-        usual(self, group, *arguments)
+    def fixed(self: Any, group: Any, *arguments: Any) -> None:
+        original(self, group, *arguments)
         self.coordinator_rank = dist.get_global_rank(group, 0)
 
-    wrapper.__init__ = mended if torch.__version__.startswith("2.6.") else usual
-    try:
+    with patched(_DistWrapper, __init__=fixed if torch.__version__[:4] == "2.6." else original):
         yield
-    finally:
-        wrapper.__init__ = usual
 
 
 @_in_subgroups()
 def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> Path:
-    """Save model, optimizer and consensus with ``torch.distributed.checkpoint``; collective.
+    """Save model, optimizer and method state with ``torch.distributed.checkpoint``; collective.
 
     Each replica has a folder of its own, ``FOLDER/replica_R``, because replicas differ between
-    rounds. Frozen tensors that all replicas have alike are in the first folder alone. To ship one
-    model, save it inside ``with optimizer.averaged():``.
+    rounds. Frozen tensors that are identical on all replicas are only in the first folder. To
+    export one model, save its state dict inside ``with optimizer.averaged():``.
 
     Returns:
         The folder of this replica.
     """
     optimizer.mean_model.check_absent("fsdp.save()")
-    shards, others = optimizer.workers.shards, _replicas_in_step(optimizer)
-    place = worker_checkpoints.folder(folder, optimizer.transport.rank)
-    states, parameters = get_state_dict(model, optimizer.inner)
+    shards, others = optimizer.workers.shards, _begin(Call.SAVE, optimizer)
+    path = worker_checkpoints.folder(folder, optimizer.transport.rank)
+    states, optimizer_state = get_state_dict(model, optimizer.inner)
     frozen = _common(states, optimizer, others)
     if optimizer.transport.rank > 0:
         states = {name: value for name, value in states.items() if name not in frozen}
     blob = io.BytesIO()
     torch.save(optimizer.state_dict()[KEY], blob)
-    state = {"model": states, "optimizer": parameters, f"{KEY}_{shards.rank}": blob.getvalue()}
+    state = {"model": states, "optimizer": optimizer_state, f"{KEY}_{shards.rank}": blob.getvalue()}
     with (
-        raise_on_all_ranks(shards, f"write {place}"),
+        raise_on_all_ranks(shards, f"write {path}"),
         raise_on_all_ranks(others, f"write {folder}"),
     ):
         try:
-            save_state(state, checkpoint_id=place, process_group=_group(shards))
-        except CheckpointException as error:  # is no Exception
+            save_state(state, checkpoint_id=path, process_group=shards.group)
+        except CheckpointException as error:  # it derives from BaseException only
             raise RuntimeError(str(error)) from error
         if (optimizer.transport.rank, shards.rank) == (0, 0):
             worker_checkpoints.note(folder, optimizer.transport.size)
-    return place
+    return path
 
 
 @_in_subgroups()
 def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
     """Load what :func:`save` saved; collective.
 
-    With as many replicas, of as many pieces, training continues with the same bits. Where fewer
-    replicas were saved, replica m loads number m modulo them; a replica of other pieces is put
-    together anew.
+    With the same mesh shape, training continues bitwise identically. Otherwise replica m loads
+    saved replica ``m % saved_replicas``, resharded if the number of shards differs.
 
     Raises:
-        FileNotFoundError: If there is no such state.
+        FileNotFoundError: If the folder holds no checkpoint.
     """
     optimizer.mean_model.check_absent("fsdp.load()")
+    _begin(Call.LOAD, optimizer)
     saved = worker_checkpoints.saved(folder)
     if not saved:
         raise FileNotFoundError(
-            f"{folder} holds no {worker_checkpoints.folder('', 0)}; give the folder that was "
-            "given to consensus_opt.integrations.fsdp.save, on a disk that every rank sees"
+            f"{folder} holds no {worker_checkpoints.folder('', 0)}; pass the folder that was "
+            "passed to consensus_opt.integrations.fsdp.save, on a disk that every rank sees"
         )
-    place = worker_checkpoints.folder(folder, optimizer.transport.rank % saved)
-    metadata, shards = FileSystemReader(place).read_metadata(), optimizer.workers.shards
-    _load_model(model, place, worker_checkpoints.folder(folder, 0), _group(shards))
-    pieces = sum(key.startswith(f"{KEY}_") for key in metadata.state_dict_metadata)
-    own = f"{KEY}_{shards.rank % pieces}"
+    path = worker_checkpoints.folder(folder, optimizer.transport.rank % saved)
+    metadata, shards = FileSystemReader(path).read_metadata(), optimizer.workers.shards
+    _load_model(model, path, worker_checkpoints.folder(folder, 0), shards.group)
+    saved_shards = sum(key.startswith(f"{KEY}_") for key in metadata.state_dict_metadata)
+    own = f"{KEY}_{shards.rank % saved_shards}"
     inner: Any = get_optimizer_state_dict(model, optimizer.inner)
     names = [name for group in inner["param_groups"] for name in group.pop("params")]
     held = (p for group in optimizer.param_groups for p in group["params"])
     _fit_to_saved(inner, dict(zip(names, held, strict=True)), metadata)
     state: dict[str, Any] = {"optimizer": inner, own: b""}
-    load_state(state, checkpoint_id=place, process_group=_group(shards))
-    # Numbered here, because torch's set_state_dict drops the state of frozen parameters.
+    load_state(state, checkpoint_id=path, process_group=shards.group)
+    # Convert names to indices here: torch's set_state_dict drops the state of frozen parameters.
     inner, numbered = state["optimizer"], optimizer.inner.state_dict()
     numbered["state"] = {i: inner["state"][n] for i, n in enumerate(names) if n in inner["state"]}
     for group, options in zip(numbered["param_groups"], inner["param_groups"], strict=True):
@@ -207,9 +215,9 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     optimizer.load_state_dict({**numbered, KEY: files.read(io.BytesIO(state[own]))})
 
 
-def _load_model(model: nn.Module, place: Path, first: Path, group: Any) -> None:
-    """Load a replica's model, and from the first replica what that one saved for all."""
-    own, shared = (FileSystemReader(p).read_metadata().state_dict_metadata for p in (place, first))
+def _load_model(model: nn.Module, path: Path, first: Path, group: Any) -> None:
+    """Load a replica's model, with the shared frozen tensors from the first replica's folder."""
+    own, shared = (FileSystemReader(p).read_metadata().state_dict_metadata for p in (path, first))
     shapes = {
         key.removeprefix("model."): torch.zeros((), dtype=entry.properties.dtype).expand(entry.size)
         for key, entry in (shared | own).items()
@@ -218,7 +226,7 @@ def _load_model(model: nn.Module, place: Path, first: Path, group: Any) -> None:
     model_state.resize_buffers(model, shapes)
     states, omitted = get_model_state_dict(model), shared.keys() - own.keys()
     frozen = {name: states.pop(name) for name in [*states] if f"model.{name}" in omitted}
-    for part, source in (states, place), (frozen, first):
+    for part, source in (states, path), (frozen, first):
         if part:
             load_state({"model": part}, checkpoint_id=source, process_group=group)
     set_model_state_dict(model, states | frozen)
@@ -227,7 +235,7 @@ def _load_model(model: nn.Module, place: Path, first: Path, group: Any) -> None:
 def _fit_to_saved(inner: dict[str, Any], parameters: dict[str, Tensor], metadata: Metadata) -> None:
     """Give an optimizer's state dict the entries that were saved: torch loads only into those.
 
-    A new optimizer has others where parameters were unused, or frozen in the course of training.
+    A new optimizer has different entries if parameters were unused, or frozen during training.
     """
     fresh, inner["state"] = inner["state"], {}
     for key, entry in metadata.state_dict_metadata.items():
@@ -242,7 +250,7 @@ def _fit_to_saved(inner: dict[str, Any], parameters: dict[str, Tensor], metadata
 
 
 def _empty(entry: Any, parameter: Tensor | None = None) -> Tensor | None:
-    """Return what a saved entry can be loaded into: sharded, if it has the parameter's shape."""
+    """Return a tensor to load a saved entry into; sharded if it has the parameter's shape."""
     if not isinstance(entry, TensorStorageMetadata):
         return None
     if parameter is not None and parameter.shape == entry.size:
@@ -250,40 +258,33 @@ def _empty(entry: Any, parameter: Tensor | None = None) -> Tensor | None:
     return torch.zeros(entry.size, dtype=entry.properties.dtype)
 
 
-def _replicas_in_step(optimizer: ConsensusOptimizer) -> Transport:
-    """Return the replicas that are sure to save now: inside ``join()`` only this one."""
-    try:
-        optimizer.workers.check_outside_join("fsdp.save()")
-    except RuntimeError:
+def _begin(call: Call, optimizer: ConsensusOptimizer) -> Transport:
+    """Check that all ranks make this call; return the transport between the replicas that do."""
+    if optimizer.workers.join is not None:  # others may be out of data: each replica acts alone
         return SoloTransport()
-    return optimizer.connect()
+    transport = optimizer.connect()
+    optimizer.workers.handshake(call)
+    return transport
 
 
 def _common(states: dict[str, Any], optimizer: ConsensusOptimizer, others: Transport) -> set[str]:
-    """Return the names of the frozen tensors of which all replicas have the same pieces."""
+    """Return the names of the frozen tensors whose shards are identical on all replicas."""
     if others.size == 1:
         return set()
-    pieces = {name: v.to_local() for name, v in states.items() if isinstance(v, DTensor)}
+    local = {name: v.to_local() for name, v in states.items() if isinstance(v, DTensor)}
     held = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    alike = model_state.common(pieces, others, keep=(p.to_local() for p in held))
-    votes = gather_numbers(optimizer.workers.shards, [name in alike for name in pieces])
-    return {name for name, agreed in zip(pieces, votes.all(0), strict=True) if agreed}
-
-
-def _group(transport: Transport) -> dist.ProcessGroup | None:
-    assert isinstance(transport, TorchTransport)
-    group: dist.ProcessGroup | None = transport.group
-    return group
+    identical = model_state.common(local, others, keep=(p.to_local() for p in held))
+    votes = gather_numbers(optimizer.workers.shards, [name in identical for name in local])
+    return {name for name, agreed in zip(local, votes.all(0), strict=True) if agreed}
 
 
 def _check(parameter: Tensor, mesh: DeviceMesh, shard: str) -> None:
-    """Raise ``ValueError`` for a parameter that is not split over just the ranks of ``mesh``."""
+    """Raise ``ValueError`` unless a parameter is sharded over exactly the ranks of ``mesh``."""
     ranks = dist.get_process_group_ranks(mesh.get_group())
     if not isinstance(parameter, DTensor):
         given = "is not sharded"
-    elif parameter.device_mesh.mesh.flatten().tolist() != ranks:
-        lies = parameter.device_mesh.mesh.flatten().tolist()
-        given = f"lies on the ranks {lies} and not on those of this replica, {ranks}"
+    elif (actual := parameter.device_mesh.mesh.flatten().tolist()) != ranks:
+        given = f"is on the ranks {actual} and not on those of this replica, {ranks}"
     elif not isinstance(parameter.placements[0], Shard):
         given = f"is placed as {parameter.placements}"
     else:
@@ -291,5 +292,5 @@ def _check(parameter: Tensor, mesh: DeviceMesh, shard: str) -> None:
     raise ValueError(
         f"a parameter of shape {tuple(parameter.shape)} {given}; consensus between replicas takes "
         f"parameters that are sharded along {shard!r} alone; write fully_shard(model, "
-        f"mesh=mesh[{shard!r}]), without ignored_params, and make the optimizer after it"
+        f"mesh=mesh[{shard!r}]), without ignored_params, and construct the optimizer after it"
     )

@@ -1,13 +1,14 @@
-"""fully_shard inside replicas and consensus between them: 4 ranks are 2 replicas of 2 pieces.
+"""fully_shard inside replicas and consensus between them: 4 ranks are 2 replicas of 2 shards.
 
-The oracle is the same training with two whole replicas, each on the batches of its two ranks.
+The oracle is the same training with two unsharded replicas, each on the batches of its two ranks.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from itertools import chain
+from datetime import timedelta
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from consensus_opt import (
     ConsensusOptimizer,
     GradientNorm,
     Method,
+    RankMismatchError,
     RoundRecord,
     StackedTransport,
     consensus_control,
@@ -51,7 +53,7 @@ METHODS: dict[str, Method] = {
     "overlap": gossip_sgd("ring", overlap=True),
     "delay": diloco(3, delay=2),
     "bf16": gossip_sgd("ring", compress="bf16"),
-    "streaming": streaming(1, compress=None),  # halves of pieces are no pieces of halves
+    "streaming": streaming(1, compress=None),  # parts of shards are not shards of parts
     "phi": consensus_control(
         "complete", target=GradientNorm(0.25), during=(0.0, 1.0), max_exchanges=1
     ),
@@ -165,7 +167,7 @@ def trajectory(
 
 
 class Oracle:
-    """Two whole replicas as stacked workers."""
+    """Two unsharded replicas as stacked workers."""
 
     def __init__(self, kind: str, method: Method, half: bool = False) -> None:
         self.model, self._half = Net(), half
@@ -230,6 +232,16 @@ def check(found: list[dict[str, Any]], oracle: Oracle, rtol: float = 1e-5) -> No
     assert set(found[0]["distances"]) == names
 
 
+def timeouts() -> tuple[float, float]:
+    """The job waits for 3 hours, and the mesh's groups across replicas for 5."""
+    dist.distributed_c10d._set_pg_timeout(timedelta(hours=3))
+    mesh = mesh_of_four()
+    dist.distributed_c10d._set_pg_timeout(timedelta(hours=5), mesh["replica"].get_group())
+    model = sharded(mesh)
+    optimizer = fsdp.consensus(model, OPTIMIZERS["sgd"](groups_of(model)), local_sgd(1), mesh)
+    return optimizer.transport.timeout, optimizer.workers.shards.timeout
+
+
 def trajectories(rank: int) -> dict[str, Any]:
     mesh = mesh_of_four()
     found = {
@@ -241,7 +253,7 @@ def trajectories(rank: int) -> dict[str, Any]:
         rank, mesh, "sgd", METHODS["gossip"], parts=2, clip=0.3, checkpointed=True
     )
     found["bf16"] = trajectory(rank, mesh, "sgd", METHODS["dppf"], half=True)
-    return found
+    return found | {"timeouts": timeouts()}
 
 
 @pytest.fixture(scope="module")
@@ -258,7 +270,7 @@ def test_R058_pieces_move_as_whole_replicas_do(
     check([rank[f"{kind} {name}"] for rank in four], oracle)
     for replica in (four[:2], four[2:]):
         sent = sum(rank[f"{kind} {name}"]["bytes"] for rank in replica)
-        # A sketch goes to the other piece and to the other replica, from each rank.
+        # A sketch goes to the other shard and to the other replica, from each rank.
         numbers = {"phi": 514, "dppf": 513}.get(name, 0)
         sketches = 3 * numbers * 8 * oracle.optimizer.rounds
         assert sent - sketches == oracle.optimizer.bytes_sent / 2
@@ -275,12 +287,16 @@ def test_gradients_are_accumulated_recomputed_and_clipped_in_each_replica(
     check([rank["accumulates and clips"] for rank in four], oracle)
 
 
-def test_mixed_precision_moves_the_fp32_pieces(four: list[dict[str, Any]]) -> None:
+def test_a_mesh_dimensions_timeout_holds_and_otherwise_the_jobs(four: list[dict[str, Any]]) -> None:
+    assert [rank["timeouts"] for rank in four] == [(5 * 3600, 3 * 3600)] * 4
+
+
+def test_mixed_precision_moves_the_fp32_shards(four: list[dict[str, Any]]) -> None:
     check([r["bf16"] for r in four], Oracle("sgd", METHODS["dppf"], half=True).train(), rtol=2e-2)
 
 
-def uneven(rank: int) -> tuple[dict[str, Tensor], float, int]:
-    """The second replica has two batches, the first one four."""
+def uneven(rank: int, folder: Path) -> tuple[dict[str, Tensor], float, int]:
+    """The second replica has two batches, the first one four and then saves alone."""
     mesh = mesh_of_four()
     model = sharded(mesh)
     optimizer = fsdp.consensus(
@@ -288,11 +304,14 @@ def uneven(rank: int) -> tuple[dict[str, Tensor], float, int]:
     )
     with optimizer.join():
         train(model, optimizer, rank, range(4 - rank // 2 * 2))
+        if rank < 2:
+            fsdp.save(folder, model, optimizer)
     return whole(model), loss(model, 0, 9).item(), optimizer.clock
 
 
-def test_a_replica_may_run_out_of_data_before_the_other() -> None:
-    found = run_ranks(4, uneven, timeout=120)
+def test_a_replica_may_run_out_of_data_before_the_other(tmp_path: Path) -> None:
+    found = run_ranks(4, uneven, tmp_path, timeout=120)
+    assert [path.name for path in tmp_path.iterdir()] == ["replica_0"]
     for parameters, after, clock in found:
         assert same(parameters, found[0][0])
         assert (after, clock) == (found[0][1], 4)
@@ -304,6 +323,7 @@ def test_a_replica_may_run_out_of_data_before_the_other() -> None:
 def resumed(rank: int, folder: Path) -> list[dict[str, Any]]:
     mesh = mesh_of_four()
     resume_fine_tuning(rank, folder, mesh)
+    save_and_load_alone(rank, folder, mesh)
     methods = [
         gossip_sgd("one_peer_exponential", period=2),
         local_sgd(2, state="control_variates"),
@@ -311,6 +331,19 @@ def resumed(rank: int, folder: Path) -> list[dict[str, Any]]:
     return [
         resume(rank, folder / str(number), mesh, method) for number, method in enumerate(methods)
     ]
+
+
+def save_and_load_alone(rank: int, folder: Path, mesh: DeviceMesh) -> None:
+    """One rank, or one replica, saves or loads while the others step or evaluate."""
+    model = sharded(mesh)
+    inner = OPTIMIZERS["sgd"](groups_of(model))
+    optimizer = fsdp.consensus(model, inner, local_sgd(1), mesh, timeout=20)
+    for call, ranks, other in product(
+        (fsdp.save, fsdp.load), ({0}, {3}, {0, 1}), (optimizer.eval, optimizer.step)
+    ):
+        own = functools.partial(call, folder / "alone", model, optimizer)
+        with pytest.raises(RankMismatchError, match="different calls"):
+            (own if rank in ranks else other)()
 
 
 def resume_fine_tuning(rank: int, folder: Path, mesh: DeviceMesh) -> None:
@@ -383,7 +416,7 @@ def resume(rank: int, folder: Path, mesh: DeviceMesh, method: Method) -> dict[st
     }
 
 
-def test_training_resumes_with_the_same_bits_on_every_rank(tmp_path: Path) -> None:
+def test_training_resumes_bitwise_identically_on_every_rank(tmp_path: Path) -> None:
     ranks = run_ranks(4, resumed, tmp_path, timeout=120)
     for outcome in chain(*ranks):
         assert outcome["loaded"]
@@ -465,8 +498,8 @@ def refused(rank: int) -> list[str]:
 
 def test_R058_what_is_not_sharded_inside_a_replica_alone_is_refused() -> None:
     parts = [
-        "lies on the ranks [0, 1, 2, 3] | mesh=mesh['shard']",
-        "lies on the ranks [0, 1, 2, 3] | mesh=mesh['shard']",
+        "is on the ranks [0, 1, 2, 3] | mesh=mesh['shard']",
+        "is on the ranks [0, 1, 2, 3] | mesh=mesh['shard']",
         "is not sharded | mesh=mesh['shard']",
         "needs 'node' and 'shard' | replicate=",
         "a DTensor on 2 ranks | fsdp.consensus(",
