@@ -24,8 +24,8 @@ parser.add_argument("text", type=Path, help="file to train on")
 parser.add_argument("--out", default="runs/finetuned", help="folder of the fine-tuned model")
 parser.add_argument("--epochs", type=int, default=3)
 parser.add_argument("--lr", type=float, default=5e-5)
-parser.add_argument("--batch-size", type=int, default=4, help="pieces of a worker in a step")
-parser.add_argument("--context", type=int, default=128, help="tokens of a piece")
+parser.add_argument("--batch-size", type=int, default=4, help="sequences per worker and step")
+parser.add_argument("--context", type=int, default=128, help="tokens per sequence")
 options = parser.parse_args()
 
 accelerator = Accelerator(method=local_sgd(period=4))
@@ -33,8 +33,8 @@ accelerator = Accelerator(method=local_sgd(period=4))
 tokenizer = AutoTokenizer.from_pretrained(options.model)
 model = AutoModelForCausalLM.from_pretrained(options.model)
 tokens = tokenizer(options.text.read_text(), return_tensors="pt").input_ids[0]
-pieces = tokens[: len(tokens) // options.context * options.context].view(-1, options.context)
-test, train = pieces[::10], [piece for i, piece in enumerate(pieces) if i % 10]
+sequences = tokens[: len(tokens) // options.context * options.context].view(-1, options.context)
+test, train = sequences[::10], [sequence for i, sequence in enumerate(sequences) if i % 10]
 optimizer = torch.optim.AdamW(model.parameters(), options.lr)
 model, optimizer, loader = accelerator.prepare(
     model, optimizer, DataLoader(train, options.batch_size, shuffle=True, drop_last=True)
@@ -54,7 +54,7 @@ for epoch in range(options.epochs):
         accelerator.backward(model(input_ids=x, labels=x).loss)
         optimizer.step()
         optimizer.zero_grad()
-    with accelerator.averaged():  # the mean of all workers, on all of them
+    with accelerator.averaged():  # every worker holds the mean model
         accelerator.print(f"epoch {epoch + 1}: test loss {test_loss():.3f}")
 
 with accelerator.averaged():

@@ -4,7 +4,7 @@
     mpirun -n 2 python examples/finetune_resnet.py /tmp/images --engine mpi
 
 The same command resumes. OUT/model.pt is the mean model, a state dict for timm. For comparison,
---baseline averages gradients in each step with the engine alone, and keeps no checkpoints.
+--baseline averages gradients in each step with Horovod or MPI alone, and saves no checkpoints.
 """
 
 import argparse

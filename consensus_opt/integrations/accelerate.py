@@ -1,22 +1,23 @@
 """Hugging Face Accelerate: an ``Accelerator`` whose workers average parameters, not gradients.
 
-What a user changes is the first line of a script::
+A script imports ``Accelerator`` from this module and passes a method::
 
-    accelerator = Accelerator(method=dppf(period=4))     # of this module
+    accelerator = Accelerator(method=dppf(period=4))
 
-``prepare`` then leaves models without DDP, and wraps optimizers in ConsensusOptimizer. With
-``accelerator.averaged():`` evaluates the mean model, and is where ``save_model`` belongs.
-``save_state`` writes the mean model and each worker's own state; call all three on all ranks.
+``prepare`` then wraps optimizers in ConsensusOptimizer, and does not wrap models in DDP. Evaluate
+and call ``save_model`` inside ``with accelerator.averaged():``. ``save_state`` writes the mean
+model and each worker's local state. Call ``prepare``, ``averaged`` and ``save_state`` on all ranks.
 
-With ``replica_size`` models are in DDP over the ranks of one worker. Under DeepSpeed the engine
-makes the rounds and saves the workers.
+With ``replica_size``, models are wrapped in DDP over the ranks of one worker. Under DeepSpeed, the
+DeepSpeed engine runs the rounds and saves the workers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
+from math import ceil
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
@@ -27,17 +28,19 @@ from consensus_opt.checkpoint.files import allowing_numpy, read
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.autopatch.block import BLOCK, OPTIONS, deepspeed_config, is_disabled
 from consensus_opt.integrations.deepspeed import consensus_of
-from consensus_opt.integrations.replicas import Replicas
+from consensus_opt.integrations.replicas import Replicas, averaged
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import patched
 
 try:
     import accelerate
     from accelerate.optimizer import AcceleratedOptimizer
+    from accelerate.scheduler import AcceleratedScheduler
     from accelerate.state import AcceleratorState, GradientState
     from accelerate.utils import DistributedDataParallelKwargs
-    from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper  # also without DeepSpeed
+    from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper  # needs no DeepSpeed
 except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.accelerate needs Accelerate; write pip install "
@@ -48,7 +51,7 @@ REPLICATED = ("NO", "MULTI_CPU", "MULTI_GPU")
 
 
 def extend(instance: Any, ours: type) -> None:
-    """Give an object the methods of our subclass; it keeps those of a user's subclass."""
+    """Change an object's class to our subclass, keeping the methods of a user's subclass."""
     theirs = type(instance)
     if issubclass(ours, theirs):
         instance.__class__ = ours
@@ -60,11 +63,12 @@ class Accelerator(accelerate.Accelerator):
     """An ``accelerate.Accelerator`` for workers that take local steps.
 
     Args:
-        *args: Accelerate's own.
-        method: What ``prepare`` gives to each optimizer that is no ConsensusOptimizer yet.
-            Leave it out where a DeepSpeed configuration has the ``"consensus"`` block.
-        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": 8}``.
-        **kwargs: Accelerate's own.
+        *args: Passed to ``accelerate.Accelerator``.
+        method: The consensus method of each optimizer that ``prepare`` wraps. Omit it if the
+            DeepSpeed configuration has a ``"consensus"`` block.
+        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
+            ``total_steps`` defaults to the length of a prepared scheduler, if that has one.
+        **kwargs: Passed to ``accelerate.Accelerator``.
 
     Raises:
         ValueError: If the configuration asks for FSDP or Megatron-LM.
@@ -90,35 +94,35 @@ class Accelerator(accelerate.Accelerator):
     def adopt(
         other: Any, method: Method | None, consensus: Mapping[str, Any] | None = None
     ) -> None:
-        """Turn an Accelerator that somebody else made into one of this class; collective."""
+        """Convert an existing ``accelerate.Accelerator`` to this class; collective."""
         kind, config = other.distributed_type.value, deepspeed_config(other)
         if kind not in (*REPLICATED, "DEEPSPEED"):
             raise ValueError(
                 f"distributed_type is {kind}, and has to be DEEPSPEED or one of {REPLICATED}; "
-                "leave FSDP and Megatron-LM out of the configuration, and shard a large model with "
+                "remove FSDP and Megatron-LM from the configuration, and shard a large model with "
                 "DeepSpeed's ZeRO stage 3"
             )
         if method is None and config.get(BLOCK) is None:
             raise TypeError(
                 f"there is no method, and no DeepSpeed configuration with a {BLOCK!r} block is in "
-                f"use (distributed_type is {kind}); write method=local_sgd(period=4)"
+                f"use (distributed_type is {kind}); pass method=local_sgd(period=4)"
             )
         extend(other, Accelerator)
-        other.method, other.consensus, other._offered = method, dict(consensus or {}), []
+        other.method, other.consensus, other._given_models = method, dict(consensus or {}), []
         other._replicas = Replicas({} if config else other.consensus)
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:
-        """Prepare as Accelerate does; gradients stay inside each worker."""
-        self._offered = [each for each in args if isinstance(each, nn.Module)]
+        """Prepare as Accelerate does, but average gradients only within a worker."""
+        self._given_models = [each for each in args if isinstance(each, nn.Module)]
         if self.device_placement and device_placement is None and not deepspeed_config(self):
-            for model in self._offered:  # before an optimizer sends its parameters
+            for model in self._given_models:  # before ConsensusOptimizer broadcasts the parameters
                 model.to(self.device)
         return super().prepare(*args, device_placement=device_placement)
 
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> Any:
-        """Prepare a model; it is in DDP only where a worker has several ranks."""
+        """Prepare a model; wrap it in DDP only if a worker has several ranks."""
         trains = not evaluation_mode and any(p.requires_grad for p in model.parameters())
         in_ddp = any(isinstance(m, nn.parallel.DistributedDataParallel) for m in model.modules())
         if self._replicas.group is None or in_ddp or not trains:
@@ -126,12 +130,12 @@ class Accelerator(accelerate.Accelerator):
         given = self.ddp_handler or DistributedDataParallelKwargs()
         options = self._replicas.ddp_options(given.to_kwargs(), given.comm_hook.value != "no")
         handler = SimpleNamespace(to_kwargs=options.copy, register_comm_hook=lambda model: None)
-        vars(model).pop("_is_accelerate_prepared", None)  # an evaluation came first, without DDP
+        vars(model).pop("_is_accelerate_prepared", None)  # set by an evaluation, without DDP
         with patched(self, ddp_handler=handler):
             return super().prepare_model(model, device_placement)
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
-        """Wrap an optimizer in ConsensusOptimizer, and that as Accelerate does."""
+        """Wrap an optimizer in ConsensusOptimizer, then prepare that as Accelerate does."""
         if isinstance(optimizer, AcceleratedOptimizer):
             return super().prepare_optimizer(optimizer, device_placement)
         options = {"model": self._model_of(optimizer), **self.consensus}
@@ -140,31 +144,48 @@ class Accelerator(accelerate.Accelerator):
         prepared.__class__, prepared._wrapped_by_us = _Prepared, wrapped is not optimizer
         return prepared
 
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        """Prepare a scheduler, and tell its optimizer how many steps the schedule has."""
+        prepared = super().prepare_scheduler(scheduler)
+        groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)
+        for optimizer in self.consensus_optimizers:
+            if optimizer.param_groups is groups:
+                self._expect_steps(optimizer, prepared)
+        return prepared
+
+    def _expect_steps(self, optimizer: ConsensusOptimizer, prepared: Any) -> None:
+        """Convert a schedule's length to optimizer steps: Accelerate steps it once per process."""
+        if type(prepared) is AcceleratedScheduler and (n := scheduled_steps(prepared.scheduler)):
+            per_process = prepared.step_with_optimizer and not prepared.split_batches
+            optimizer.expect_steps(ceil(n / self.num_processes) if per_process else n)
+
     def _prepare_deepspeed(self, *args: Any) -> Any:
-        """Let ``deepspeed.initialize`` find the block, with what this Accelerator was given."""
-        config, known = deepspeed_config(self), len(self._optimizers)
-        written, block = config.get(BLOCK), self._block(config)
+        """Pass ``method`` and ``consensus`` to ``deepspeed.initialize`` through the block."""
+        config, already_prepared = deepspeed_config(self), len(self._optimizers)
+        original, block = config.get(BLOCK), self._block(config)
         config[BLOCK] = block
         try:
             prepared = super()._prepare_deepspeed(*args)
         finally:
-            config[BLOCK] = written
-            if written is None:
+            config[BLOCK] = original
+            if original is None:
                 del config[BLOCK]
         if block is not None and not is_disabled({BLOCK: block}):
-            for optimizer in self._optimizers[known:]:
+            for optimizer in self._optimizers[already_prepared:]:
                 optimizer.__class__ = _PreparedEngine
                 optimizer._engine, optimizer._wrapped_by_us = self._models[-1], True
+                for each in prepared:
+                    self._expect_steps(optimizer.consensus, each)
         return prepared
 
     def _block(self, config: dict[str, Any]) -> Any:
-        """Return the block as a mapping that is no dict: Accelerate refuses "auto" in those."""
-        written = config.get(BLOCK)
-        if self.method is None and not isinstance(written, Mapping):
-            return written
-        block = {**(written or {}), **self.consensus}
+        """Return the block as a read-only mapping: Accelerate rejects "auto" inside a dict."""
+        original = config.get(BLOCK)
+        if self.method is None and not isinstance(original, Mapping):
+            return original
+        block = {**(original or {}), **self.consensus}
         if self.method is not None:
-            if twice := sorted(set(written or ()) - {*OPTIONS, "enabled"}):
+            if twice := sorted(set(original or ()) - {*OPTIONS, "enabled"}):
                 raise ValueError(
                     f"method= is given, and the {BLOCK!r} block of the DeepSpeed configuration has "
                     f"{', '.join(twice)}; describe the method in only one of the two places"
@@ -179,26 +200,25 @@ class Accelerator(accelerate.Accelerator):
 
     def _model_of(self, optimizer: Any) -> nn.Module | None:
         held = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        models = (*self._offered, *self._models)
+        models = (*self._given_models, *self._models)
         return next((m for m in models if any(id(p) in held for p in m.parameters())), None)
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Put the mean model in place of each worker's own for a while; collective."""
-        with ExitStack() as stack:
-            for optimizer in self.consensus_optimizers:
-                stack.enter_context(optimizer.averaged())
+        """Replace each worker's local model by the mean model inside the block; collective."""
+        with averaged(self.consensus_optimizers):
             yield
 
     def synchronize(self) -> None:
-        """Make all workers equal to their mean; collective."""
+        """Replace each worker's local model by the mean model permanently; collective."""
         for optimizer in self.consensus_optimizers:
             optimizer.synchronize()
 
     def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Save as Accelerate does, with each worker's own state; collective."""
-        with self._own_models("save_state()"):
-            with ExitStack() if deepspeed_config(self) else self.averaged():
+        """Save as Accelerate does, plus each worker's local state; collective."""
+        with self._local_models("save_state()"):
+            worker_checkpoints.begin_save(self.consensus_optimizers)
+            with nullcontext() if deepspeed_config(self) else self.averaged():
                 folder = super().save_state(output_dir, *args, **kwargs)
             self._save_all_workers(folder)
         self.wait_for_everyone()
@@ -210,31 +230,32 @@ class Accelerator(accelerate.Accelerator):
         options = args[0] if args else kwargs.get("load_kwargs")
         reader = partial(torch.load, map_location="cpu", **options) if options else read
         hook = self.register_load_state_pre_hook(lambda models, folder: folders.append(folder))
-        with hook, allowing_numpy(), self._own_models("load_state()"):
+        with hook, allowing_numpy(), self._local_models("load_state()"):
             super().load_state(input_dir, *args, **kwargs)
             self.load_workers(folders[0], reader=reader)
 
     def save_workers(self, folder: Any) -> None:
-        """Save this worker's own models, optimizers and scaler; collective after ``eval()``."""
+        """Save this worker's models, optimizers and scaler; collective only after ``eval()``."""
         if self._optimizers and not deepspeed_config(self):
-            with self._own_models("save_state()"):
-                self._write_workers(folder, self.consensus_optimizers[0].connect(), self._parts())
+            with self._local_models("save_state()"):
+                transport = self.consensus_optimizers[0].connect()
+                self._write_workers(folder, transport, self._stateful())
 
     def _save_all_workers(self, folder: Any) -> None:
-        """Save smaller files beside a checkpoint of the mean model; collective."""
+        """Save the workers without the frozen tensors that the checkpoint holds; collective."""
         with patched(self, _write_workers=worker_checkpoints.save_all):
-            self.save_workers(folder)  # which a subclass may have extended
+            self.save_workers(folder)  # a subclass may override it
 
     def load_workers(self, folder: Any, **options: Any) -> bool:
         """Load this worker's file, and return whether there is one."""
         if not self._optimizers or deepspeed_config(self):
             return False
         transport = self.consensus_optimizers[0].transport
-        return worker_checkpoints.load(folder, transport, self._parts(), **options)
+        return worker_checkpoints.load(folder, transport, self._stateful(), **options)
 
     @contextmanager
-    def _own_models(self, call: str) -> Iterator[None]:
-        """Undo ``optimizer.eval()`` for a while: scripts save and load right after a test."""
+    def _local_models(self, call: str) -> Iterator[None]:
+        """Undo ``optimizer.eval()`` inside the block: scripts save and load after evaluating."""
         evaluated = [(each, each.mean_model.in_place) for each in self.consensus_optimizers]
         for optimizer, buffers in reversed(evaluated):
             if buffers is not None:
@@ -245,21 +266,21 @@ class Accelerator(accelerate.Accelerator):
             if buffers is not None:
                 optimizer.eval(buffers)
 
-    def _parts(self) -> dict[str, worker_checkpoints.Stateful]:
+    def _stateful(self) -> dict[str, worker_checkpoints.Stateful]:
         parts = {f"model {i}": model for i, model in enumerate(self._models)}
         parts |= {f"optimizer {i}": each for i, each in enumerate(self.consensus_optimizers)}
         return parts if self.scaler is None else {**parts, "scaler": self.scaler}
 
 
 class _Prepared(AcceleratedOptimizer):
-    """Has what a ConsensusOptimizer has, and tells Accelerate of steps that overflowed."""
+    """Forwards attributes to the ConsensusOptimizer, and reports skipped steps to Accelerate."""
 
     @property
     def consensus(self) -> ConsensusOptimizer:
         return self.optimizer  # type: ignore[no-any-return]
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("optimizer", "consensus") or name.startswith("_"):  # missing while it is copied
+        if name in ("optimizer", "consensus") or name.startswith("_"):  # unset during unpickling
             raise AttributeError(name)
         return getattr(self.consensus, name)
 
@@ -282,7 +303,7 @@ class _Prepared(AcceleratedOptimizer):
         return not self.consensus.step_applied
 
     def __getstate__(self) -> dict[str, Any]:
-        # Accelerate's own state refers to loaders, and a scheduler's patch of step() to itself.
+        # Accelerate's state refers to data loaders, and a scheduler's patched step() to self.
         left_out = ("accelerator_state", "gradient_state", "step")
         return {k: v for k, v in super().__getstate__().items() if k not in left_out}
 
@@ -292,7 +313,7 @@ class _Prepared(AcceleratedOptimizer):
 
 
 class _PreparedEngine(DeepSpeedOptimizerWrapper, _Prepared):
-    """The same around the optimizer of a DeepSpeed engine, which steps in ``backward``."""
+    """The same for the optimizer of a DeepSpeed engine, which steps in ``backward``."""
 
     @property
     def consensus(self) -> ConsensusOptimizer:

@@ -1,36 +1,41 @@
 """Hugging Face Trainer: a ``Trainer`` whose workers average parameters, not gradients.
 
-What a user changes is the class and one argument::
+A script changes the class and adds one argument::
 
     trainer = ConsensusTrainer(model, args, train_dataset=data, method=dppf(period=4))
 
-Evaluation, prediction and saved models are of the mean model; checkpoints hold each worker's own
-state beside it; after ``train()`` all workers are equal to their mean. Where Trainer saves on
-SIGTERM (``enable_jit_checkpoint``), all ranks do after the next round. To add this to another
-Trainer: ``class Mine(ConsensusTrainer, Seq2SeqTrainer): pass``.
+Evaluation, prediction and ``save_model`` use the mean model, and checkpoints also hold each
+worker's local state. After ``train()`` every worker holds the mean model. With
+``enable_jit_checkpoint``, a SIGTERM makes all ranks save after the next round. To combine this with
+another Trainer: ``class Mine(ConsensusTrainer, Seq2SeqTrainer): pass``.
 
-With ``deepspeed=`` the method may stand in the configuration's ``"consensus"`` block instead; a
-plain Trainer then becomes one of this class when it sets DeepSpeed up (``huggingface_hook``).
+With ``deepspeed=``, the configuration's ``"consensus"`` block may name the method instead. A plain
+Trainer then becomes a ConsensusTrainer when it initializes DeepSpeed (``autopatch/huggingface``).
 
-For language models set ``average_tokens_across_devices=False``: with it, Trainer counts tokens over
-all workers, who then wait for each other in each step.
+For language models set ``average_tokens_across_devices=False``. Otherwise Trainer sums token counts
+over all ranks, so that workers wait for each other in every step.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
+from consensus_opt.integrations.replicas import averaged, metrics
 from consensus_opt.methods import Method
 
 try:
     from transformers import PreTrainedModel, Trainer, TrainerCallback
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.integrations.deepspeed import _apply_weight_conversions_to_state_dict
+    from transformers.modeling_utils import load_state_dict
     from transformers.trainer import _is_peft_model
     from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
@@ -46,12 +51,12 @@ class ConsensusTrainer(Trainer):
     """A ``transformers.Trainer`` for workers that take local steps.
 
     Args:
-        *args: Trainer's own.
-        method: What the workers do, for example ``dppf(period=4)``. Leave it out where a DeepSpeed
-            configuration has the ``"consensus"`` block.
-        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": 8}``;
-            ``total_steps`` is Trainer's number of steps unless it is given.
-        **kwargs: Trainer's own.
+        *args: Passed to Trainer.
+        method: The consensus method, for example ``streaming()``. Omit it if the DeepSpeed
+            configuration has a ``"consensus"`` block.
+        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
+            ``total_steps`` defaults to Trainer's number of steps.
+        **kwargs: Passed to Trainer.
     """
 
     accelerator: Accelerator
@@ -70,15 +75,18 @@ class ConsensusTrainer(Trainer):
         self._add_consensus_callbacks()
 
     def _add_consensus_callbacks(self) -> None:
-        self.callback_handler.callbacks.insert(0, _BeginAndEnd(self))  # others may export then
-        alone = self.pop_callback(JITCheckpointCallback)
-        if alone is not None:
-            self.add_callback(_StopTogether(alone))
+        # First, so that the on_train_end of other callbacks sees the mean model.
+        self.callback_handler.callbacks.insert(0, _BeginAndEnd(self))
+        if (original := self.pop_callback(JITCheckpointCallback)) is not None:
+            self.add_callback(_StopTogether(original))
 
     def create_accelerator_and_postprocess(self) -> None:
-        """Let Trainer make its Accelerator, and make that one of ours."""
+        """Let Trainer create its Accelerator, then convert that to this package's subclass."""
         super().create_accelerator_and_postprocess()
-        Accelerator.adopt(self.accelerator, self._method, self._consensus)
+        options, args = self._consensus, self.args
+        if args.use_cpu and not args.deepspeed and args.ddp_timeout != type(args).ddp_timeout:
+            options = {"timeout": args.ddp_timeout, **options}  # transformers drops it on CPUs
+        Accelerator.adopt(self.accelerator, self._method, options)
 
     def _wrap_model(self, model: Any, training: bool = True, *args: Any, **kwargs: Any) -> Any:
         """Prepare a model that an earlier call left compiled or in DDP; Trainer would skip it."""
@@ -88,17 +96,25 @@ class ConsensusTrainer(Trainer):
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the mean model."""
-        with self.accelerator.averaged():  # in it, Trainer's own optimizer.eval() changes nothing
+        with self.accelerator.averaged():  # Trainer's call of optimizer.eval() is a no-op in here
             return super().evaluation_loop(*args, **kwargs)
 
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Log ``optimizer.summary()`` with the training loss; it sends no message."""
+        if "loss" in logs or "train_loss" in logs:
+            for index, optimizer in enumerate(self.accelerator.consensus_optimizers):
+                logs.update(metrics(optimizer, index))
+        super().log(logs, *args, **kwargs)
+
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save the mean model; collective until training has ended, rank 0 writes."""
-        as_it_is = self.workers_are_equal or self._saves_shards()
-        with nullcontext() if as_it_is else self.accelerator.averaged():
+        """Save the mean model from rank 0; collective until training has ended."""
+        skip_averaging = self.workers_are_equal or self._saves_shards()
+        optimizers = [] if skip_averaging else self.accelerator.consensus_optimizers
+        with averaged(optimizers, to_save=True):
             super().save_model(*args, **kwargs)
 
     def _saves_shards(self) -> bool:
-        """Return whether ``save_model`` writes DeepSpeed's checkpoint in place of a model."""
+        """Return whether ``save_model`` writes a sharded checkpoint instead of a model."""
         engine = self.deepspeed
         if engine is None or engine.zero_optimization_stage() < 3:
             return False
@@ -116,22 +132,36 @@ class ConsensusTrainer(Trainer):
             self.accelerator.load_workers(checkpoint, load_mean=load_mean)
 
     def _load_best_model(self) -> None:
-        """Load the best mean; DeepSpeed loads its workers, which the end of training averages."""
+        """Load the best mean. DeepSpeed loads each worker, and ``on_train_end`` averages them."""
         super()._load_best_model()
         if not self.is_deepspeed_enabled:
-            self._load_renamed(self.state.best_model_checkpoint)
+            self._load_renamed(str(self.state.best_model_checkpoint))
             for optimizer in self.accelerator.consensus_optimizers:
                 optimizer.reset_memory()
 
-    def _load_renamed(self, checkpoint: str | None) -> None:
-        """Load the mean again: Trainer leaves out weights whose names transformers changes."""
+    def _load_renamed(self, checkpoint: str) -> None:
+        """Load the weights that ``save_pretrained`` renamed or split, which Trainer skips.
+
+        Tensors that the checkpoint does not hold keep their values.
+        """
         model = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
-        adapter = getattr(model, "_hf_peft_config_loaded", False)
-        if isinstance(model, PreTrainedModel) and not adapter:
-            mean = type(model).from_pretrained(checkpoint).state_dict()
-            own = model.state_dict()  # its head may be another than that of its configuration
-            found = {k: v for k, v in mean.items() if k in own and own[k].shape == v.shape}
-            model.load_state_dict(found, strict=False)
+        if not isinstance(model, PreTrainedModel) or model._hf_peft_config_loaded:
+            return
+        rules = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
+        found = _apply_weight_conversions_to_state_dict(model, _read_weights(checkpoint), rules)
+        for weights in [found] if isinstance(found, dict) else found:  # a dict in transformers 5.0
+            model.load_state_dict(weights, strict=False)
+
+
+def _read_weights(checkpoint: str) -> dict[str, torch.Tensor]:
+    """Read the model files that Trainer would choose in a checkpoint, if there are any."""
+    names = [Path(checkpoint, name) for name in ("model.safetensors", "pytorch_model.bin")]
+    indexes = [Path(f"{name}.index.json") for name in names]
+    files = [file for file in (*names, *indexes) if file.is_file()][:1]
+    if files and files[0] in indexes:
+        shards = json.loads(files[0].read_text())["weight_map"].values()
+        files = [Path(checkpoint, shard) for shard in sorted(set(shards))]
+    return {key: value for file in files for key, value in load_state_dict(str(file)).items()}
 
 
 def adopt(trainer: Any) -> None:
@@ -144,16 +174,17 @@ def adopt(trainer: Any) -> None:
 
 
 class _BeginAndEnd(TrainerCallback):
-    """Tells the method how long training is, and makes all workers equal at its end."""
+    """Sets ``total_steps`` when training begins, and averages the workers when it ends."""
 
     def __init__(self, trainer: ConsensusTrainer) -> None:
         self._trainer = trainer
 
     def on_train_begin(self, args: Any, state: Any, *more: Any, **kwargs: Any) -> None:
-        """Set ``total_steps`` unless the user has; the clock counts earlier trainings too."""
-        accelerator, self._trainer.workers_are_equal = self._trainer.accelerator, False
-        written = at(deepspeed_config(accelerator), f"{BLOCK}.total_steps")
-        if "total_steps" in accelerator.consensus or written not in (None, "auto"):
+        """Set ``total_steps`` unless the user has; the clock includes earlier ``train()`` calls."""
+        self._trainer.workers_are_equal = False
+        accelerator = self._trainer.accelerator
+        configured = at(deepspeed_config(accelerator), f"{BLOCK}.total_steps")
+        if "total_steps" in accelerator.consensus or configured not in (None, "auto"):
             return
         for optimizer in accelerator._optimizers:
             if getattr(optimizer, "_wrapped_by_us", False) and state.max_steps > 0:
@@ -161,32 +192,34 @@ class _BeginAndEnd(TrainerCallback):
                 optimizer.total_steps = earlier + state.max_steps
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
-        """Workers are equal from now on."""
+        """Give every worker the mean model, and print the summary."""
         self._trainer.accelerator.synchronize()
+        for optimizer in self._trainer.accelerator.consensus_optimizers:
+            optimizer.log_summary()
         self._trainer.workers_are_equal = True
 
 
 class _StopTogether(JITCheckpointCallback):
-    """Saves after SIGTERM at one step of all ranks, that of a round: each hears it at its own."""
+    """Defers the checkpoint after SIGTERM to a round: ranks get the signal in different steps."""
 
-    def __init__(self, alone: JITCheckpointCallback) -> None:
+    def __init__(self, original: JITCheckpointCallback) -> None:
         super().__init__()
-        self.trainer, self.jit_manager = alone.trainer, alone.jit_manager
+        self.trainer, self.jit_manager = original.trainer, original.jit_manager
         self._rounds = 0
 
     def on_pre_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
-        """Wait for a round."""
+        """Do not save here: only ``on_step_end`` does."""
 
     on_step_begin = on_epoch_end = on_pre_optimizer_step
 
     def on_step_end(self, *args: Any, **kwargs: Any) -> None:
-        """Ask after a round whether any rank was told to stop."""
+        """After a round, save and stop if any rank has received SIGTERM."""
         accelerator, manager = self.trainer.accelerator, self.jit_manager
         for optimizer in accelerator.consensus_optimizers:
             if optimizer.transport.size > 1 and optimizer.rounds == self._rounds:
                 return
             self._rounds = optimizer.rounds
-        told = torch.tensor(float(manager.is_checkpoint_requested), device=accelerator.device)
-        if accelerator.reduce(told, "sum"):
+        requested = torch.tensor(float(manager.is_checkpoint_requested), device=accelerator.device)
+        if accelerator.reduce(requested, "sum"):
             manager.is_checkpoint_requested = True
             super().on_step_end(*args, **kwargs)

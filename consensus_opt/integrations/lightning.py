@@ -1,12 +1,12 @@
 """Lightning: a strategy whose workers average parameters, not gradients.
 
-What a user changes is the strategy::
+A script changes only the strategy::
 
     trainer = Trainer(strategy=ConsensusStrategy(dppf(period=4)), devices=4)
 
-Each optimizer of the module is wrapped. Validation and checkpoints are of the mean model; beside
-``NAME.ckpt``, the folder ``NAME.ckpt.workers`` holds each worker's own state; after ``fit()`` all
-workers are equal to their mean.
+Each optimizer of the module is wrapped in ConsensusOptimizer. Validation and ``NAME.ckpt`` use the
+mean model, and the folder ``NAME.ckpt.workers`` holds each worker's local state. After ``fit()``
+every worker holds the mean model.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
-from consensus_opt.integrations.replicas import Replicas
+from consensus_opt.integrations.replicas import Replicas, averaged, metrics
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.rounds.handshake import Call
 
 try:
     from lightning.pytorch.plugins import MixedPrecision, Precision
@@ -37,17 +38,17 @@ except ImportError as error:
     ) from error
 
 _WORKERS = "consensus_workers"
-"""In a checkpoint and in its workers' files: the name that it was saved by, and a random mark."""
+"""Key that ties worker files to their checkpoint: its original file name, and a random ID."""
 
 
 class ConsensusStrategy(DDPStrategy):
     """A ``DDPStrategy`` for workers that take local steps.
 
     Args:
-        method: What the workers do, for example ``dppf(period=4)``.
-        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": 8}``;
-            ``total_steps`` is the Trainer's number of steps unless it is given.
-        **kwargs: DDPStrategy's own.
+        method: The consensus method, for example ``streaming()``.
+        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
+            ``total_steps`` defaults to the Trainer's number of steps.
+        **kwargs: Passed to DDPStrategy. Its ``timeout`` applies to rounds too.
     """
 
     optimizers: Any
@@ -66,7 +67,9 @@ class ConsensusStrategy(DDPStrategy):
         self._replicas = Replicas({})
 
     def configure_ddp(self) -> None:
-        """Put the model in DDP only where a worker has several ranks, and over those alone."""
+        """Wrap the model in DDP over the ranks of this worker, if it has several."""
+        if self._consensus.get("replica_size") == "node":  # Lightning sets no LOCAL_WORLD_SIZE
+            self._consensus["replica_size"] = self.num_processes
         if self._replicas.group is None:
             self._replicas = Replicas(self._consensus)
         if self._replicas.group is not None:
@@ -75,18 +78,28 @@ class ConsensusStrategy(DDPStrategy):
             self.model = self._setup_model(self.model)
 
     def setup_optimizers(self, trainer: Any) -> None:
+        """Wrap the optimizers, and check that either all ranks resume or none."""
         super().setup_optimizers(trainer)
         steps = trainer.estimated_stepping_batches
         known = {"total_steps": int(steps)} if 0 < steps < math.inf else {}
         options = {"model": self.lightning_module, **known, **self._consensus}
         self.optimizers = [self._replicas.wrap(o, self._method, options) for o in self.optimizers]
         for each in self._wrapped():
-            if each.method.parts and _calls_closure_once(each.inner):
+            each.workers.handshake(Call.LOAD if trainer.ckpt_path else Call.START)
+            if each.workers.write_back.allows_writes and _calls_closure_once(each.inner):
                 each.register_step_pre_hook(_gradients_first)
+
+    def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Step, and pass ``optimizer.summary()`` to the loggers every ``log_every_n_steps``."""
+        output = super().optimizer_step(optimizer, *args, **kwargs)
+        connector, wrapped = self.lightning_module.trainer._logger_connector, self._wrapped()
+        if optimizer in wrapped and connector.should_update_logs:
+            connector.log_metrics(metrics(optimizer, wrapped.index(optimizer)))
+        return output
 
     @property
     def precision_plugin(self) -> Any:
-        """The precision plugin; automatic mixed precision is one that knows this optimizer."""
+        """The precision plugin; ``MixedPrecision`` is replaced by ``LocalMixedPrecision``."""
         return super().precision_plugin
 
     @precision_plugin.setter
@@ -97,10 +110,8 @@ class ConsensusStrategy(DDPStrategy):
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Put the mean model in place of each worker's own for a while; collective."""
-        with ExitStack() as stack:
-            for each in self._wrapped():
-                stack.enter_context(each.averaged())
+        """Replace each worker's local model by the mean model inside the block; collective."""
+        with averaged(self._wrapped()):
             yield
 
     def _wrapped(self) -> list[ConsensusOptimizer]:
@@ -111,49 +122,51 @@ class ConsensusStrategy(DDPStrategy):
         self._evaluation.enter_context(self.averaged())
 
     def on_validation_end(self) -> None:
-        """Go on with this worker's own model."""
+        """Restore this worker's local model."""
         self._evaluation.close()
 
     def on_exception(self, exception: BaseException) -> None:
-        """Leave the worker's own model, also where validation broke off."""
+        """Restore this worker's local model if validation raised."""
         self._evaluation.close()
         super().on_exception(exception)
 
     def on_train_end(self) -> None:
-        """Make all workers equal to their mean."""
+        """Give every worker the mean model, and print the summary."""
         super().on_train_end()
         for each in self._wrapped():
             each.synchronize()
+            each.log_summary()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the mean model; collective, as Lightning calls it on all ranks."""
-        self._evaluation.close()  # a checkpoint at the end of validation has each worker's own too
-        with self.averaged():
+        self._evaluation.close()  # a checkpoint during validation needs the local models too
+        with averaged(self._wrapped(), to_save=True):
             state: dict[str, Any] = super().lightning_module_state_dict()
             return copy.deepcopy(state)  # tied weights stay one tensor
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
-        """Save the checkpoint on rank 0, and each worker's own state beside it."""
+        """Save the checkpoint on rank 0, and each worker's local state next to it; collective."""
         if "optimizer_states" in checkpoint and (optimizers := self._wrapped()):
-            # The path may have a metric in it, in which ranks differ.
-            path, mark = self.broadcast((str(filepath), secrets.token_hex(8)))
-            checkpoint = {**checkpoint, _WORKERS: [os.path.basename(path), mark]}
-            model, transport = self.lightning_module, optimizers[0].connect()
+            transport = optimizers[0].connect()
+            weights = worker_checkpoints.own_state(self.lightning_module, optimizers, transport)
+            # The path may contain a metric that differs between ranks.
+            path, save_id = self.broadcast((str(filepath), secrets.token_hex(8)))
+            checkpoint = {**checkpoint, _WORKERS: [os.path.basename(path), save_id]}
             own = {
-                "state_dict": worker_checkpoints.own_state(model, optimizers, transport),
+                "state_dict": weights,
                 "optimizer_states": [each.state_dict() for each in self.optimizers],
                 "precision": self.precision_plugin.state_dict(),
                 _WORKERS: checkpoint[_WORKERS],
             }
             if worker_checkpoints.is_writer(transport):
-                self.checkpoint_io.save_checkpoint(own, self._own_place(path), storage_options)
-            self.barrier()  # a checkpoint that exists has all its workers
+                self.checkpoint_io.save_checkpoint(own, self._worker_file(path), storage_options)
+            self.barrier()  # the checkpoint appears only after all worker files
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
-        """Load a checkpoint, and remember which one it is."""
+        """Load a checkpoint, and remember its path."""
         self._loaded_from = checkpoint_path
         # Lightning 2.5 does not have the argument.
         self._load_options = {} if weights_only is None else {"weights_only": weights_only}
@@ -161,8 +174,8 @@ class ConsensusStrategy(DDPStrategy):
             return super().load_checkpoint(checkpoint_path, **self._load_options)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Load this worker's own optimizers and model, or worker 0's and the mean."""
-        own = self._read_own(checkpoint.get(_WORKERS)) if self._wrapped() else None
+        """Load this worker's file; without one, keep the mean and load worker 0's optimizers."""
+        own = self._read_worker_file(checkpoint.get(_WORKERS)) if self._wrapped() else None
         if own is not None:
             model = self.lightning_module
             worker_checkpoints.load_own_state(model, own["state_dict"], strict=model.strict_loading)
@@ -170,40 +183,40 @@ class ConsensusStrategy(DDPStrategy):
                 self.precision_plugin.load_state_dict(own["precision"])
         super().load_optimizer_state_dict(own or checkpoint)
 
-    def _read_own(self, saved_as: list[str] | None) -> Any:
+    def _read_worker_file(self, saved_as: list[str] | None) -> Any:
         """Read this worker's file, also for a link to the checkpoint or a renamed copy of it."""
         given = self.broadcast(str(self._loaded_from))
         paths = [os.path.realpath(given), given] if os.path.islink(given) else [given]
         if saved_as is not None:
             paths += [os.path.join(os.path.dirname(path), saved_as[0]) for path in paths]
-        for place in map(self._own_place, dict.fromkeys(paths)):
+        for file in map(self._worker_file, dict.fromkeys(paths)):
             with suppress(FileNotFoundError), allowing_numpy():
-                own = self.checkpoint_io.load_checkpoint(place, **self._load_options)
+                own = self.checkpoint_io.load_checkpoint(file, **self._load_options)
                 if own.get(_WORKERS) == saved_as:
                     return own
-        worker_checkpoints.warn(f"{self._own_place(paths[0])} that was saved with this checkpoint")
+        worker_checkpoints.warn(f"{self._worker_file(paths[0])} saved with this checkpoint")
         return None
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        """Remove a checkpoint with all workers' own."""
+        """Remove a checkpoint and its worker files."""
         super().remove_checkpoint(filepath)
         if self.is_global_zero:
             self.checkpoint_io.remove_checkpoint(f"{filepath}.workers")
 
-    def _own_place(self, filepath: Any) -> str:
+    def _worker_file(self, filepath: Any) -> str:
         return f"{filepath}.workers/{worker_checkpoints.name(self._wrapped()[0].transport)}"
 
 
 def _calls_closure_once(optimizer: Any) -> bool:
-    """Tell whether a step is known to begin with its only call of the closure."""
-    is_torchs = type(optimizer).__module__.startswith("torch.optim.")
-    return is_torchs and not isinstance(optimizer, torch.optim.LBFGS)
+    """Return whether ``step`` is known to call the closure exactly once, before the update."""
+    is_from_torch = type(optimizer).__module__.startswith("torch.optim.")
+    return is_from_torch and not isinstance(optimizer, torch.optim.LBFGS)
 
 
 def _gradients_first(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run Lightning's closure, which holds all of ``training_step``, before the step.
+    """Run Lightning's closure, which calls ``training_step``, before the step.
 
-    Inside the step it would wait for the round in flight, and see and write translated settings.
+    Inside the step it would wait for the round in flight, and see rescaled Adam hyperparameters.
     """
     if (closure := kwargs.get("closure")) is None:
         return None
@@ -215,7 +228,7 @@ def _gradients_first(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> A
 class LocalMixedPrecision(MixedPrecision):
     """Mixed precision with a GradScaler that lets a wrapped optimizer clip.
 
-    Lightning takes an optimizer that understands GradScaler for a fused one, which cannot clip.
+    Lightning assumes that an optimizer which handles GradScaler is fused, and refuses to clip.
     """
 
     def optimizer_step(
@@ -227,12 +240,12 @@ class LocalMixedPrecision(MixedPrecision):
         if not skipped:
             self.scaler.unscale_(optimizer)
         self._after_closure(model, optimizer)
-        if skipped:  # training_step returned None; one worker alone may
+        if skipped:  # training_step returned None, maybe on this worker only: still join the round
             return optimizer.step(**kwargs)
         output = self.scaler.step(optimizer, **kwargs)
         self.scaler.update()
         return output
 
     def clip_gradients(self, optimizer: Any, *args: Any, **kwargs: Any) -> None:
-        """Clip gradients, which are unscaled by now."""
+        """Clip the gradients, which ``optimizer_step`` has unscaled."""
         Precision.clip_gradients(self, optimizer, *args, **kwargs)

@@ -1,72 +1,98 @@
-"""``replica_size`` under frameworks that make DistributedDataParallel themselves.
+"""How Accelerate, Trainer and Lightning wrap their optimizers, and what they do with all of them.
 
-They are given the process group of one worker for it. So nothing that DDP sends leaves the worker,
-not even with ``find_unused_parameters``, which is the default of Hugging Face's Trainer.
+These frameworks construct DistributedDataParallel themselves. With ``replica_size`` they get the
+process group of one worker for it. So no DDP traffic leaves the worker, not even with
+``find_unused_parameters``, which is the default of Hugging Face's Trainer.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
 
 from consensus_opt.backends import process_groups
+from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.errors import integer
+from consensus_opt.errors import seconds
+from consensus_opt.integrations.worker_checkpoints import begin_save
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
-_EXAMPLE = "consensus={'replica_size': 8} for machines with 8 GPUs"
+
+class _FrameworkEngine(Engine):
+    """Words the advice in warnings as an entry of ``consensus=``."""
+
+    @staticmethod
+    def spell(name: str, value: object) -> str:
+        return f'consensus={{"{name}": {value}}}'
 
 
 class Replicas:
-    """The ranks of a job, divided into workers; making it is a collective call.
+    """The ranks of a job, divided into workers; constructing it is a collective call.
 
     Args:
-        options: What the user gave as ``consensus=``.
+        options: The user's ``consensus=`` argument.
 
     Attributes:
-        group: The ranks of this worker; None where each rank is a worker and needs no DDP.
+        group: The process group of this worker; None if each rank is a worker and needs no DDP.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self.group: Any = None
-        self._timeout = options.get("timeout")
-        given = options.get("replica_size")
-        size = 1 if given is None else integer(given, "replica_size", _EXAMPLE)
+        self._timeout, given = options.get("timeout"), options.get("replica_size")
         world = dist.get_world_size() if dist.is_initialized() else 1
-        if size == 1 or world == 1:
-            return
-        if world % size:
-            raise ValueError(
-                f"replica_size is {size}, and has to divide the number of ranks, {world}; write "
-                f"{_EXAMPLE}"
-            )
-        self.group, self._across = process_groups.of_replica(size)
+        if world == 1 and isinstance(given, Integral) and given > 1:
+            return  # a script for a cluster is tried on one rank
+        size = ranks_per_worker(given, world, _FrameworkEngine.spell("replica_size", "{}"))
+        if size > 1:  # a short timeout= for rounds does not shorten DDP's
+            timeout = process_groups.job_timeout()
+            timeout = max(timeout, seconds(self._timeout or timeout))
+            self.group, self._across = process_groups.of_replica(size, timeout)
 
     def ddp_options(self, given: Mapping[str, Any], has_hook: bool) -> dict[str, Any]:
-        """Return the user's arguments of DistributedDataParallel, limited to this worker."""
+        """Return the user's arguments of DistributedDataParallel, restricted to this worker."""
         if has_hook:
             warnings.warn(
                 "DDP's communication hook is not used with replica_size, because it would average "
-                "over all ranks; to shrink rounds, give the method compress='bf16'",
+                "over all ranks; to compress rounds, pass compress='bf16' to the method",
                 stacklevel=2,
             )
         return {**given, "process_group": self.group}
 
     def wrap(self, optimizer: Any, method: Any, options: Mapping[str, Any]) -> ConsensusOptimizer:
-        """Return the optimizer as a ConsensusOptimizer among these workers; collective."""
+        """Wrap an optimizer in a ConsensusOptimizer over these workers; collective."""
+        options = {"engine": _FrameworkEngine(optimizer), **options, "replica_size": None}
+        is_wrapped = isinstance(optimizer, ConsensusOptimizer)
         if self.group is None:
-            if isinstance(optimizer, ConsensusOptimizer):
-                return optimizer
-            return ConsensusOptimizer(optimizer, method, **options)
-        if isinstance(optimizer, ConsensusOptimizer) or options.get("transport") is not None:
+            return optimizer if is_wrapped else ConsensusOptimizer(optimizer, method, **options)
+        if is_wrapped or options.get("transport") is not None:
             raise ValueError(
                 "replica_size decides which ranks are workers, and so does a transport= or a "
-                "ConsensusOptimizer that you made; give the plain optimizer, and no transport"
+                "ConsensusOptimizer that you made; pass the plain optimizer, and no transport"
             )
         levels = (TorchTransport(group, self._timeout) for group in (self.group, self._across))
-        options = {**options, "replica_size": None, "transport": HierarchicalTransport(*levels)}
+        options["transport"] = HierarchicalTransport(*levels)
         return ConsensusOptimizer(optimizer, method, **options)
+
+
+@contextmanager
+def averaged(optimizers: Sequence[ConsensusOptimizer], to_save: bool = False) -> Iterator[None]:
+    """Enter ``averaged()`` of each optimizer; with ``to_save``, check first that all ranks save."""
+    if to_save:  # where the mean is in place already, one rank alone may save it
+        begin_save([each for each in optimizers if each.mean_model.in_place is None])
+    with ExitStack() as stack:
+        for optimizer in optimizers:
+            stack.enter_context(optimizer.averaged())
+        yield
+
+
+def metrics(optimizer: ConsensusOptimizer, index: int) -> dict[str, float]:
+    """Return ``summary()`` as ``consensus/NAME``; of a second optimizer as ``consensus_1/NAME``."""
+    prefix = f"consensus_{index}" if index else "consensus"
+    return {f"{prefix}/{name}": value for name, value in optimizer.summary().items()}

@@ -1,16 +1,17 @@
-"""What each worker saves of its own, because workers differ between rounds.
+"""Per-worker checkpoint files, which are needed because workers differ between rounds.
 
-Beside a checkpoint of the mean model, which a framework writes, lies a file for each worker. It
-lets a run of the same size go on with the same bits; one of another size starts from the mean.
-Frozen tensors that all workers have alike are left to the framework's checkpoint or the base model.
-Engines that save their replicas themselves have a folder for each, and a note how many there are:
-folders of an older run of more workers may still lie beside them.
+The framework saves the mean model, and each worker saves one file next to it. A run with the same
+number of workers resumes bitwise identically; any other starts from the mean. Frozen tensors that
+are identical on all workers are omitted: the framework's checkpoint or the base model has them.
+
+Sharded replicas are saved in one folder each, with a file that records their number: folders of an
+older run with more workers may still be there.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -18,13 +19,14 @@ from torch import nn
 
 from consensus_opt.checkpoint import model_state, read, worker_name, write
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports import Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 
 
 class Stateful(Protocol):
-    """A model, an optimizer, a scaler."""
+    """A model, an optimizer or a GradScaler."""
 
     def state_dict(self) -> Any: ...
 
@@ -41,14 +43,23 @@ def is_writer(transport: Transport) -> bool:
     return not isinstance(transport, HierarchicalTransport) or transport.inside.rank == 0
 
 
+def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
+    """Raise ``RankMismatchError`` on all ranks unless all of them are saving; collective."""
+    for optimizer in optimizers[:1]:
+        optimizer.connect()
+        if optimizer.workers.handshake(Call.SAVE).ended:
+            optimizer.workers.check_outside_join("saving after a worker has run out of data")
+
+
 def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
-    """Write this worker's file, complete or not at all. It sends no message."""
+    """Write this worker's file atomically, without communication."""
     _write(folder, transport, {key: part.state_dict() for key, part in parts.items()})
 
 
 def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
-    """Write each worker's file, without the frozen tensors that all have alike; collective."""
+    """Write each worker's file, without frozen tensors that all workers share; collective."""
     optimizers = [part for part in parts.values() if isinstance(part, ConsensusOptimizer)]
+    begin_save(optimizers)
     state = {
         key: own_state(part, optimizers, transport)
         if isinstance(part, nn.Module) and optimizers
@@ -58,7 +69,7 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
     with raise_on_all_ranks(transport, f"write {folder}"):
         _write(folder, transport, state)
         for file in Path(folder).glob("worker-*-of-*.pt"):
-            if not file.match(f"*-of-{transport.size}.pt"):  # of the checkpoint just replaced
+            if not file.match(f"*-of-{transport.size}.pt"):  # left by a run of another size
                 file.unlink(missing_ok=True)
 
 
@@ -77,15 +88,15 @@ def load(
 ) -> bool:
     """Read this worker's file; without one, warn that it starts from the mean, and return False.
 
-    The framework has loaded its checkpoint before. ``load_mean`` loads what that may have missed,
-    and is called only if the worker's file does not make up for it.
+    The framework has already loaded its checkpoint. ``load_mean`` loads the weights that it may
+    have skipped, and is called only if the worker's file does not restore them.
     """
-    place = Path(folder, name(transport))
-    if not place.exists():
-        warn(place)
+    file = Path(folder, name(transport))
+    if not file.exists():
+        warn(file)
         load_mean()
         return False
-    state = reader(place)
+    state = reader(file)
     for key, part in parts.items():
         if isinstance(part, nn.Module):
             load_own_state(part, state[key], load_mean)
@@ -97,7 +108,8 @@ def load(
 def own_state(
     model: nn.Module, optimizers: Iterable[ConsensusOptimizer], transport: Transport
 ) -> dict[str, Any]:
-    """Return a model's state dict without the frozen tensors of all workers; collective."""
+    """Return a model's state dict without frozen tensors that all workers share; collective."""
+    begin_save(optimizers := list(optimizers))
     keep = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
     for optimizer in optimizers:
         held = (p for group in optimizer.param_groups for p in group["params"])
@@ -129,27 +141,27 @@ def load_own_state(
 
 
 def warn(place: object) -> None:
-    """Say that a worker starts from the mean model."""
+    """Warn that a worker's file is missing, so that it starts from the mean model."""
     warnings.warn(
         f"there is no {place}: this worker starts from the mean model and the optimizer state of "
-        "worker 0; resume with as many workers as saved the checkpoint to continue bit for bit",
+        "worker 0; resume with as many workers as saved the checkpoint to continue exactly",
         stacklevel=3,
     )
 
 
 def folder(parent: str | Path, worker: int) -> Path:
-    """Return the folder of a worker whose engine saves it."""
+    """Return the folder of a sharded worker."""
     return Path(parent, f"replica_{worker}")
 
 
 def note(parent: str | Path, workers: int, inside: str = "") -> None:
-    """Note that so many workers have saved, in the first one's folder or a folder inside it."""
+    """Record the number of saved workers in worker 0's folder, or in its subfolder ``inside``."""
     Path(folder(parent, 0), inside, "workers").write_text(f"{workers}\n")
 
 
 def saved(parent: str | Path, inside: str = "") -> int:
-    """Return how many workers have saved; 0 if nobody has."""
-    noted = Path(folder(parent, 0), inside, "workers")
-    if noted.is_file():
-        return int(noted.read_text())
+    """Return the number of saved workers; 0 if there is no checkpoint."""
+    record = Path(folder(parent, 0), inside, "workers")
+    if record.is_file():
+        return int(record.read_text())
     return len(list(Path(parent).glob(str(Path("replica_*", inside)))))

@@ -9,6 +9,7 @@ import gc
 import json
 import sys
 import warnings
+from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -34,6 +35,7 @@ from tests.support.streamed import adamw
 from tests.support.vit import PERIOD, Images, loss_on, vit
 
 CHECKS = Checks()
+JOB_TIMEOUT = 4321
 PAIRS = {"replica_size": 2, "timeout": 60}
 OURS = {"method": local_sgd(PERIOD), "consensus": PAIRS}
 BLOCK = {"method": "local_sgd", "period": PERIOD, "total_steps": "auto", **PAIRS}
@@ -57,6 +59,24 @@ def replicas(name: str, folder: Path) -> dict[str, Any]:
         "files": sorted(file.name for file in folder.glob(f"{SAVED}*/worker-*")),
         "refused": attempt(lambda: loop(folder, consensus={"replica_size": 3}))[1],
     }
+
+
+def by_node(name: str, folder: Path) -> set[tuple[int, float]]:
+    """Return the size of each process group that a training adds, and its timeout / the job's."""
+    groups = dist.distributed_c10d._world.pg_map
+    before, model, made = set(groups), Net(), set()
+
+    def record(*_: Any) -> None:
+        for group in groups.keys() - before:
+            timeout = group._get_backend(torch.device("cpu")).options._timeout
+            made.add((group.size(), timeout.total_seconds() / JOB_TIMEOUT))
+
+    model.register_forward_hook(record)
+    with pytest.MonkeyPatch.context() as environment:
+        if name != "lightning":  # which counts its devices, 4
+            environment.setenv("LOCAL_WORLD_SIZE", "2")
+        LOOPS[name](model, folder, method=local_sgd(PERIOD), consensus={"replica_size": "node"})
+    return made
 
 
 @CHECKS.add
@@ -101,7 +121,8 @@ def zero_trainer(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
         trainer.evaluate()
         trainer.save_model(str(place / "final"))
         dist.barrier()
-        return model.head.seen | {"total_steps": trainer.optimizer.total_steps}
+        logged = [line.get("consensus/rounds") for line in trainer.state.log_history]
+        return model.head.seen | {"total_steps": trainer.optimizer.total_steps, "logged": logged}
 
     def exported(place: Path) -> Any:
         shards = ours and stage == 3
@@ -241,6 +262,7 @@ def zero_lightning(folder: Path) -> None:
 
 
 CHECKS.update({f"streams_{name}": partial(streams, name) for name in LOOPS})
+CHECKS.update({f"node_{name}": partial(by_node, name) for name in LOOPS})
 CHECKS.update({f"zero_lora_{stage}": partial(zero_lora, stage) for stage in (2, 3)})
 CHECKS.update({name: partial(replicas, name) for name in LOOPS})
 CHECKS.update(
@@ -255,7 +277,7 @@ def main(folder: str, *names: str) -> None:
     for name in ("peft", "deepspeed") if find_spec("deepspeed") else ():
         import_module(name)
     gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
-    dist.init_process_group("gloo")
+    dist.init_process_group("gloo", timeout=timedelta(seconds=JOB_TIMEOUT))
     warnings.filterwarnings("error", category=UserWarning, module="consensus_opt")
     found = {name: attempt(partial(CHECKS[name], Path(folder, name))) for name in freeing(names)}
     report(dist.get_rank(), found)

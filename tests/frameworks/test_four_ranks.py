@@ -11,7 +11,7 @@ import torch
 from tests.frameworks.oracle import assert_local_sgd, assert_resumed, assert_streaming, results
 from tests.support.launchers import launch
 from tests.support.streamed import ADAM
-from tests.support.vit import HALF, STEPS
+from tests.support.vit import HALF, PERIOD, STEPS
 
 FRAMEWORKS = ["trainer", "accelerate", "lightning"]
 WAYS = ["0_theirs", "1_ours", "2_theirs", "3_theirs", "3_ours"]
@@ -24,6 +24,7 @@ RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspee
 @pytest.fixture(scope="module")
 def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
     checks = [*FRAMEWORKS, "one_trainer", "one_worker_saves", *(f"streams_{n}" for n in FRAMEWORKS)]
+    checks += [f"node_{name}" for name in FRAMEWORKS]
     if find_spec("deepspeed"):
         checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
     folder = str(tmp_path_factory.mktemp("four"))
@@ -44,7 +45,14 @@ def test_workers_accumulate_train_evaluate_the_mean_and_resume(four: Any, name: 
 def test_each_worker_has_one_file_and_its_size_divides_the_ranks(four: Any, name: str) -> None:
     for rank in results(four, name):
         assert rank["files"] == ["worker-0-of-2.pt", "worker-1-of-2.pt"]
-        assert "replica_size is 3, and has to divide the number of ranks, 4" in rank["refused"]
+        assert "replica_size is 3, and the job has 4 ranks" in rank["refused"]
+        assert 'consensus={"replica_size": "node"}' in rank["refused"]
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: str) -> None:
+    sizes = (4, 1) if name == "lightning" else (2,)
+    assert results(four, f"node_{name}") == [{(size, 1.0) for size in sizes}] * 4
 
 
 @pytest.mark.deepspeed
@@ -55,6 +63,7 @@ def test_trainer_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> Non
         torch.testing.assert_close([at_the_end, *rank["exported"]], [best] * 3)
         assert rank["kept"] == [f"checkpoint-{HALF}"]
         assert rank["whole"]["total_steps"] == rank["again"]["total_steps"] == STEPS
+        assert STEPS // PERIOD in rank["whole"]["logged"]
 
 
 @pytest.mark.deepspeed

@@ -1,12 +1,13 @@
 """Hugging Face Trainer, Accelerate and Lightning: a tiny ViT trained with each on two real ranks.
 
-All checks run in one job (worker.py, resuming.py): the frameworks take seconds to import.
+All checks run in one job (worker.py, resuming.py, saving.py): the imports take seconds.
 The oracle is what the workers held after each step: checkpoints and evaluations are of their mean,
-and a resumed run holds the same bits.
+and a resumed run is bitwise identical.
 """
 
 from __future__ import annotations
 
+import csv
 import re
 import sys
 from pathlib import Path
@@ -19,6 +20,7 @@ from torch import Tensor
 from benchmarks.common import launchers
 from consensus_opt import StackedTransport, local_sgd
 from consensus_opt.integrations import worker_checkpoints
+from consensus_opt.integrations.replicas import Replicas
 from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results
 from tests.support.harness import error_of
 from tests.support.launchers import launch
@@ -29,6 +31,7 @@ from tests.support.vit import HALF, PERIOD, STEPS
 CHECKS = (
     "trainer",
     "accelerate",
+    "schedulers_under_accelerate",
     "scaler_under_accelerate",
     "wrappers_around_wrappers",
     "lightning",
@@ -37,6 +40,10 @@ CHECKS = (
     "folders_lightning",
     "frozen_bases",
     "merging_layers",
+    "trainable_only",
+    "bin_file",
+    "sharded_experts",
+    "saving_alone",
 )
 
 Results = dict[str, list[Any]]
@@ -81,8 +88,58 @@ def test_the_best_model_is_loaded_at_the_end_by_its_renamed_weights(two: Results
         assert rank["other head"]["eval"] == pytest.approx(rank["other head"]["best loss"])
 
 
+@pytest.mark.parametrize("name", ["trainable_only", "bin_file", "sharded_experts"])
+def test_trainer_loads_what_the_files_hold_and_keeps_the_rest(two: Results, name: str) -> None:
+    ranks = results(two, name)
+    saved = torch.stack([rank["saved"] for rank in ranks])
+    frozen = (saved == ranks[0]["start"]).all(0)
+    assert not frozen.all()
+    for loaded in (rank[key] for rank in ranks for key in ("best", "resumed")):
+        torch.testing.assert_close(loaded, saved.mean(0), rtol=0, atol=1e-7)
+        assert same(loaded[frozen], ranks[0]["start"][frozen])
+
+
+@pytest.mark.parametrize(
+    "call", ["save_state", "save_all", "save_model", "save_checkpoint", "ckpt_path"]
+)
+def test_a_rank_that_saves_or_resumes_alone_raises_on_all_ranks(two: Results, call: str) -> None:
+    for rank in results(two, "saving_alone"):
+        assert "RankMismatchError: ranks are in different calls" in rank[call]
+
+
+def test_trainer_logs_the_summary_with_the_training_loss(two: Results) -> None:
+    for whole in (rank["whole"] for rank in results(two, "trainer")):
+        for logs in (whole["logs"], whole["logged"]):
+            rounds = [line["consensus/rounds"] for line in logs if "loss" in line]
+            assert rounds == [step // PERIOD for step in range(1, STEPS + 1)]
+            (last,) = [line for line in logs if "train_loss" in line]
+            assert last["consensus/bytes_sent"] == whole["bytes"] > 0
+            assert last["consensus/push"] > 0
+            assert not any("consensus/rounds" in line for line in logs if "eval_loss" in line)
+
+
+def test_lightning_logs_the_summary_in_the_steps_of_the_loss(two: Results) -> None:
+    first = results(two, "lightning")[0]
+    rows = list(csv.DictReader(first["csv"].splitlines()))
+    ours = [row for row in rows if row["consensus/rounds"]]
+    assert [row["step"] for row in ours] == [row["step"] for row in rows if row["loss"]]
+    assert [float(row["consensus/rounds"]) for row in ours] == [n // PERIOD for n in (2, 4, 6, 8)]
+    assert float(ours[-1]["consensus/bytes_sent"]) == first["whole"]["bytes"]
+
+
+def test_accelerate_takes_total_steps_from_each_optimizers_scheduler(two: Results) -> None:
+    for rank in results(two, "schedulers_under_accelerate"):
+        assert rank["usual"] == [(4, 4), (6, 6)]
+        assert rank["manual"] == rank["split"] == [(7, 7), (12, 12)]
+        assert rank["given"] == [(50, 4), (50, 6)]
+
+
+def test_rounds_wait_as_long_as_trainers_ddp_timeout(two: Results) -> None:
+    assert [rank["whole"]["timeout"] for rank in results(two, "trainer")] == [61, 61]
+
+
 @pytest.mark.parametrize("name", FRAMEWORKS)
-def test_a_run_resumed_from_a_checkpoint_between_rounds_has_the_same_bits(
+def test_a_run_resumed_from_a_checkpoint_between_rounds_is_bitwise_identical(
     two: Results, name: str
 ) -> None:
     for rank in results(two, name):
@@ -178,6 +235,7 @@ def test_under_accelerate_an_overflow_holds_the_scheduler_back_and_no_round(two:
 
 
 SCRIPT = """
+from datetime import timedelta
 import torch
 from consensus_opt import local_sgd
 import accelerate
@@ -185,16 +243,18 @@ import accelerate
 assert accelerate.Accelerator._prepare_deepspeed.__wrapped__  # importing the package is enough
 from consensus_opt.integrations.accelerate import Accelerator
 
-accelerator = Accelerator(method=local_sgd(2))
+long = accelerate.InitProcessGroupKwargs(timeout=timedelta(hours=3))
+accelerator = Accelerator(method=local_sgd(2), kwargs_handlers=[long])
 model = torch.nn.Linear(2, 1)
 model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+assert optimizer.transport.timeout == 3 * 3600
 optimizer.total_steps = 4
 assert optimizer.optimizer.total_steps == 4
 for _ in range(4):
     accelerator.backward(model(torch.full((3, 2), 1.0 + accelerator.process_index)).sum())
     optimizer.step()
 told = accelerator.process_index, optimizer.rounds, *model.weight.flatten().tolist()
-print(" ".join(["worker", *map(str, told)]) + "\\n", end="")  # in one piece: pieces of ranks mix
+print(" ".join(["worker", *map(str, told)]) + "\\n", end="")  # one write: ranks' output mixes
 """
 
 
@@ -260,6 +320,15 @@ def test_lightning_in_fp16_clips_and_an_overflow_skips_no_round(two: Results) ->
         assert rank["losses"][-1] < rank["losses"][0]
     # Rank 1 overflowed in its third step, at whose end the workers met all the same.
     assert same(first["end"], second["end"])
+
+
+@pytest.mark.parametrize("size", [8, "node"])
+def test_a_script_with_replica_size_runs_on_one_rank(size: Any) -> None:
+    inner = torch.optim.SGD(mlp(0).parameters(), lr=0.1)
+    options = {"replica_size": size}
+    assert Replicas(options).wrap(inner, local_sgd(2), options).transport.size == 1
+    with pytest.raises(ValueError, match=r'consensus=\{"replica_size": 8\}'):
+        Replicas({"replica_size": 0})
 
 
 def test_a_run_of_another_size_starts_from_the_mean_and_says_so(tmp_path: Path) -> None:

@@ -23,12 +23,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt import Method, dppf, local_sgd
-from tests.frameworks import resuming
+from tests.frameworks import resuming, saving
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
 from tests.support.vit import HALF, PERIOD, STEPS, Images, loss_on, vit
 
-CHECKS = Checks(resuming.CHECKS)
+CHECKS = Checks(resuming.CHECKS | saving.CHECKS)
 RANK = int(os.environ["RANK"])
 METHODS: dict[str, Method] = {
     "local_sgd": local_sgd(PERIOD),
@@ -57,6 +57,10 @@ def trainer(folder: Path) -> dict[str, Any]:
             self.steps: dict[int, Tensor] = {}
             self.start = self.end = torch.zeros(0)
             self.told: Any = None
+            self.logged: list[dict[str, float]] = []
+
+        def on_log(self, *args: Any, logs: dict[str, float], **kwargs: Any) -> None:
+            self.logged.append(dict(logs))
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if self.told is not None and (RANK, state.global_step) == (1, PERIOD - 2):
@@ -92,6 +96,7 @@ def trainer(folder: Path) -> dict[str, Any]:
             logging_steps=1,
             report_to=[],
             disable_tqdm=True,
+            ddp_timeout=61,
             **options,
         )
         watch, records = Watch(), []
@@ -105,7 +110,7 @@ def trainer(folder: Path) -> dict[str, Any]:
             eval_dataset=Images(40, seed=1),
             callbacks=[watch],
             method=METHODS["dppf"],
-            consensus={"telemetry": records.append, "timeout": 60},
+            consensus={"telemetry": records.append},
         )
         if arguments.enable_jit_checkpoint:
             handler = trainer.callback_handler
@@ -123,6 +128,9 @@ def trainer(folder: Path) -> dict[str, Any]:
             "steps": watch.steps,
             "rounds": [record.step for record in records],
             "logs": trainer.state.log_history,
+            "logged": watch.logged,
+            "bytes": prepared.bytes_sent,
+            "timeout": prepared.transport.timeout,
             "total_steps": prepared.optimizer.total_steps,
             "wrapped": type(trainer.model_wrapped).__name__,
             "end": flat(model),
@@ -242,6 +250,36 @@ def accelerate(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
+def schedulers_under_accelerate(folder: Path) -> dict[str, Any]:
+    """Two optimizers with schedules of different lengths; train until their rates reach zero."""
+    from accelerate import DataLoaderConfiguration
+    from transformers import get_linear_schedule_with_warmup
+
+    from consensus_opt.integrations.accelerate import Accelerator
+
+    def run(consensus: Any = None, **options: Any) -> list[tuple[Any, int]]:
+        accelerator = Accelerator(cpu=True, method=dppf(period=2), consensus=consensus, **options)
+        found = []
+        for length in (7, 12):
+            model = nn.Linear(3, 1)
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            scheduler = get_linear_schedule_with_warmup(optimizer, 0, length)
+            found.append(accelerator.prepare(model, optimizer, scheduler)[1:])
+        for optimizer, scheduler in found:
+            while scheduler.get_last_lr()[0]:
+                optimizer.step()
+                scheduler.step()
+        return [(optimizer.total_steps, optimizer.clock) for optimizer, _ in found]
+
+    return {
+        "usual": run(),
+        "manual": run(step_scheduler_with_optimizer=False),
+        "split": run(dataloader_config=DataLoaderConfiguration(split_batches=True)),
+        "given": run({"total_steps": 50}),
+    }
+
+
+@CHECKS.add
 def scaler_under_accelerate(folder: Path) -> dict[str, Any]:
     """Rank 1 overflows in the second of four steps."""
     from torch.optim.lr_scheduler import ExponentialLR
@@ -335,6 +373,7 @@ def wrappers_around_wrappers(folder: Path) -> dict[str, Any]:
 def lightning(folder: Path) -> dict[str, Any]:
     import lightning.pytorch as pl
     from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.loggers import CSVLogger
     from lightning.pytorch.plugins import MixedPrecision
     from torch.utils.data import DataLoader
 
@@ -354,6 +393,7 @@ def lightning(folder: Path) -> dict[str, Any]:
         def training_step(self, batch: dict[str, Tensor], index: int) -> Tensor:
             loss: Tensor = self.vit(**batch).loss
             self.losses.append(loss.item())
+            self.log("loss", loss)
             return loss * torch.inf if RANK == 1 and index == self.overflow else loss
 
         def on_train_batch_end(self, *args: Any) -> None:
@@ -383,13 +423,13 @@ def lightning(folder: Path) -> dict[str, Any]:
                 "accumulate_grad_batches": 2,
                 "gradient_clip_val": 0.5,
                 "val_check_interval": 2 * HALF,
+                "logger": False,
                 **options,
             },
             accelerator="cpu",
             devices=2,
             strategy=strategy,
             callbacks=[keep],
-            logger=False,
             enable_progress_bar=False,
             enable_model_summary=False,
         )
@@ -405,13 +445,15 @@ def lightning(folder: Path) -> dict[str, Any]:
             "rates": module.rates,
             "validated": module.validated,
             "rounds": optimizer.rounds,
+            "bytes": optimizer.bytes_sent,
             "clock": optimizer.clock,
             "total_steps": optimizer.total_steps,
             "wrapped": type(strategy.model).__name__,
             "end": flat(module),
         }
 
-    whole = fit(folder / "whole")
+    logger = CSVLogger(folder, "logs", version=0)
+    whole = fit(folder / "whole", logger=logger, log_every_n_steps=2)
     half = folder / "whole" / f"step={HALF}.ckpt"
     again = fit(folder / "again", half)
     plain = Module()
@@ -421,6 +463,7 @@ def lightning(folder: Path) -> dict[str, Any]:
         "whole": whole,
         "again": again,
         "half": flat(plain),
+        "csv": Path(logger.log_dir, "metrics.csv").read_text() if RANK == 0 else None,
         "half loss": loss_on(plain.vit, Images(40, seed=1)),
         "files": sorted(str(p.relative_to(folder)) for p in (folder / "whole").rglob("*.*t")),
         "fp16": fit(folder / "fp16", plugins=[fp16], overflow=2, accumulate_grad_batches=1),

@@ -1,8 +1,8 @@
 """Makes Hugging Face's own Trainer and Accelerator follow the ``"consensus"`` block of DeepSpeed.
 
-``deepspeed.initialize`` reads the block by itself, but the frameworks would then evaluate and
-export one worker's model. So the one function with which each sets DeepSpeed up is wrapped: where
-the configuration has the block, the object gains the methods of our class.
+``deepspeed.initialize`` reads the block, but the frameworks would still evaluate and export one
+worker's model. So this module wraps the function with which each framework initializes DeepSpeed.
+If the configuration has the block, the object is converted to this package's subclass.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _wrap_accelerator(module: Any) -> None:
 
 
 def _warn_of_unused_plugins(accelerator_class: Any) -> None:
-    """Warn where Accelerate drops a plugin with the block, as it does with ``cpu=True``."""
+    """Warn if Accelerate ignores a plugin that has the block, as it does with ``cpu=True``."""
     construct = accelerator_class.__init__
 
     @functools.wraps(construct)
@@ -45,7 +45,7 @@ def _warn_of_unused_plugins(accelerator_class: Any) -> None:
         if BLOCK in given and not deepspeed_config(accelerator):
             warnings.warn(
                 f"Accelerate runs without DeepSpeed ({accelerator.distributed_type.value}), so the "
-                f"{BLOCK!r} block is not read; leave cpu=True out, and start with a launcher",
+                f"{BLOCK!r} block is not read; remove cpu=True, and start with a launcher",
                 stacklevel=2,
             )
 

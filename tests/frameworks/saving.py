@@ -1,0 +1,149 @@
+"""Checks of ``worker.py``'s job: unusual model files, and a rank that saves alone."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader
+from transformers import MixtralConfig, MixtralForCausalLM, TrainerCallback
+
+from consensus_opt import local_sgd
+from consensus_opt.integrations import worker_checkpoints
+from consensus_opt.integrations.accelerate import Accelerator
+from consensus_opt.integrations.huggingface import ConsensusTrainer
+from consensus_opt.integrations.lightning import ConsensusStrategy
+from tests.frameworks.loops import BATCH, Module, Net, arguments, data, sgd
+from tests.support.launchers import Checks, attempt
+from tests.support.problems import flat
+from tests.support.vit import PERIOD, Images, vit
+
+CHECKS = Checks()
+OURS = {"method": local_sgd(PERIOD), "consensus": {"timeout": 60}}
+
+
+class ProbeForImageClassification(type(vit())):
+    """A frozen ViT with one layer that trains. ``from_pretrained`` could not construct it."""
+
+    def __init__(self, config: Any, layer: int) -> None:
+        super().__init__(config)
+        self.requires_grad_(False).vit.layers[layer].requires_grad_(True)
+
+
+def probe() -> tuple[Any, Any]:
+    return ProbeForImageClassification(vit().config, layer=1), Images(16)
+
+
+def experts() -> tuple[Any, Any]:
+    """Tied embeddings, and fused experts that ``save_pretrained`` splits."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_local_experts": 3}
+    ones = dict.fromkeys(("num_hidden_layers", "num_attention_heads", "num_key_value_heads"), 1)
+    model = MixtralForCausalLM(MixtralConfig(**sizes, **ones, tie_word_embeddings=True))
+    return model, [{"input_ids": x, "labels": x} for x in torch.randint(0, 8, (16, 4))]
+
+
+def save_trainable(model: Any, folder: str) -> None:
+    trainable = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
+    model.save_pretrained(folder, state_dict=trainable)
+
+
+def save_shards(model: Any, folder: str) -> None:
+    model.save_pretrained(folder, max_shard_size=500)
+    assert len(list(Path(folder).glob("*.safetensors"))) > 2
+
+
+def save_bin(model: Any, folder: str) -> None:
+    from safetensors.torch import load_file
+
+    save_trainable(model, folder)
+    file = Path(folder, "model.safetensors")
+    torch.save(load_file(file), Path(folder, "pytorch_model.bin"))
+    file.unlink()
+
+
+def reloaded(build: Callable[[], Any], save: Callable[..., None], folder: Path) -> dict[str, Any]:
+    """Load the first checkpoint as the best model, and resume from it without workers' files."""
+
+    class Saving(ConsensusTrainer):
+        def _save(self, output_dir: str, state_dict: Any = None) -> None:
+            if self.args.should_save:
+                save(self.model, output_dir)
+
+        def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
+            self.control.should_evaluate = False
+            return {"eval_loss": self.state.global_step}
+
+    class Watch(TrainerCallback):
+        def on_train_begin(self, *args: Any, model: nn.Module, **kwargs: Any) -> None:
+            seen.append(flat(model))
+
+        def on_step_end(self, args: Any, state: Any, *_: Any, model: nn.Module, **__: Any) -> None:
+            if state.global_step == 1:
+                seen.append(flat(model))
+
+    def train(place: Path, resume: str | None = None, **options: Any) -> nn.Module:
+        model, rows = build()
+        given = arguments(place, max_steps=2, save_steps=1, eval_steps=1, **options)
+        Saving(model, given, None, rows, rows, callbacks=[Watch()], **OURS).train(resume)
+        return model
+
+    seen: list[torch.Tensor] = []
+    best = flat(train(folder, load_best_model_at_end=True))
+    if dist.get_rank() == 0:
+        only_mean = shutil.ignore_patterns("worker-*")
+        shutil.copytree(folder / "checkpoint-1", folder / "mean", ignore=only_mean)
+    dist.barrier()
+    train(folder / "again", str(folder / "mean"))
+    return dict(zip(("start", "saved", "resumed"), seen, strict=True), best=best)
+
+
+CHECKS["trainable_only"] = partial(reloaded, probe, save_trainable)
+CHECKS["bin_file"] = partial(reloaded, probe, save_bin)
+CHECKS["sharded_experts"] = partial(reloaded, experts, save_shards)
+
+
+@CHECKS.add
+def saving_alone(folder: Path) -> dict[str, str]:
+    """Rank 0 saves or resumes while rank 1 evaluates or steps; return the errors."""
+
+    def apart(first: Callable[[], Any], second: Callable[[], Any]) -> str:
+        return str(attempt(second if dist.get_rank() else first)[1])
+
+    def fit(resume: Any = None) -> pl.Trainer:
+        quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
+        trainer = pl.Trainer(
+            accelerator="cpu",
+            devices=2,
+            strategy=ConsensusStrategy(**OURS),
+            max_steps=1,
+            enable_checkpointing=False,
+            **quiet,
+        )
+        trainer.fit(Module(Net(), float), DataLoader(data(), BATCH), ckpt_path=resume)
+        return trainer
+
+    accelerator, model = Accelerator(cpu=True, **OURS), Net()
+    accelerator.prepare(model, sgd(model)[0])
+    (optimizer,) = accelerator.consensus_optimizers
+    both = {"model": model, "optimizer": optimizer}
+    save_all = partial(worker_checkpoints.save_all, folder, optimizer.transport, both)
+    errors = {
+        "save_state": apart(partial(accelerator.save_state, str(folder)), optimizer.eval),
+        "save_all": apart(save_all, lambda: [optimizer.step() for _ in range(PERIOD)]),
+    }
+    trainer = ConsensusTrainer(Net(), arguments(folder), None, data(), data(1), **OURS)
+    trainer.accelerator.prepare(trainer.model, sgd(trainer.model)[0])
+    errors["save_model"] = apart(trainer.save_model, trainer.evaluate)
+    fitted, file = fit(), folder / "last.ckpt"
+    save = partial(fitted.save_checkpoint, file)
+    errors["save_checkpoint"] = apart(save, fitted.strategy.on_validation_start)
+    save()
+    return errors | {"ckpt_path": apart(partial(fit, file), fit)}
