@@ -67,7 +67,7 @@ class Accelerator(accelerate.Accelerator):
         method: The consensus method of each optimizer that ``prepare`` wraps. Omit it if the
             DeepSpeed configuration has a ``"consensus"`` block.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
-            ``total_steps`` defaults to the length of a prepared scheduler, if that has one.
+            The length of a prepared scheduler goes to ``optimizer.expect_steps``.
         **kwargs: Passed to ``accelerate.Accelerator``.
 
     Raises:

@@ -28,9 +28,9 @@ from consensus_opt.transports.hierarchical import HierarchicalTransport
 class _FrameworkEngine(Engine):
     """Words the advice in warnings as an entry of ``consensus=``."""
 
-    @staticmethod
-    def spell(name: str, value: object) -> str:
-        return f'consensus={{"{name}": {value}}}'
+    def spell(self, name: str, value: object) -> str:
+        is_of_method = name == "period"
+        return super().spell(name, value) if is_of_method else f'consensus={{"{name}": {value}}}'
 
 
 class Replicas:
@@ -49,7 +49,7 @@ class Replicas:
         world = dist.get_world_size() if dist.is_initialized() else 1
         if world == 1 and isinstance(given, Integral) and given > 1:
             return  # a script for a cluster is tried on one rank
-        size = ranks_per_worker(given, world, _FrameworkEngine.spell("replica_size", "{}"))
+        size = ranks_per_worker(given, world, 'consensus={"replica_size": {}}')
         if size > 1:  # a short timeout= for rounds does not shorten DDP's
             timeout = process_groups.job_timeout()
             timeout = max(timeout, seconds(self._timeout or timeout))

@@ -47,8 +47,7 @@ def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
     """Raise ``RankMismatchError`` on all ranks unless all of them are saving; collective."""
     for optimizer in optimizers[:1]:
         optimizer.connect()
-        if optimizer.workers.handshake(Call.SAVE).ended:
-            optimizer.workers.check_outside_join("saving after a worker has run out of data")
+        optimizer.workers.handshake(Call.SAVE)
 
 
 def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:

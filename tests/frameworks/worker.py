@@ -258,7 +258,7 @@ def schedulers_under_accelerate(folder: Path) -> dict[str, Any]:
     from consensus_opt.integrations.accelerate import Accelerator
 
     def run(consensus: Any = None, **options: Any) -> list[tuple[Any, int]]:
-        accelerator = Accelerator(cpu=True, method=dppf(period=2), consensus=consensus, **options)
+        accelerator = Accelerator(cpu=True, method=local_sgd(2), consensus=consensus, **options)
         found = []
         for length in (7, 12):
             model = nn.Linear(3, 1)
