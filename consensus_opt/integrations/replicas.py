@@ -47,7 +47,7 @@ class Replicas:
         self.group: Any = None
         self._timeout, given = options.get("timeout"), options.get("replica_size")
         world = dist.get_world_size() if dist.is_initialized() else 1
-        if world == 1 and isinstance(given, Integral) and given > 1:
+        if world == 1 and isinstance(given, Integral) and int(given) > 1:
             return  # a script for a cluster is tried on one rank
         size = ranks_per_worker(given, world, 'consensus={"replica_size": {}}')
         if size > 1:  # a short timeout= for rounds does not shorten DDP's
