@@ -23,10 +23,9 @@ from torch import Tensor, nn
 
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import _config as configuration
-from consensus_opt.integrations.deepspeed import _patches as surface
+from consensus_opt.integrations.deepspeed import _patches as patches
 from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
 from consensus_opt.integrations.deepspeed._export import mean_weights
-from consensus_opt.integrations.deepspeed._gathered import share_writes
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.patching import patched
@@ -105,11 +104,11 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
     consensus = EngineOptimizer(engine, method, transport, shards, **options)
     setattr(engine, _ATTRIBUTE, consensus)
     keep_checkpoints(engine, consensus, replica_links)
-    share_writes(engine, consensus)
-    surface.count_steps(engine, consensus)
-    surface.count_whole_job(engine, transport.size)
-    surface.scale_loss(engine)
-    surface.share_data(engine)
+    patches.share_writes(engine, consensus)
+    patches.count_steps(engine, consensus)
+    patches.count_whole_job(engine, transport.size)
+    patches.scale_loss(engine)
+    patches.share_data(engine)
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
     return engine, engine.optimizer, engine.training_dataloader, engine.lr_scheduler
@@ -176,7 +175,7 @@ def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int 
     with replica.in_charge():
         replica.reshard(model, config)
         engine = _plain_engine(arguments | {"mpu": replica, "training_data": None}, config)[0]
-    replica.keep(engine, *surface.INSIDE_REPLICA)
+    replica.keep(engine, *patches.INSIDE_REPLICA)
     return engine
 
 

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed._writes import WrittenWeights
+from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.patching import patched
 from consensus_opt.rounds.engine import Engine
 

@@ -11,8 +11,7 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
-from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights
-from consensus_opt.integrations.deepspeed._writes import WrittenWeights
+from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights, WrittenWeights
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
