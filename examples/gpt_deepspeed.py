@@ -24,7 +24,7 @@ engine, *_ = deepspeed.initialize(
 )
 consensus = deepspeed.consensus_of(engine)
 
-torch.manual_seed(dist.get_rank())  # each rank draws pieces of its own
+torch.manual_seed(dist.get_rank())  # each rank samples its own batches
 for _ in range(options.steps):
     engine.backward(loss_of(engine, train, options, options.batch_size))
     engine.step()

@@ -9,25 +9,24 @@ from __future__ import annotations
 
 import functools
 import inspect
-import re
 import sys
 import warnings
-from types import FrameType, ModuleType
+from types import ModuleType
 from typing import Any
 
-from consensus_opt.integrations.autopatch import block as deepspeed_block
-from consensus_opt.patching import after_import, find_caller
+from consensus_opt.integrations.autopatch import block
+from consensus_opt.patching import after_import
 
 
 def _wrap(deepspeed: Any) -> None:
-    if not inspect.isfunction(getattr(deepspeed, "initialize", None)):  # a namesake of DeepSpeed
+    if not inspect.isfunction(getattr(deepspeed, "initialize", None)):  # another package's name
         return
     original = deepspeed.initialize
 
     @functools.wraps(original)
     def initialize(*args: Any, **kwargs: Any) -> Any:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
-        if not deepspeed_block.is_given(given) or find_caller(_is_lightning):
+        if not block.is_given(given) or _is_from_lightning(given.get("args")):
             return original(*args, **kwargs)
         from consensus_opt.integrations.deepspeed import start
 
@@ -39,9 +38,10 @@ def _wrap(deepspeed: Any) -> None:
     _warn_of_unread_blocks(deepspeed.DeepSpeedEngine)
 
 
-def _is_lightning(frame: FrameType) -> bool:
-    """Lightning's DeepSpeedStrategy would validate single workers: its block stays unread."""
-    return bool(re.fullmatch(r".*lightning.*\.deepspeed", frame.f_globals.get("__name__", "")))
+def _is_from_lightning(args: Any) -> bool:
+    """Recognize the ``args`` of Lightning's DeepSpeedStrategy, which would validate one worker."""
+    is_imported = any(name.endswith("strategies.deepspeed") for name in list(sys.modules))
+    return is_imported and set(getattr(args, "__dict__", ())) == {"device_rank"}
 
 
 def _warn_of_unread_blocks(engine_class: Any) -> None:
@@ -50,15 +50,16 @@ def _warn_of_unread_blocks(engine_class: Any) -> None:
 
     @functools.wraps(construct)
     def checked(engine: Any, *args: Any, **kwargs: Any) -> None:
-        construct(engine, *args, **kwargs)
-        for key in deepspeed_block.similar_keys(engine._config._param_dict):
+        config = getattr(kwargs.get("config_class"), "_param_dict", kwargs.get("config"))
+        for path in block.similar_keys(config):
             warnings.warn(
-                f"the block {key!r} of the DeepSpeed configuration was not read, so gradients are "
-                'averaged in every step; name it "consensus", and make the engine with '
-                "deepspeed.initialize(...) after 'import consensus_opt'; under Lightning use "
+                f"{path!r} in the DeepSpeed configuration was not read, and has no effect; write "
+                'the block at the top level as "consensus": {"method": ...}, and create the engine '
+                "with deepspeed.initialize(...) after 'import consensus_opt'; under Lightning use "
                 "ConsensusStrategy",
                 stacklevel=2,
             )
+        construct(engine, *args, **kwargs)
 
     engine_class.__init__ = checked
 

@@ -1,11 +1,10 @@
 """DeepSpeed: ``initialize`` that reads a ``"consensus"`` block from the same configuration.
 
-Each worker is a replica on one or several ranks: an ``mpu`` tells DeepSpeed that the data-parallel
-group is these ranks alone, so that their engines train by themselves at every ZeRO stage. Rounds
-happen around them, after each of their steps, and move the fp32 master weights, each rank those
-that it holds; the weights that the model computes with are made from them anew, as the engine does
-after a step. A step that the engine skips (an overflow in fp16) counts too: the other workers do
-not know of it, and are in the round (contract C4).
+Each worker is a replica on one or several ranks. An ``mpu`` limits DeepSpeed's data-parallel group
+to these ranks, so that they train independently of other workers at every ZeRO stage. Rounds
+average the fp32 master weights, each rank its own shard, and the model's 16-bit weights are then
+rebuilt from them, as after an optimizer step. A step that the engine skips (an overflow in fp16)
+counts too, because the other workers take part in the round regardless (contract C4).
 
 Every other name is DeepSpeed's own, so that one changed import is enough.
 """
@@ -13,6 +12,7 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 from __future__ import annotations
 
 import importlib
+import re
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -28,6 +28,7 @@ from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
 from consensus_opt.integrations.deepspeed._export import mean_weights
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
+from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import patched
 
 _ATTRIBUTE = "_consensus_opt"
@@ -54,28 +55,28 @@ def initialize(
     mesh_param: Any = None,
     config_params: Any = None,
 ) -> tuple[Any, Any, Any, Any]:
-    """Make an engine as ``deepspeed.initialize`` does: one of several that average parameters.
+    """Create an engine as ``deepspeed.initialize`` does: one of several that average parameters.
 
-    The arguments are those of ``deepspeed.initialize``; the configuration has one block more::
+    The arguments are those of ``deepspeed.initialize``; the configuration has one more block::
 
         "consensus": {"method": "streaming", "period": 4}
 
     ``"method"`` names a recipe, whose arguments are further keys; so are ``"replica_size"``, the
-    number of ranks that hold one model (see ``deepspeed_config.replica_size``), ``"total_steps"``,
+    number of ranks that hold one model or ``"node"``, ``"total_steps"``,
     ``"timeout"``, ``"broadcast"`` and ``"telemetry"`` (the path of a file of JSON lines, which rank
     0 writes, or a callable). ``"train_batch_size"`` is the batch of all workers, and
-    ``training_data`` is shared out among them. Without ``"gradient_clipping"`` DeepSpeed clips
+    ``training_data`` is divided among them. Without ``"gradient_clipping"`` DeepSpeed clips
     each worker's gradients at norm 1. A collective call.
 
     After ``import consensus_opt``, DeepSpeed's own ``initialize`` reads the block too. This one
-    also insists on the block, and links each worker's checkpoints from ``save_dir/replica_M``.
+    also requires the block, and links each worker's checkpoints from ``save_dir/replica_M``.
 
     Returns:
         The engine, its optimizer, data loader and scheduler, as ``deepspeed.initialize`` returns
-        them. What belongs to consensus is in ``consensus_of(engine)``.
+        them. ``consensus_of(engine)`` returns the ConsensusOptimizer.
 
     Raises:
-        ImportError: If DeepSpeed is not installed.
+        ImportError: If DeepSpeed is not installed, or older than 0.19.
         ValueError: If the arguments or the configuration ask for what cannot work here.
         RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
@@ -96,18 +97,22 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
                 stacklevel=3,
             )
         return _plain_engine(arguments, config)
+    _check_version()
     method, options = block.consensus(config)
     engine = _worker_engine(_checked(arguments, config), config, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
-    dist.barrier()  # or a rank that raises below closes groups to which others still connect
+    dist.barrier()  # a rank that raises below would close groups to which others still connect
     consensus = EngineOptimizer(engine, method, transport, shards, **options)
+    if steps := scheduled_steps(engine.lr_scheduler, steps_every_batch=True):
+        consensus.expect_steps(steps)
     setattr(engine, _ATTRIBUTE, consensus)
     keep_checkpoints(engine, consensus, replica_links)
     patches.share_writes(engine, consensus)
     patches.count_steps(engine, consensus)
     patches.count_whole_job(engine, transport.size)
     patches.scale_loss(engine)
+    patches.report_losses(engine, consensus)
     patches.share_data(engine)
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
@@ -115,12 +120,12 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
 
 
 def consensus_of(engine: Any) -> EngineOptimizer:
-    """Return the ConsensusOptimizer of an engine that ``initialize`` made.
+    """Return the ConsensusOptimizer of an engine that ``initialize`` created.
 
     ``with consensus_of(engine).averaged():`` evaluates the mean model, at every ZeRO stage.
 
     Raises:
-        TypeError: If the engine is another one.
+        TypeError: If the engine was created without the block.
     """
     found = vars(engine).get(_ATTRIBUTE) if hasattr(engine, "__dict__") else None
     if not isinstance(found, EngineOptimizer):
@@ -143,16 +148,16 @@ def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[
 
     Raises:
         FileNotFoundError: If there is no such checkpoint, or a worker's files are missing.
-        ValueError: If the model has experts, which ``zero_to_fp32`` cannot put together either.
+        ValueError: If the model has experts, which ``zero_to_fp32`` cannot consolidate either.
     """
     return mean_weights(Path(checkpoint_dir), tag)
 
 
 def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
-    """Check the arguments, and return them with the optimizer made."""
+    """Check the arguments, and return them with the optimizer created."""
     optimizer, parameters = arguments.get("optimizer"), arguments.get("model_parameters")
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
-    if callable(optimizer):  # called by DeepSpeed, its class would be known too late
+    if callable(optimizer):  # its class decides settings of the engine, so it cannot wait
         parameters = list(parameters or arguments["model"].parameters())
         optimizer = optimizer(parameters)
     configuration.check_optimizer(optimizer, arguments.get("lr_scheduler"), config)
@@ -168,14 +173,15 @@ def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int 
     )
     world = dist.get_world_size()
     size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
+    block.consensus(config, workers=world // size)  # raises if the topology does not fit
     config = configuration.engine_config(config, world // size, arguments["optimizer"])
-    replica = Replica(size)
+    replica = Replica(size, on_host=configuration.offloads_optimizer(config))
     data_first = bool(config.get("use_data_before_expert_parallelism"))
     replica.place_experts(configuration.expert_sizes(model), data_first)
-    with replica.in_charge():
+    with replica.activated():
         replica.reshard(model, config)
         engine = _plain_engine(arguments | {"mpu": replica, "training_data": None}, config)[0]
-    replica.keep(engine, *patches.INSIDE_REPLICA)
+    replica.activate_in(engine, *patches.INSIDE_REPLICA)
     return engine
 
 
@@ -186,12 +192,21 @@ def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[An
         return tuple(_import().initialize(**arguments | {"config": config}))
 
 
+def _check_version() -> None:
+    version = str(getattr(_import(), "__version__", ""))
+    if (found := re.match(r"0\.(\d+)\.", version)) and int(found[1]) < 19:
+        raise ImportError(
+            f"the {block.BLOCK!r} block needs DeepSpeed 0.19 or later, and {version} is installed; "
+            "run DS_BUILD_OPS=0 pip install --no-build-isolation 'deepspeed>=0.19'"
+        )
+
+
 def _import() -> Any:
     try:
         import deepspeed
     except ImportError as error:
         raise ImportError(
-            "consensus_opt.integrations.deepspeed needs DeepSpeed, which is not installed; write "
+            "consensus_opt.integrations.deepspeed needs DeepSpeed, which is not installed; run "
             "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'"
         ) from error
     return deepspeed

@@ -1,6 +1,6 @@
 """Saving and loading the checkpoints of DeepSpeed engines that are workers.
 
-Workers differ between rounds, so each engine saves its own files; ``deepspeed_layout`` says where.
+Workers differ between rounds, so each engine saves its own files; ``_layout`` says where.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from consensus_opt.checkpoint.files import read, write
 from consensus_opt.integrations.deepspeed import _layout as layout
-from consensus_opt.integrations.deepspeed._legacy_links import link_worker
+from consensus_opt.integrations.deepspeed._legacy_links import link_worker, prune
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import patched
@@ -27,7 +27,7 @@ def keep_checkpoints(engine: Any, consensus: EngineOptimizer, replica_links: boo
     checkpoints = _Checkpoints(engine, consensus, replica_links)
     engine.save_checkpoint, engine.load_checkpoint = checkpoints.save, checkpoints.load
     if engine.use_node_local_storage() and engine.mpu.get_data_parallel_rank() == 0:
-        engine.save_non_zero_checkpoint = True  # DeepSpeed would save one model for each machine
+        engine.save_non_zero_checkpoint = True  # DeepSpeed would save one model for each node
 
 
 class _Checkpoints:
@@ -38,7 +38,7 @@ class _Checkpoints:
         self._save, self._load = engine.save_checkpoint, engine.load_checkpoint
         self._worker, self._rank = consensus.transport.rank, engine.mpu.get_data_parallel_rank()
         self._links = replica_links and self._rank == 0
-        self._leads_machine = engine.local_rank <= 0 or dist.get_rank() == 0
+        self._leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
 
     def save(
         self,
@@ -53,22 +53,24 @@ class _Checkpoints:
         engine, root = self._engine, Path(save_dir)
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         engine._checkpoint_tag_validation(tag)
-        tag = _of_all_ranks(tag)[0]
+        tag = _all_gather(tag)[0]
+        if self._links:  # before the new files need the space
+            prune(root, self._worker, tag)
         in_background = engine.checkpoint_engine.is_decoupled()  # it writes "latest" itself, later
         folder = root / tag
         target = folder if in_background or folder == root else self._unused(folder)
         own = layout.worker_folder(target, self._worker)
         own.mkdir(parents=True, exist_ok=True)
         write(layout.state_file(own, self._rank), self._consensus.state_dict())
-        if self._leads_machine:
+        if self._leads_node:
             layout.write_text(target / layout.COUNT, f"{self._consensus.transport.size}\n")
         own_tag = os.path.relpath(own, root if target == folder else root.resolve())
         options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
         with patched(engine, _checkpoint_tag_validation=lambda tag: None):
             self._save(str(root), own_tag, *options)  # ends with a barrier of all ranks
-        if engine.zero_optimization_stage() in (1, 2) and self._leads_machine and not in_background:
+        if engine.zero_optimization_stage() in (1, 2) and self._leads_node and not in_background:
             layout.add_prefixes(target)
-        if target != folder and self._leads_machine:
+        if target != folder and self._leads_node:
             layout.replace_by_draft(folder)
         self._publish(root, tag, save_latest and not in_background, not in_background)
         return True
@@ -76,7 +78,7 @@ class _Checkpoints:
     def _check(self, save_dir: str | Path, client_state: dict[str, Any]) -> None:
         self._consensus.mean_model.check_absent("engine.save_checkpoint()")
         if not save_dir:
-            raise ValueError(f"save_dir is {save_dir!r}; write a folder, such as 'checkpoints'")
+            raise ValueError(f"save_dir is {save_dir!r}; pass a folder, such as 'checkpoints'")
         if KEY in client_state:
             raise ValueError(
                 f"client_state has the key {KEY!r}, which is reserved for the state of consensus; "
@@ -85,14 +87,14 @@ class _Checkpoints:
 
     def _unused(self, folder: Path) -> Path:
         """Return the folder, or its draft if it holds a checkpoint that a kill must not destroy."""
-        if self._leads_machine:
+        if self._leads_node:
             layout.clean(folder)
-        used = any(_of_all_ranks(self._leads_machine and layout.holds_checkpoint(folder)))
+        used = any(_all_gather(self._leads_node and layout.holds_checkpoint(folder)))
         return layout.draft(folder) if used else folder
 
     def _publish(self, root: Path, tag: str, is_latest: bool, is_complete: bool) -> None:
         dist.barrier()
-        if is_latest and self._leads_machine:
+        if is_latest and self._leads_node:
             layout.write_text(root / "latest", tag)
         if self._links and root / tag != root and not Path(tag).is_absolute():
             link_worker(root, tag, self._worker, self._consensus.transport.size, is_complete)
@@ -146,7 +148,7 @@ class _Checkpoints:
         if tag is None:
             tag = layout.latest(root, self._worker)
             if self._engine.use_node_local_storage():  # a kill may have left the disks different
-                tag = next((each for each in _of_all_ranks(tag) if each is not None), None)
+                tag = next((each for each in _all_gather(tag) if each is not None), None)
         if tag is None:
             return None
         folders = layout.worker_folders(root, str(tag))
@@ -161,7 +163,7 @@ class _Checkpoints:
         self._consensus.load_state_dict(next((read(each) for each in files if each.is_file()), {}))
 
     def _start_from_universal(self) -> None:
-        """Go on at the engine's step: the conversion keeps no state of consensus."""
+        """Continue at the engine's step: the conversion keeps no state of consensus."""
         self._consensus.reset_memory()
         state = self._consensus.state_dict()
         state[KEY]["clock"] = self._engine.global_steps
@@ -178,17 +180,17 @@ class _Checkpoints:
         engine, consensus = self._engine, self._consensus
         consensus.load_state_dict({KEY: state})
         engine.global_samples *= state["workers"]
-        remembers = any(state["history"][part] for part in ("kept", "outer", "compressed"))
-        if remembers and consensus.workers.shards.size > 1 and engine.zero_optimization_stage() < 3:
+        has_state = any(state["history"][part] for part in ("kept", "outer", "compressed"))
+        if has_state and consensus.workers.shards.size > 1 and engine.zero_optimization_stage() < 3:
             consensus.reset_memory()
             warnings.warn(
-                "this checkpoint holds the method's memory (outer optimizer, centre, compression) "
+                "this checkpoint holds the method's state (outer optimizer, centre, compression) "
                 "only for the first shard of each worker; it starts again from the loaded weights",
                 stacklevel=3,
             )
 
 
-def _of_all_ranks(value: Any) -> list[Any]:
+def _all_gather(value: Any) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values

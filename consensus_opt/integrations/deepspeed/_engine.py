@@ -1,4 +1,4 @@
-"""The master weights of a DeepSpeed engine, wherever its ZeRO stage has them: rounds move these."""
+"""The master weights of a DeepSpeed engine, wherever its ZeRO stage keeps them."""
 
 from __future__ import annotations
 
@@ -11,24 +11,26 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from consensus_opt.integrations.autopatch.block import spell
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.patching import patched
 from consensus_opt.rounds.engine import Engine
 
 
 class Masters:
-    """The engine as ConsensusOptimizer sees it: an optimizer over the master weights.
+    """The DeepSpeed engine as ConsensusOptimizer sees it: an optimizer over the master weights.
 
     Attributes:
-        engine: The engine.
-        lr: Learning rate of the last step that ended an accumulation of gradients, or of the one
-            that is being taken; the engine's scheduler moves on in it.
-        gradient_norm: Norm of that step's gradients before clipping, where it is wanted; infinite
-            after an overflow.
+        engine: The DeepSpeed engine.
+        lr: Learning rate of the current or last update. It is read beforehand, because
+            ``engine.step()`` also advances the scheduler.
+        gradient_norm: Norm of that step's gradients before clipping, if the method needs it;
+            infinite after an overflow.
         optimizer_step: The step of the engine's optimizer, while a script calls it in place of
             ``engine.step()``.
         applied: Whether the last step changed parameters.
-        around_update: Returns the block in which the engine's optimizer steps, and no scheduler.
+        is_stale: Whether a round has changed the masters since the weights were rebuilt.
+        around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.
     """
 
@@ -36,23 +38,23 @@ class Masters:
         self.engine = engine
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
-        self.applied = False
+        self.applied = self.is_stale = False
         self._wants_norm = wants_norm
         self._step = engine.step
-        self._beside: dict[str, Any] = {}  # one dict, for a scheduler writes to it and reads it
+        self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
         self.lr = self.current_lr()
         self.around_update: Callable[[], AbstractContextManager[None]] = nullcontext
         self.written = WrittenWeights(engine.optimizer, Engine(self).parameters)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The parameter groups of the engine's optimizer; stage 3 keeps the masters beside them."""
+        """The optimizer's parameter groups, and one for the masters that stage 3 keeps apart."""
         groups: list[dict[str, Any]] = self.engine.optimizer.param_groups
         if not self._is_stage_3():
             return groups
         masters = list(self.engine.optimizer.fp32_partitioned_groups_flat)
-        self._beside.update(params=masters, lr=groups[0]["lr"])
-        return [*groups, self._beside]
+        self._stage_3_group.update(params=masters, lr=groups[0]["lr"])
+        return [*groups, self._stage_3_group]
 
     @property
     def state(self) -> Any:
@@ -73,8 +75,11 @@ class Masters:
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
         self.gradient_norm = None if norm_of is None else norm_of()
         self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
-        if self.applied:
+        if self.applied:  # the update has rebuilt the model's weights
+            self.is_stale = False
             self.written.mark()
+        elif self.is_stale:
+            self.refresh()
         return loss
 
     def zero_grad(self) -> None:
@@ -89,10 +94,7 @@ class Masters:
 
     @torch.no_grad()
     def clear_padding(self) -> None:
-        """Set to zero what lies after the last value of a parameter on the last rank of stage 3.
-
-        It is whatever was in memory, and would be in norms and distances.
-        """
+        """Zero the padding of stage 3's shards, which is uninitialized and would count in norms."""
         optimizer = self.engine.optimizer
         if not self._is_stage_3():
             return
@@ -110,15 +112,19 @@ class Masters:
 
     @torch.no_grad()
     def refresh(self) -> None:
-        """Make the weights that the model computes with from the masters."""
-        optimizer = self.engine.optimizer
+        """Rebuild the model's weights from the masters.
+
+        With offloading, DeepSpeed's functions below copy from the CPU to the GPU. The copies block,
+        so the next round may overwrite the masters at once.
+        """
+        optimizer, self.is_stale = self.engine.optimizer, False
         if self._is_stage_3():
-            optimizer.checkpoint_event_prologue()  # releases what is gathered
-            for piece in range(len(optimizer.fp16_groups)):
-                optimizer._reassign_or_swap_out_partitioned_parameters(piece)
-            optimizer.checkpoint_event_epilogue()  # gathers what always is, and waits for that
+            optimizer.checkpoint_event_prologue()  # releases gathered parameters
+            for sub_group in range(len(optimizer.fp16_groups)):
+                optimizer._reassign_or_swap_out_partitioned_parameters(sub_group)
+            optimizer.checkpoint_event_epilogue()  # gathers persistent parameters, and waits
             if not optimizer.persistent_parameters and torch.cuda.is_available():
-                torch.cuda.current_stream().synchronize()  # gathers in the next pass would not wait
+                torch.cuda.current_stream().synchronize()  # the next all-gathers use another stream
         elif hasattr(optimizer, "update_lp_params"):
             optimizer.update_lp_params()
         elif hasattr(optimizer, "fp16_groups"):
@@ -128,11 +134,11 @@ class Masters:
         self.written.mark()
 
     def _norm_before(self) -> Callable[[], float]:
-        """Return what tells the norm of this step's gradients after the step.
+        """Return a function that gives this step's gradient norm once the step is over.
 
-        ZeRO and 16-bit optimizers compute it, but the one that keeps each weight's master by itself
-        in fp16 does not take the scale out, which the step may change. A plain optimizer computes
-        none, and its gradients are cleared in the step.
+        ZeRO and 16-bit optimizers compute the norm, but ``FP16_UnfusedOptimizer`` leaves in the
+        loss scale, which the step may change. A plain optimizer computes none, and its gradients
+        are cleared in the step.
         """
         optimizer = self.engine.optimizer
         if not hasattr(optimizer, "_global_grad_norm"):
@@ -151,7 +157,7 @@ class Masters:
 
 
 class DeepSpeedEngine(Engine):
-    """The seam between rounds and an engine: they average its master weights."""
+    """The ``Engine`` through which rounds average the master weights of a DeepSpeed engine."""
 
     def __init__(self, masters: Masters) -> None:
         super().__init__(masters)
@@ -168,7 +174,7 @@ class DeepSpeedEngine(Engine):
         return list(self._masters.engine.module.parameters())
 
     def is_private(self, tensor: Tensor) -> bool:
-        """Return False: each replica has all experts, and a round joins copies of the same one."""
+        """Return False: each replica has all experts, and a round averages copies of each."""
         return False
 
     def lr(self) -> float:
@@ -178,7 +184,7 @@ class DeepSpeedEngine(Engine):
         return self._masters.gradient_norm
 
     def begin_step(self) -> bool:
-        """Take note of the learning rate, unless gradients only accumulate."""
+        """Record the learning rate, unless gradients only accumulate."""
         if self._masters.steps_next:
             self._masters.lr, self._masters.gradient_norm = self._masters.current_lr(), None
         return self._masters.steps_next and super().begin_step()
@@ -191,6 +197,13 @@ class DeepSpeedEngine(Engine):
 
     def refresh(self) -> None:
         self._masters.refresh()
+
+    def refresh_before_step(self) -> None:
+        """Leave it to DeepSpeed's update, which rebuilds the weights unless it is skipped."""
+        self._masters.is_stale = True
+
+    def spell(self, name: str, value: object) -> str:
+        return spell(name, value)
 
 
 def _copy(masters: list[Tensor], weights: list[Tensor]) -> None:

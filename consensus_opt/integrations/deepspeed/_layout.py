@@ -7,10 +7,10 @@
     DIR/TAG/replica_M/    each other worker
     DIR/TAG/replicas      their number
 
-Release 0.1.0 wrote ``DIR/replica_M/TAG``. Those checkpoints load, and ``deepspeed_links`` goes on.
-writing those paths.
+Release 0.1.0 wrote ``DIR/replica_M/TAG``. Those checkpoints load, and ``_legacy_links`` still
+provides those paths.
 
-One rank of each machine runs the functions that write, so several may run at once on a shared disk.
+One rank of each node runs the functions that write, so several may run at once on a shared disk.
 """
 
 from __future__ import annotations
@@ -43,8 +43,9 @@ def state_file(folder: Path, rank: int) -> Path:
 
 def latest(root: Path, worker: int = 0) -> str | None:
     """Return the tag of the last complete checkpoint; None if there is none."""
-    file, views = root / "latest", (root / f"replica_{m}" / "latest" for m in (0, worker))
-    other = next((each for each in views if each.is_file()), file)
+    file = root / "latest"
+    legacy_files = (root / f"replica_{m}" / "latest" for m in (0, worker))
+    other = next((each for each in legacy_files if each.is_file()), file)
     tag, others_tag = _read(file), _read(other)
     if tag is None or tag == others_tag:
         return others_tag
@@ -67,22 +68,24 @@ def _newer(file: Path, other: Path) -> Path:
 def worker_folders(root: Path, tag: str) -> list[Path]:
     """Return the folder of each worker that saved; one folder if DeepSpeed alone did.
 
-    Where machines have disks of their own, only some of the folders are on this one.
+    With node-local storage, only some of the folders are on this node.
     """
     recover(root / tag)
     count = _read(root / tag / COUNT)
     if count is not None and not (root.name == "replica_0" and (root / tag).is_symlink()):
         return [worker_folder(root / tag, m) for m in range(int(count))]
-    names = (each.name[8:] for each in root.glob("replica_*") if (each / tag).is_dir())
+    names = (
+        each.name.removeprefix("replica_")
+        for each in root.glob("replica_*")
+        if (each / tag).is_dir()
+    )
     found = max((int(name) + 1 for name in names if name.isdecimal()), default=0)
     saved = int(_read(root / "replica_0" / tag / "workers") or found)
     folders = [root / f"replica_{m}" / tag for m in range(saved)]
-    plain, own = (
-        next(f.glob("*_model_states.pt"), None) for f in (root / tag, root / "replica_0" / tag)
-    )
-    return (
-        [root / tag] if not folders or (plain and own and _newer(plain, own) == plain) else folders
-    )
+    plain = next((root / tag).glob("*_model_states.pt"), None)  # saved by DeepSpeed alone
+    legacy = next((root / "replica_0" / tag).glob("*_model_states.pt"), None)
+    plain_is_newer = plain and legacy and _newer(plain, legacy) == plain
+    return [root / tag] if plain_is_newer or not folders else folders
 
 
 def add_prefixes(folder: Path) -> None:
@@ -115,7 +118,7 @@ def check_present(folder: Path) -> None:
     if not any(folder.glob("*_model_states.pt")):
         raise FileNotFoundError(
             f"{folder} should hold a worker's model and does not: the save was interrupted, or the "
-            "files are on another machine's disk; copy the whole folder of the tag here, or pass "
+            "files are on another node's disk; copy the whole folder of the tag here, or pass "
             "an earlier tag"
         )
 
@@ -132,11 +135,11 @@ def draft(folder: Path, kind: str = "draft") -> Path:
 
 
 def replace_by_draft(folder: Path) -> None:
-    """Put the complete draft in the place of the folder, and keep the user's own files in it."""
+    """Replace the folder by its complete draft, and keep the user's own files in it."""
     folder, ready, old = folder.resolve(), draft(folder, "ready"), draft(folder, "old")
     try:
         draft(folder).rename(ready)
-    except FileNotFoundError:  # another machine with the same disk does it
+    except FileNotFoundError:  # another node with the same disk does it
         return
     folder.mkdir(exist_ok=True)
     folder.rename(old)
@@ -145,7 +148,7 @@ def replace_by_draft(folder: Path) -> None:
 
 
 def recover(folder: Path) -> None:
-    """Bring back the earlier checkpoint if a job was killed between the two renames above."""
+    """Restore the earlier checkpoint if a job was killed between the two renames above."""
     if not folder.exists() and draft(folder, "ready").exists():
         with suppress(FileNotFoundError):
             draft(folder, "old").rename(folder.resolve())
@@ -166,7 +169,7 @@ def clean(folder: Path) -> None:
 
 
 def write_text(file: Path, text: str) -> None:
-    """Write a small file completely or not at all."""
+    """Write a small file atomically."""
     file.parent.mkdir(parents=True, exist_ok=True)
     partial = file.with_name(f".{file.name}.{uuid.uuid4().hex}")
     partial.write_text(text)

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
 from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights, WrittenWeights
@@ -23,7 +24,11 @@ class EngineOptimizer(ConsensusOptimizer):
     """The ConsensusOptimizer of a DeepSpeed engine, over the engine's master weights.
 
     Its ``step()`` is ``engine.step()``. Its state dict holds the state of consensus alone, because
-    the engine saves its optimizer itself. ``initialize`` makes it.
+    the engine saves its optimizer itself. ``initialize`` creates it.
+
+    Attributes:
+        backward_losses: The losses of ``engine.backward`` since the last step, for methods that
+            weigh workers by their loss; None once the script calls ``report_loss`` itself.
     """
 
     def __init__(
@@ -54,7 +59,19 @@ class EngineOptimizer(ConsensusOptimizer):
         )
         self.loaded_weights = LoadedWeights(engine, self)
         self._evaluated = ExitStack()
+        self.backward_losses: list[Tensor] | None = []
         masters.written.mark()
+
+    def step(self, *arguments: Any, **keywords: Any) -> Any:
+        if self.total_steps is None:
+            _check_without_total_steps(self.method)
+        while self.backward_losses:
+            super().report_loss(self.backward_losses.pop())
+        return super().step(*arguments, **keywords)
+
+    def report_loss(self, loss: float | Tensor) -> None:
+        self.backward_losses = None
+        super().report_loss(loss)
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
@@ -84,12 +101,12 @@ class EngineOptimizer(ConsensusOptimizer):
             return super().consensus_distances()
 
     def _model_in_masters(self, keep: bool = False) -> AbstractContextManager[Any]:
-        """Return a block in which the masters hold what a script has loaded or written."""
+        """Return a context in which the masters hold what a script has loaded or written."""
         inner: Any = self.inner
         offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())
         if any(each.name.endswith("_params") for each in offloaded):
             raise RuntimeError(
-                "engine.offload_states() has moved away the weights, of which the mean is formed; "
+                "engine.offload_states() has offloaded the weights from which the mean is computed; "
                 "call engine.reload_states() first"
             )
         self.loaded_weights.before_mean()
@@ -98,7 +115,7 @@ class EngineOptimizer(ConsensusOptimizer):
         written: WrittenWeights = inner.written
         dtypes = {weight.dtype for weight in inner.engine.parameters() if weight.requires_grad}
         writes = written.find(min(dtypes or [torch.float32], key=lambda dtype: dtype.itemsize))
-        if self.method.delay:  # the mean would apply the round to masters that are then undone
+        if self.method.delay:  # applied later, the round would be undone with the writes
             self._rounds.apply_flight()
         return written.in_masters(writes, keep)
 
@@ -109,10 +126,20 @@ class EngineOptimizer(ConsensusOptimizer):
         return bool(inner.applied)
 
 
+def _check_without_total_steps(method: Method) -> None:
+    """Raise in the first step and no earlier: a script or Trainer may set the length until then."""
+    try:
+        method.control.validate(None)
+    except ValueError:
+        raise ValueError(
+            'the "consensus" block controls the distance "during" a part of training, whose length '
+            'is not known; write for example "total_steps": 10000, or "during": [0.0, 1.0]'
+        ) from None
+
+
 def _check_norm(engine: Any) -> None:
     if not getattr(engine._config.zero_config, "compute_grad_norm", True):  # 0.19.6 lacks it
         raise ValueError(
-            "'zero_optimization.compute_grad_norm' is false, and the target of the distance "
-            "follows the gradients' norm; write true, or a number as the target, for example "
-            '"target": 0.5'
+            "'zero_optimization.compute_grad_norm' is false, and the method needs the gradient "
+            'norm; write "compute_grad_norm": true'
         )

@@ -1,7 +1,7 @@
 """Makes the public methods of one worker's engine behave as those of the whole job's engine.
 
 DeepSpeed believes that the job consists of one replica. That is right for gradients and shards, and
-wrong for batch sizes, sample counts and the shares of the data.
+wrong for batch sizes, sample counts and the sharding of the data.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     def step(_: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(groups.mpu, Replica):  # engine.step() is the caller, and counts this step
             return update(*args, **kwargs)
-        with patched(masters, optimizer_step=engine.mpu.in_charge()(update)):
+        with patched(masters, optimizer_step=engine.mpu.activated()(update)):
             return consensus.step(*args, **kwargs)
 
     @functools.wraps(destroy)
@@ -84,10 +84,25 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     engine.destroy = release
 
 
+def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
+    """Pass the loss of ``engine.backward`` to a method that weighs workers by their loss."""
+    if consensus.method.weighs_by != "loss":
+        return
+    backward = engine.backward
+
+    @functools.wraps(backward)
+    def reporting(loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if consensus.backward_losses is not None:
+            consensus.backward_losses.append(loss.detach())
+        return backward(loss, *args, **kwargs)
+
+    engine.backward = reporting
+
+
 def scale_loss(engine: Any) -> None:
     """Scale the loss in fp16 at stage 0, which ``backward`` of DeepSpeed 0.19.8 forgets.
 
-    Its optimizer divides the gradients by the scale all the same, and training stands still (pull
+    Its optimizer divides the gradients by the scale regardless, and training stalls (pull
     request 8393 of DeepSpeed). The gradient of the loss is set, not multiplied: where ``backward``
     scales, nothing changes.
     """
@@ -133,8 +148,8 @@ def _wrap(kind: Any) -> None:
             return
         consensus = _BY_GROUP.get(id(block.params[0].ds_process_group))
         caller = sys._getframe(1).f_globals.get("__name__")
-        if consensus is not None and caller != "deepspeed.runtime.engine":  # exports only read
-            block._shared = _Block(consensus, block.params, modifier_rank)
+        if consensus is not None and caller != "deepspeed.runtime.engine":  # its exports and loads
+            block._shared = _GatheredBlock(consensus, block.params, modifier_rank)
             modifier_rank %= consensus.workers.shards.size
         construct(block, block.params, modifier_rank, *more, **kw)
 
@@ -151,18 +166,19 @@ def _wrap(kind: Any) -> None:
     kind.__init__, kind.__enter__, kind.__exit__ = __init__, __enter__, __exit__
 
 
-class _Block:
-    """One block with a modifier, which is a rank of the whole job."""
+class _GatheredBlock:
+    """One ``with GatheredParameters`` block, whose modifier is a global rank."""
 
     def __init__(self, consensus: EngineOptimizer, parameters: list[Tensor], modifier: int) -> None:
         self._consensus, self._parameters, self._modifier = consensus, parameters, modifier
 
     def begin(self) -> None:
-        self._before = self._marks()
+        self._before = self._checksums()
 
     def end(self) -> None:
-        """Send what only the modifier's worker has written; collective over all ranks."""
-        consensus, written = self._consensus, (self._marks() != self._before).int()
+        """Broadcast what only the modifier's worker has written; collective over all ranks."""
+        consensus = self._consensus
+        written = (self._checksums() != self._before).int()
         if consensus.workers.join is not None:  # ranks without data do not come here
             if written.any():
                 warnings.warn(
@@ -182,6 +198,6 @@ class _Block:
             if is_changed and not others_wrote:
                 dist.broadcast(parameter.data.view(-1).view(torch.uint8), self._modifier)
 
-    def _marks(self) -> Tensor:
+    def _checksums(self) -> Tensor:
         """The version shows a write of equal values, and the checksum one through ``.data``."""
         return torch.stack([checksum(p.detach()) + p._version for p in self._parameters])

@@ -1,4 +1,4 @@
-"""Keeps a DeepSpeed engine to the ranks of one worker: its gradients, shards and experts."""
+"""Confines a DeepSpeed engine to the ranks of one worker: its gradients, shards and experts."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import os
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.distributed_c10d import _set_pg_timeout
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -28,16 +30,20 @@ _EXPERT_GROUPS = [
 class Replica:
     """The ``mpu`` of one worker: its data-parallel group is the ranks that hold its replica.
 
-    ZeRO shards the replica among them and never crosses it. DeepSpeed looks for the ``mpu`` in a
-    variable of the process, where other engines would find it too: it is there only while calls of
-    this engine run. Making one is a collective call.
+    ZeRO shards the replica among them. DeepSpeed keeps the ``mpu`` in a global variable, which
+    other engines read too, so it is set only while methods of this engine run. Constructing a
+    ``Replica`` is a collective call.
 
     Args:
-        size: Number of ranks of a replica; they follow each other.
+        size: Number of consecutive ranks in a replica.
+        on_host: Whether the master weights are in CPU memory. Rounds then use gloo, and so run in a
+            background thread; with NCCL they would count on a CUDA stream.
     """
 
-    def __init__(self, size: int) -> None:
-        self._group, self._across = process_groups.of_replica(size)
+    def __init__(self, size: int, on_host: bool = False) -> None:
+        self._group, across = process_groups.of_replica(size)
+        peers = dist.get_process_group_ranks(across)
+        self._across = process_groups.make(peers, backend="gloo")[0] if on_host else across
         self._expert_groups: dict[str, dict[str, Any]] = {name: {} for name in _EXPERT_GROUPS}
         answers = {
             "data_parallel_group": self._group,
@@ -51,17 +57,17 @@ class Replica:
             "model_parallel_world_size": 1,
             "slice_parallel_world_size": 1,  # for universal checkpoints
         }
-        for group in {self._group, self._across, answers["model_parallel_group"]}:
+        for group in {self._group, across, self._across, answers["model_parallel_group"]}:
             weakref.finalize(self, process_groups.release, group, os.getpid()).atexit = False
-        for name, answer in answers.items():  # what DeepSpeed asks an mpu for
+        for name, answer in answers.items():  # the methods that DeepSpeed calls on an mpu
             setattr(self, f"get_{name}", functools.partial(lambda each: each, answer))
 
     def transports(
         self, sharded: bool, timeout: float | None
     ) -> tuple[Transport, Transport | None]:
-        """Return the way to the other replicas, and to the other pieces of this one if sharded.
+        """Return the transport to the other workers and, if sharded, that between the shards.
 
-        A replica of which every rank holds all is a node whose ranks share the messages.
+        Where the model is replicated on the ranks of a worker, each of them sends a part of it.
         """
         across = TorchTransport(self._across, timeout)
         if self._group.size() == 1:
@@ -70,23 +76,23 @@ class Replica:
         return (across, inside) if sharded else (HierarchicalTransport(inside, across), None)
 
     @contextmanager
-    def in_charge(self) -> Iterator[None]:
-        """Be the ``mpu`` of the process for a while."""
+    def activated(self) -> Iterator[None]:
+        """Be DeepSpeed's global ``mpu`` inside the block."""
         from deepspeed.utils import groups
 
         with patched(groups, mpu=self, **self._expert_groups):
             yield
 
-    def keep(self, engine: Any, *names: str) -> None:
-        """Be in charge whenever one of these methods of the engine runs."""
+    def activate_in(self, engine: Any, *names: str) -> None:
+        """Be the global ``mpu`` whenever one of these methods of the engine runs."""
         for name in names:
-            setattr(engine, name, self.in_charge()(getattr(engine, name)))
+            setattr(engine, name, self.activated()(getattr(engine, name)))
 
     def place_experts(self, sizes: Iterable[int], data_first: bool) -> None:
-        """Make the process groups of MoE layers inside each replica; a collective call.
+        """Create the process groups of MoE layers inside each replica; a collective call.
 
-        DeepSpeed would make them over all ranks. It keeps them inside the stages of a pipeline,
-        whose ranks follow each other as those of replicas do.
+        DeepSpeed would create them over all ranks, with torch's default timeout. It keeps them
+        inside the stages of a pipeline, so each replica is presented as one stage.
         """
         from deepspeed.utils import groups
 
@@ -96,11 +102,14 @@ class Replica:
                 groups._create_expert_and_data_parallel(
                     size, use_data_before_expert_parallel_=data_first
                 )
+        for kind in ("_EXPERT_PARALLEL_GROUP", "_EXPERT_DATA_PARALLEL_GROUP"):
+            for group in self._expert_groups[kind].values():
+                _set_pg_timeout(timedelta(seconds=process_groups.job_timeout()), group)
 
     def reshard(self, model: nn.Module, config: dict[str, Any]) -> None:
         """Shard over this replica what ``zero.Init()`` sharded over all ranks; a collective call.
 
-        Only one parameter is whole at a time.
+        Only one parameter is gathered at a time.
         """
         from deepspeed import zero
 

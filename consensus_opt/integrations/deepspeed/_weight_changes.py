@@ -23,7 +23,7 @@ Writes = list[tuple[Tensor, Tensor, Tensor]]
 
 
 class LoadedWeights(Loads):
-    """Also brings loaded weights into the masters, where the mean model needs them."""
+    """Notices ``load_state_dict``, and copies loaded weights to the masters for the mean model."""
 
     def __init__(self, engine: Any, consensus: ConsensusOptimizer) -> None:
         super().__init__(consensus, engine.module)
@@ -50,7 +50,7 @@ class LoadedWeights(Loads):
         self._masters_follow = False
 
     def before_mean(self) -> None:
-        """Copy loaded weights to the masters, of which the mean is formed; DeepSpeed does not."""
+        """Copy loaded weights to the masters before these are averaged; DeepSpeed does not."""
         if self._weights is None or self._mean_model.in_place is not None:
             return
         changed = self._changed()
@@ -72,7 +72,7 @@ class LoadedWeights(Loads):
         if optimizer.method.keeps and self._changed() and not self._has_state:
             warnings.warn(
                 "a checkpoint of weights that were just loaded resets the outer optimizer or the "
-                "centre; to save other weights in between, write engine.save_16bit_model()",
+                "centre; to save other weights in between, call engine.save_16bit_model()",
                 stacklevel=1,
             )
         self._before_step(optimizer)
@@ -84,7 +84,7 @@ class LoadedWeights(Loads):
 
 
 class WrittenWeights:
-    """Finds where the model's weights are not the rounded masters.
+    """Finds direct writes, as through ``.data``: weights that are not the rounded masters.
 
     Args:
         optimizer: The engine's optimizer; a plain one has no masters, and nothing is found.
@@ -94,17 +94,17 @@ class WrittenWeights:
     def __init__(self, optimizer: Any, masters: Callable[[], list[Tensor]]) -> None:
         self._copy_to_masters: Any = getattr(optimizer, "refresh_fp32_params", None)
         self._masters = masters if self._copy_to_masters else list
-        self._marks: list[Tensor] = []
+        self._sums: list[Tensor] = []
 
     def mark(self) -> None:
-        """Note that weights were just made from the masters; it does not wait for the device."""
-        self._marks = [master.data.sum() for master in self._masters()]
+        """Record that the weights were just rebuilt from the masters, without a device sync."""
+        self._sums = [master.data.sum() for master in self._masters()]
 
     @torch.inference_mode(False)
     def find(self, dtype: torch.dtype) -> Writes:
         """Return the writes to weights of this dtype; none where the script wrote masters too."""
         masters, found = [master.data for master in self._masters()], []
-        if not masters or not all(map(torch.equal, self._marks, map(torch.sum, masters))):
+        if not masters or not all(map(torch.equal, self._sums, map(torch.sum, masters))):
             return []
         before = [master.clone() for master in masters]
         self._copy_to_masters()
@@ -116,7 +116,7 @@ class WrittenWeights:
 
     @contextmanager
     def in_masters(self, writes: Writes, keep: bool) -> Iterator[None]:
-        """Put the writes into the masters; without ``keep``, for the time of the block."""
+        """Put the writes into the masters; without ``keep``, only inside the block."""
         _swap(writes)
         try:
             yield
@@ -127,7 +127,7 @@ class WrittenWeights:
 
 
 def _swap(writes: Writes) -> None:
-    for master, places, values in writes:
-        mixed = torch.where(places, values, master)
+    for master, mask, values in writes:
+        mixed = torch.where(mask, values, master)
         values.copy_(master)
         master.copy_(mixed)

@@ -18,7 +18,7 @@ from deepspeed.utils import safe_get_full_fp32_param
 from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint as export
 
 from consensus_opt.integrations.deepspeed import consensus_of, mean_state_dict
-from tests.engines.deepspeed.jobs import STREAMED
+from tests.engines.deepspeed.jobs import OFFLOAD, STREAMED
 from tests.engines.deepspeed.loads import DILOCO
 from tests.engines.deepspeed.rank import config, error, make, rank, train, weights
 from tests.engines.deepspeed.released import write as released
@@ -57,7 +57,7 @@ def exports(folder: Path) -> dict[int, Any]:
 
 @CHECKS.add
 def moved_tag(folder: Path) -> dict[str, Any]:
-    """The folder of a tag is moved away and renamed; each shard has a memory of its own."""
+    """The folder of a tag is moved away and renamed; each shard has its own state."""
     place, block = folder / "moved", DILOCO | {"replica_size": 2}
     engine = train(make(2, consensus=block), range(3))
     engine.save_checkpoint(place)
@@ -80,11 +80,27 @@ def moved_tag(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
+def keeps_last_two(folder: Path) -> dict[str, Any]:
+    """Rank 0 deletes old tags after each save; then the older one is loaded by a worker's path."""
+    place, engine, sizes, saved = folder / "last two", make(2, consensus=LOCAL), [], []
+    for step in range(5):
+        train(engine, [step]).save_checkpoint(place)
+        if rank() == 0 and step >= 2:
+            shutil.rmtree(place / f"global_step{step - 1}")
+        dist.barrier()
+        files = [each.lstat() for each in place.rglob("*.pt") if not each.is_symlink()]
+        sizes.append(len({each.st_ino for each in files}))
+        saved.append(weights(engine))
+    engine.load_checkpoint(place / f"replica_{rank()}", "global_step4")
+    return {"files": sizes, "loads": torch.equal(weights(engine), saved[3])}
+
+
+@CHECKS.add
 def local_disks(folder: Path) -> dict[Any, Any]:
-    """Two machines of two ranks, each with a disk of its own, save twice under one tag."""
+    """Two nodes of two ranks, each with a disk of its own, save twice under one tag."""
     found = {}
     for stage, size in freeing(((0, 1), (2, 2), (3, 1))):
-        disks = [folder / f"machine {m}" / str(stage) for m in range(2)]
+        disks = [folder / f"node {m}" / str(stage) for m in range(2)]
         disk, other = disks[rank() // 2], disks[1 - rank() // 2]
         with patch.dict(os.environ, LOCAL_RANK=str(rank() % 2)):
             local = {"use_node_local_storage": True}
@@ -112,7 +128,7 @@ def first_release(folder: Path) -> dict[str, Any]:
             epoch = engine.load_checkpoint(folder / name)[1]["epoch"]
         found[name] = {
             "counters": [epoch, consensus_of(engine).clock, engine.global_samples],
-            "warned": any("memory" in str(each.message) for each in caught),
+            "warned": any("method's state" in str(each.message) for each in caught),
             "outputs": [released.train(engine, steps) for steps in (0, 3)],
             "expected": torch.load(folder / f"{name}_outputs_{rank()}.pt"),
             "steps": [],
@@ -147,15 +163,16 @@ def universal(folder: Path) -> dict[int, Any]:
     return found
 
 
-def streamed_twice(place: Path, stage: int, dtype: str, size: int, torch_adam: bool = True) -> Any:
+def streamed_twice(place: Path, stage: int, dtype: str, size: int, offload: bool = False) -> Any:
     """The masters after a whole run and after a resumed one; the JSON has all settings."""
     decay = {"warmup_num_steps": 2, "warmup_type": "linear", "total_num_steps": 10}
     made = config(
         stage,
         dtype,
         {"method": "streaming", "replica_size": size},
-        optimizer={"type": "AdamW", "params": streamed.ADAM | {"torch_adam": torch_adam}},
+        optimizer={"type": "AdamW", "params": streamed.ADAM | {"torch_adam": True}},
         scheduler={"type": "WarmupDecayLR", "params": decay | {"warmup_max_lr": 0.04}},
+        **(OFFLOAD if offload else {}),
     )
     ends = []
     for _ in range(2):

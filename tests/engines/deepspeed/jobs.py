@@ -11,8 +11,13 @@ from torch import Tensor
 from tests.support.launchers import launch_loosely
 
 RESUMED = ["0-fp32", "0-bf16", "1-bf16", "2-fp16", "3-fp32", "3-bf16"]
-STREAMED = [(0, "fp32", 2), (0, "bf16", 1), (1, "bf16", 2), (2, "fp32", 1), (3, "bf16", 2)]
-"""Stage, dtype and replica size."""
+STREAMED = [
+    *((0, "fp32", 2), (0, "bf16", 1), (1, "bf16", 2), (2, "fp32", 1), (3, "bf16", 2)),
+    *((1, "fp32", 1, True), (2, "bf16", 2, True), (3, "bf16", 2, True)),
+]
+"""Stage, dtype, replica size, and whether the optimizer is offloaded."""
+OFFLOAD = {"zero": {"offload_optimizer": {"device": "cpu"}}, "zero_force_ds_cpu_optimizer": False}
+"""With torch's optimizers: DeepSpeed's own for the CPU takes minutes to compile."""
 Reports = list[dict[str, Any]]
 
 
@@ -20,6 +25,7 @@ def launch(folder: Path, n: int, checks: list[str], launcher: str = "torchrun") 
     """DeepSpeed's own launcher imports DeepSpeed twice, so only one job uses it."""
     arguments = [str(folder), *checks]
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
+    env["DEEPSPEED_TIMEOUT"] = "7"  # minutes
     job = launch_loosely(launcher, n, "tests.engines.deepspeed.worker", arguments, 480, env)
     silent = [rank for rank, report in enumerate(job.reports) if report is None]
     assert not silent, f"ranks {silent} reported nothing:\n{job.output[-4000:]}"

@@ -10,10 +10,14 @@ import json
 import os
 import warnings
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import deepspeed
 import torch
@@ -21,9 +25,12 @@ import torch.distributed as dist
 from deepspeed import initialize as imported_before_the_package
 from deepspeed.moe.layer import MoE
 from deepspeed.moe.utils import split_params_into_different_moe_groups_for_optimizer
+from deepspeed.runtime import bf16_optimizer
+from deepspeed.runtime.zero import stage3, stage_1_and_2
 from deepspeed.runtime.zero.offload_config import OffloadStateTypeEnum
 from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 from torch import Tensor, nn
+from torch.distributed import distributed_c10d
 
 from consensus_opt.integrations.deepspeed import consensus_of
 from tests.engines.deepspeed.rank import (
@@ -31,7 +38,10 @@ from tests.engines.deepspeed.rank import (
     config,
     error,
     loss_of,
+    masters,
+    overflow,
     rank,
+    rounded,
     train,
     weights,
 )
@@ -42,6 +52,7 @@ from tests.support.problems import mlp
 CHECKS = Checks()
 Block = dict[str, Any] | None
 LOCAL = {"method": "local_sgd", "period": 9}
+CONTROL = {"method": "consensus_control", "topology": "ring"}
 
 
 def start(block: Block, stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any:
@@ -215,12 +226,15 @@ def hook(folder: Path) -> dict[str, Any]:
     file = folder / f"marked_{rank()}.json"
     file.write_text(json.dumps(named), "utf-8-sig")
     misspelt = {key.replace("consensus", "Concensus"): value for key, value in named.items()}
+    too_deep = json.loads(json.dumps(named))
+    too_deep["optimizer"]["consensus"] = too_deep.pop("consensus")
     ways = {
         "file": (deepspeed.initialize, str(file)),
         "imported before": (imported_before_the_package, named),
         "disabled": (deepspeed.initialize, named | {"consensus": MEAN | {"enabled": "false"}}),
         "no optimizer": (deepspeed.initialize, config()),
         "misspelt": (deepspeed.initialize, misspelt),
+        "too deep": (deepspeed.initialize, too_deep),
         "past the hook": (deepspeed.initialize.__wrapped__, named),
     }
     found = {}
@@ -242,5 +256,106 @@ def refusals(folder: Path) -> dict[str, Any]:
     return {
         "torch.nn.Sequential": error(lambda: start(MEAN, 0, model=pipeline)),
         '"replica_size": 2': error(lambda: start(MEAN | {"replica_size": 1}, 0, model=Experts())),
+        '"total_steps": 10000': error(lambda: train(start(CONTROL, 0), [0])),
+        '"topology": "ring"': error(lambda: start(CONTROL | {"topology": "torus:3"}, 0)),
         "engine.reload_states()": error(consensus_of(engine).eval),
     }
+
+
+@CHECKS.add
+def timeout_of_own_group(folder: Path) -> None:
+    dist.init_process_group("gloo", timeout=timedelta(hours=2))
+
+
+@CHECKS.add
+def timeouts(folder: Path) -> list[float]:
+    """The distinct timeouts of the process groups that an engine with experts creates."""
+    deepspeed.init_distributed()
+    before = set(distributed_c10d._world.pg_map)
+    engine = start(MEAN | {"timeout": "auto"}, 2, model=Experts())
+    groups = set(distributed_c10d._world.pg_map) - before
+    assert engine.mpu.get_data_parallel_group() in groups
+    backends = [group._get_backend(torch.device("cpu")) for group in groups]
+    return sorted({backend.options._timeout.total_seconds() for backend in backends})
+
+
+class Older(type(deepspeed)):
+    """DeepSpeed 0.18.5 as others see it; its own functions still find their globals."""
+
+    __version__ = property(lambda _: "0.18.5")
+    load_ds_config = property()
+
+
+@CHECKS.add
+def older_deepspeed(folder: Path) -> list[list[str]]:
+    """What ``initialize`` raises for a file without the block, and for one with it."""
+    named, found = config(optimizer={"type": "SGD", "params": {"lr": 0.1}}), []
+    file, kind = folder / f"older_{rank()}.json", type(deepspeed)
+    deepspeed.__class__ = Older
+    for block in (None, MEAN):
+        file.write_text(json.dumps(named | {"consensus": block}))
+        found.append(error(lambda: deepspeed.initialize(model=mlp(), config=str(file))))
+    deepspeed.__class__ = kind
+    return found
+
+
+@CHECKS.add
+def lengths(folder: Path) -> dict[str, Any]:
+    """``total_steps`` after a step, by where the length of training is written."""
+    decay = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 2, "total_num_steps": 40}}
+    named = config(0, "fp32", CONTROL, optimizer={"type": "SGD", "params": {"lr": 0.1}})
+    cosine = partial(torch.optim.lr_scheduler.CosineAnnealingLR, T_max=50)
+    engines = {
+        "configuration": start(CONTROL, 0, scheduler=decay),
+        "client": deepspeed.initialize(model=mlp(), lr_scheduler=cosine, config=named)[0],
+        "block": start(CONTROL | {"total_steps": 60}, 0, scheduler=decay),
+    }
+    return {name: consensus_of(train(each, [0])).total_steps for name, each in engines.items()}
+
+
+@CHECKS.add
+def leaders(folder: Path) -> dict[str, Any]:
+    """The weights after a round that copies the leader, and before it in a run without rounds."""
+    block = {"method": "dppf", "average": "leader", "period": 1, "alpha": 1, "lam": 0}
+    by_backward, by_script = start(block, 2), start(block, 2)
+    loss = loss_of(by_script, 0)
+    by_script.backward(loss)
+    consensus_of(by_script).report_loss(-loss)
+    by_script.step()
+    ends = [masters(train(each, [0])) for each in (start(LOCAL, 2), by_backward)]
+    return {"loss": loss.item(), "own": ends[0], "lowest": ends[1], "reported": masters(by_script)}
+
+
+def expensive_calls(engine: Any) -> Counter[str]:
+    """Device syncs from the end of a step to the next forward pass, and rebuilds of the weights."""
+    calls: Counter[str] = Counter()
+    counted = [
+        (deepspeed.get_accelerator(), "synchronize"),
+        (stage_1_and_2, "all_gather_dp_groups"),
+        (bf16_optimizer, "all_gather_dp_groups"),
+        (stage3.DeepSpeedZeroOptimizer_Stage3, "_partition_all_parameters"),
+    ]
+    engine.module[0].register_forward_pre_hook(lambda *_: calls.update(early=calls["synchronize"]))
+    train(engine, range(4))
+    with ExitStack() as stack:
+        for owner, name in counted:
+            stack.enter_context(patch.object(owner, name, counting(calls, getattr(owner, name))))
+        train(engine, [4])
+    return calls
+
+
+def counting(calls: Counter[str], function: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda *args, **kwargs: calls.update([function.__name__]) or function(*args, **kwargs)
+
+
+@CHECKS.add
+def step_costs(folder: Path) -> dict[int, Any]:
+    blocks = (None, {"method": "streaming"})
+    return {s: [expensive_calls(start(b, s, "bf16")) for b in blocks] for s in freeing(range(4))}
+
+
+@CHECKS.add
+def skipped_updates(folder: Path) -> list[Any]:
+    """Whether the weights follow a round that is applied in a step whose update rank 1 skips."""
+    runs = (overflow(stage, {"method": "streaming"}, 3) for stage in freeing(range(4)))
+    return [(seen["applied"][2], rounded(engine)) for engine, seen in runs]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from deepspeed.utils import groups, safe_get_full_fp32_param
 from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
+from tests.engines.deepspeed.jobs import OFFLOAD
 from tests.engines.deepspeed.rank import (
     config,
     error,
@@ -87,9 +89,17 @@ def trajectory(stage: int, dtype: str, block: str, **more: Any) -> dict[str, Any
 
 
 @CHECKS.add
+def timeout_of_init_distributed(folder: Path) -> None:
+    deepspeed.init_distributed(timeout=timedelta(hours=3))
+
+
+@CHECKS.add
 def pieces(folder: Path) -> dict[str, Any]:
     kinds = [(s, d) for s in range(4) for d in ("fp32", "bf16")] + [(2, "fp16"), (3, "fp16")]
-    return {f"{s}-{d}": trajectory(s, d, "mean") for s, d in freeing(kinds)}
+    found = {f"{s}-{d}": trajectory(s, d, "mean") for s, d in freeing(kinds)}
+    for stage, dtype in freeing(((1, "fp32"), (2, "bf16"), (3, "bf16"))):
+        found[f"{stage}-{dtype}-offloaded"] = trajectory(stage, dtype, "mean", **OFFLOAD)
+    return found
 
 
 @CHECKS.add

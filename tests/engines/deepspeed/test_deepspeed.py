@@ -86,7 +86,7 @@ def four(folder: Path) -> Reports:
 
 @pytest.fixture(scope="module")
 def two(folder: Path, four: Reports) -> Reports:
-    return launch(folder, 2, ["clips", "loads", "killed_while_saving"])
+    return launch(folder, 2, ["timeouts", "clips", "loads", "killed_while_saving"])
 
 
 @pytest.fixture(scope="module")
@@ -167,7 +167,7 @@ def test_the_gradient_target_follows_the_norms_before_clipping(four: Reports, ki
 def test_a_gradient_target_without_the_norm_is_refused(four: Reports) -> None:
     for report in four:
         assert "compute_grad_norm' is false" in report["no_norm"]
-        assert "write true, or a number as the target" in report["no_norm"]
+        assert 'write "compute_grad_norm": true' in report["no_norm"]
 
 
 @pytest.mark.parametrize("n", [2, 4])
@@ -189,6 +189,10 @@ def test_two_engines_and_one_of_deepspeeds_own_live_in_one_process(four: Reports
         kind, text = report["two_engines"]["no consensus"]
         assert kind == "TypeError"
         assert "initialize" in text
+
+
+def test_all_groups_have_the_timeout_of_deepspeeds_variable(two: Reports) -> None:
+    assert [report["timeouts"] for report in two] == [[7 * 60]] * 2
 
 
 def test_a_world_of_one_is_the_engine_alone(one: Reports) -> None:

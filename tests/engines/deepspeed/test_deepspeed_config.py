@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import inspect
 import json
 import re
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +14,14 @@ import pytest
 import torch
 from torch import nn
 
-from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, local_sgd
+from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, gossip_sgd, local_sgd
 from consensus_opt.deprecation import moved
 from consensus_opt.integrations.autopatch import block as deepspeed_block
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import initialize
 from consensus_opt.methods import recipes
+from consensus_opt.methods.averaging import AllReduce, FlatMean, Leader, MovingCentre
+from consensus_opt.topology.custom import FromMatrix
 from tests.support.harness import error_of
 from tests.support.problems import mlp
 
@@ -79,7 +83,8 @@ def test_values_mean_what_people_mean_by_them(typed: Any, meant: Any) -> None:
 def test_a_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     config, file = {"consensus": {"method": "dppf"}}, tmp_path / "config.json"
     file.write_text(json.dumps(config), encoding)
-    assert deepspeed_block.read_config({"config": file}) == config
+    for given in (file, base64.urlsafe_b64encode(file.read_bytes()).decode()):
+        assert deepspeed_block.read_config({"config": given}) == config
 
 
 def test_a_method_that_was_renamed_keeps_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,22 +111,32 @@ def test_deepspeed_reads_the_block_also_when_it_is_imported_after_the_package() 
         (None, "deepspeed.initialize()"),
         ({}, "local_sgd"),
         ({"method": "adam"}, "gossip_sgd"),
-        ({"method": "local_sgd"}, "lacks 'period'; it takes method, period"),
+        ({"method": "local_sgd"}, """lacks 'period', which has no default: add "period": 4"""),
         ({"method": "local_sgd", "period": 4, "alpha": 1}, "unknown key 'alpha'; it takes method"),
         (
             {"method": "gossip_sgd", "topology": "ring", "state": "quasi_global"},
-            '"state": "average"',
+            'write "state": "local"',
         ),
-        ({"method": "local_sgd", "period": 4, "state": "control_variates"}, '"state": "average"'),
+        ({"method": "local_sgd", "period": 4, "state": "control_variates"}, '"local" or "average"'),
         ({"method": "local_sgd", "period": 0}, "period"),
         ({"method": ["dppf"]}, "gossip_sgd"),
         ({"method": "local_sgd", "period": "auto"}, "'period', which has no default"),
-        ({"method": "dppf", "period": "1.000"}, "'period' in the 'consensus' block is '1.000'"),
+        ({"method": "dppf", "period": "1.000"}, '"period": "1.000": it must be a whole number'),
         ({"method": "dppf", "period": True}, "a whole number"),
-        ({"method": "dppf", "pull": "0,5"}, "such as 0.5"),
+        ({"method": "dppf", "pull": "0,5"}, 'write "pull": 0.1'),
         ({"method": "dppf", "timeout": "10m"}, "without unit"),
         ({"method": "dppf", "overlap": "maybe"}, "true or false"),
         ({"method": "dppf", "telemetry": "true"}, "the path of a file"),
+        ({"method": "dppf", "lambda": 0.5}, 'did you mean "lam"?'),
+        ({"method": "dppf", "tau": 4}, 'did you mean "period"?'),
+        ({"method": "dppf", "Raduis": 4}, 'did you mean "radius"?'),
+        ({"method": "streaming", "compression": "int8"}, 'did you mean "compress"?'),
+        ({"method": "localsgd"}, 'did you mean "local_sgd"?'),
+        ({"params": {"method": "dppf"}}, "move 'params.method' up into the block"),
+        ({"method": "dppf", "params": {"period": 2}}, "all directly in the block"),
+        ({"method": "dppf", "radius": None}, '"radius": null: it must be a number'),
+        ({"method": "dppf", "period": 0, "radius": -1}, 'write "radius": 5.0'),
+        ({"method": "dppf", "period": 2, "delay": 3}, 'write "period": 4 or "delay": 0'),
         ({"method": local_sgd(4), "period": 2}, "unknown key 'period'"),
     ],
 )
@@ -130,11 +145,86 @@ def test_a_wrong_block_is_told_what_is_known(block: Any, said: str) -> None:
         deepspeed_block.consensus({"consensus": block})
 
 
+def test_averages_have_names_and_a_topology_may_be_a_matrix() -> None:
+    names = ("mean", "Leader", "flat_mean", "moving centre")
+    for name, kind in zip(names, (AllReduce, Leader, FlatMean, MovingCentre), strict=True):
+        block = {"method": "dppf", "average": name}
+        assert deepspeed_block.consensus({"consensus": block})[0] == dppf(average=kind())
+    matrix = [[0.75, 0.25], [0.25, 0.75]]
+    config = {"consensus": {"method": "gossip_sgd", "topology": matrix}}
+    assert deepspeed_block.consensus(config, 2)[0] == gossip_sgd(FromMatrix(matrix))
+
+
+NEEDED = {"period": 4, "until": 9, "coefficient": 0.1, "topology": "ring", "lr_reference": 0.1}
+ANY_VALUES = [
+    *(None, True, -1, 0, 2.5, 99, float("nan"), "", "nonsense", {"type": "Adam"}, [], ["a", "b"]),
+    *(
+        [0.9, 0.1],
+        [None, 1],
+        [[0, 1], [1, 2]],
+        [[0, 1], [1, 0]],
+        [[0.5, 0.5], [0.5, 0.5]],
+        [[1], 2],
+    ),
+    *("torus:3", "base1", "base2", "int8", "average", "quasi_global", "leader"),
+]
+CONFLICTING = {"overlap": True, "accelerated": True, "topology": "exponential", "compress": "int8"}
+
+
+@pytest.mark.filterwarnings("ignore:dppf.. ignores")
+@pytest.mark.parametrize("name", deepspeed_block.RECIPES)
+def test_any_wrong_value_is_named_and_the_advice_is_json_that_works(name: str) -> None:
+    parameters = inspect.signature(deepspeed_block.RECIPES[name]).parameters
+    keys = [*parameters, *deepspeed_block.OPTIONS]
+    if "options" in keys:
+        keys = [key for key in (*keys, *recipes.Options.__annotations__) if key != "options"]
+    plain = {"method": name} | {key: NEEDED[key] for key in keys if key in NEEDED}
+    others = [{key: value} for key, value in CONFLICTING.items() if key in keys]
+    if name == "consensus_control":
+        plain["accelerated"] = False  # its default conflicts with int8
+    refused = set()
+    for other, key, value in product([{}, *others], keys, ANY_VALUES):
+        block = plain | other | {key: value}
+        try:
+            deepspeed_block.consensus({"consensus": block}, workers=4)
+        except ValueError as error:
+            refused.add(key)
+            text, _, advice = str(error).rpartition("; write ")
+            assert f'"{key}": {json.dumps(value)}' in text
+            assert not re.search(r"\w\(|\w=|\b(None|True|False|write|networkx)\b", text), text
+            for setting in advice.split(" or "):
+                cured = block | json.loads(f"{{{setting}}}")
+                deepspeed_block.consensus({"consensus": cured}, workers=4)
+    assert refused == set(keys)
+
+
+@pytest.mark.parametrize(
+    ("config", "path"),
+    [
+        ({"optimizer": {"consensus": {"method": "dppf"}}}, "optimizer.consensus"),
+        ({"scheduler": {"params": {"Consensus": "dppf"}}}, "scheduler.params.Consensus"),
+        ({"plugins": [{"concensus": {}}]}, "plugins.0.concensus"),
+        ({"averaging": {"method": "local-sgd"}}, "averaging.method"),
+        ({"method": "dppf", "pruning": {"method": "l1"}, "consensus": None}, "method"),
+    ],
+)
+def test_a_misplaced_block_is_found_at_any_depth(config: dict[str, Any], path: str) -> None:
+    assert deepspeed_block.similar_keys(config) == [path]
+    with pytest.raises(ValueError, match=f"'{path}' looks like it"):
+        deepspeed_block.consensus(config)
+
+
+def test_a_key_beside_the_block_is_warned_of() -> None:
+    with pytest.warns(match='"period" has no effect beside'):
+        deepspeed_block.consensus({"consensus": {"method": "dppf"}, "period": 8})
+
+
 @pytest.mark.parametrize(
     ("more", "said"),
     [
-        ({"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}, "master weights"),
-        ({"zero_optimization": {"offload_param": {"device": "nvme"}}}, "master weights"),
+        ({"zero_optimization": {"offload_optimizer": {"device": "nvme"}}}, '{"device": "cpu"}'),
+        ({"zero_optimization": {"offload_optimizer": {"device": "cpu", "ratio": 0.5}}}, "whole"),
+        ({"zero_optimization": {"offload_param": {"device": "cpu"}}}, "only the whole optimizer"),
         ({"zero_optimization": {"zero_hpz_partition_size": 2}}, "several ranks"),
         ({"tensor_parallel": {"autotp_size": 2}}, "several ranks"),
         ({"sequence_parallel_size": 2, "data_parallel_size": 2}, "several ranks"),
@@ -162,6 +252,8 @@ def test_the_engine_sees_a_configuration_without_the_block() -> None:
     assert given == kept
     assert "consensus" not in engine_sees
     assert engine_sees["train_batch_size"] == 8
+    timers = {"timers": {"throughput": {"synchronized": True}}}
+    assert configuration.engine_config(timers, 4, None) == timers
     assert engine_sees["zero_allow_untested_optimizer"]
     assert "zero_allow_untested_optimizer" not in configuration.engine_config(given, 4, object())
 
@@ -178,9 +270,7 @@ def test_models_on_several_ranks_are_refused(model: Any, mpu: Any, said: str) ->
         configuration.check_model(model, mpu, None)
 
 
-def test_a_lacking_or_wrapped_optimizer_is_refused() -> None:
-    with pytest.raises(ValueError, match="there is no optimizer"):
-        configuration.check_optimizer(None, None, {})
+def test_a_wrapped_optimizer_is_refused() -> None:
     wrapped = ConsensusOptimizer(
         torch.optim.SGD([nn.Parameter(torch.zeros(1, 2))]),
         local_sgd(1),

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import pytest
 
 from consensus_opt.integrations.deepspeed import _layout as layout
-from consensus_opt.integrations.deepspeed._legacy_links import link_worker
+from consensus_opt.integrations.deepspeed._legacy_links import link_worker, prune
 
 MODEL = "mp_rank_00_model_states.pt"
 
@@ -70,6 +70,8 @@ def test_of_one_tag_in_two_layouts_the_later_is_loaded(tmp_path: Path) -> None:
 
 
 def save_linked(root: Path, tag: str) -> None:
+    for worker in range(2):
+        prune(root, worker, tag)
     save(root / tag, 2, tag)
     layout.add_prefixes(root / tag)
     for worker in range(2):
@@ -102,3 +104,48 @@ def test_tags_outlive_the_removal_of_all_links(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "replica_0")
     save_linked(tmp_path, "new")
     assert (tmp_path / "old" / MODEL).exists()
+
+
+def stored(root: Path) -> list[str]:
+    """The tag of each model that takes space on the disk."""
+    files = (each for each in root.rglob(f"*{MODEL}") if not each.is_symlink())
+    return sorted({each.stat().st_ino: each.read_text() for each in files}.values())
+
+
+@pytest.mark.parametrize("kept", [1, 2])
+def test_a_script_that_deletes_old_tags_frees_their_space_at_once(
+    tmp_path: Path, kept: int
+) -> None:
+    root, tags = tmp_path / "run", "abcdef"
+    for number, tag in enumerate(tags):
+        save_linked(root, tag)
+        if number >= kept:
+            shutil.rmtree(root / tags[number - kept])
+        if number > kept:  # the first deletion is finished by the next save
+            assert stored(root) == sorted(2 * tags[number - kept + 1 : number + 1])
+    root = root.rename(tmp_path / "moved")
+    for tag, worker in product(tags[-kept:], range(2)):
+        assert (root / f"replica_{worker}" / tag / MODEL).read_text() == tag
+
+
+def test_old_folders_of_workers_can_be_archived(tmp_path: Path) -> None:
+    root = tmp_path / "run"
+    for number in range(5):
+        save_linked(root, str(number))
+        for worker in range(2) if number >= 2 else ():
+            shutil.move(
+                root / f"replica_{worker}/{number - 2}", tmp_path / f"{number - 2}.{worker}"
+            )
+    assert stored(root) == [*"223344"]
+    assert [each.read_text() for each in sorted(tmp_path.glob(f"*/{MODEL}"))] == [*"001122"]
+
+
+def test_removing_symbolic_links_keeps_the_files(tmp_path: Path) -> None:
+    for tag in "ab":
+        save_linked(tmp_path, tag)
+    shutil.rmtree(tmp_path / "a")
+    save_linked(tmp_path, "c")
+    for folder in list(tmp_path.glob("replica_*/b")):
+        folder.rename(folder.with_name("best"))
+    save_linked(tmp_path, "d")
+    assert [(f / MODEL).read_text() for f in layout.worker_folders(tmp_path, "best")] == ["b"] * 2

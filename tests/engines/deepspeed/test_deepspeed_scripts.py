@@ -17,6 +17,8 @@ from tests.support.streamed import assert_linear
 pytestmark = pytest.mark.deepspeed
 
 CHECKS = [
+    *("timeout_of_own_group", "timeouts", "older_deepspeed", "lengths", "leaders", "step_costs"),
+    *("skipped_updates", "keeps_last_two"),
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
     *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
     "both_ways",
@@ -57,8 +59,52 @@ def test_a_block_is_read_or_warned_of(four: Reports) -> None:
         "disabled": (False, False),
         "no optimizer": (False, True),
         "misspelt": (False, True),
+        "too deep": (False, True),
         "past the hook": (False, True),
     }
+
+
+def test_all_groups_have_the_timeout_of_an_existing_process_group(four: Reports) -> None:
+    assert [report["timeouts"] for report in four] == [[2 * 3600]] * 4
+
+
+def test_an_older_deepspeed_works_without_the_block_and_is_refused_with_it(four: Reports) -> None:
+    without, (kind, text) = four[0]["older_deepspeed"]
+    assert (without[0], kind) == ("none", "ImportError")
+    assert "needs DeepSpeed 0.19 or later, and 0.18.5 is installed" in text
+
+
+def test_total_steps_comes_from_the_scheduler_unless_the_block_has_it(four: Reports) -> None:
+    assert four[0]["lengths"] == {"configuration": 40, "client": 50, "block": 60}
+
+
+def test_the_leader_is_chosen_by_the_loss_of_backward_unless_one_is_reported(four: Reports) -> None:
+    found = sorted((report["leaders"] for report in four), key=lambda each: each["loss"])
+    for each in found:
+        assert_close(each["lowest"], found[0]["own"], rtol=0, atol=1e-6)
+        assert_close(each["reported"], found[-1]["own"], rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("stage", range(4))
+def test_a_streamed_step_does_not_wait_for_the_device_and_rebuilds_weights_once(
+    four: Reports, stage: int
+) -> None:
+    bare, streamed = four[0]["step_costs"][stage]
+    assert (bare["early"], streamed["early"]) == (1, 0)
+    for name in ("all_gather_dp_groups", "_partition_all_parameters"):
+        assert streamed[name] == bare[name]
+
+
+def test_weights_follow_a_round_also_where_the_update_is_skipped(four: Reports) -> None:
+    for rank, report in enumerate(four):
+        assert report["skipped_updates"] == [(rank != 1, True)] * 4
+
+
+def test_deleting_old_tags_frees_their_space_and_keeps_the_paths_of_workers(four: Reports) -> None:
+    for report in four:
+        files = report["keeps_last_two"]["files"]
+        assert files[3:] == [files[1]] * 2
+        assert report["keeps_last_two"]["loads"]
 
 
 def test_what_cannot_work_says_what_to_write(four: Reports) -> None:
@@ -89,11 +135,11 @@ def test_a_save_that_fails_does_not_become_the_latest(four: Reports) -> None:
 
 
 @pytest.mark.parametrize("stage", [0, 2, 3])
-def test_machines_resume_from_disks_of_their_own(four: Reports, stage: int) -> None:
+def test_nodes_resume_from_disks_of_their_own(four: Reports, stage: int) -> None:
     for report in four:
         same, step, (kind, text) = report["local_disks"][stage]
         assert (same, step, kind) == (True, 2, "FileNotFoundError")
-        assert "another machine's disk" in text
+        assert "another node's disk" in text
 
 
 @pytest.mark.parametrize("name", ["whole", "stage_2", "stage_3"])
@@ -108,7 +154,7 @@ def test_checkpoints_of_the_first_release_go_on_with_its_numbers(four: Reports, 
         assert found["steps"] == [6, 6]
 
 
-def test_no_memory_of_a_method_moves_weights_that_were_loaded_alone(four: Reports) -> None:
+def test_no_state_of_a_method_moves_weights_that_were_loaded_alone(four: Reports) -> None:
     for report in four:
         assert len(report["weights_alone"]) == 50
         assert {way: far for way, far in report["weights_alone"].items() if far > 1e-6} == {}

@@ -36,10 +36,12 @@ METHODS: dict[str, Method] = {
     "by_gradients": mgrawa(period=2),
 }
 CHECKS = [
+    *("timeout_of_init_distributed", "timeouts"),
     *("pieces", "piece_methods", "pieces_clip", "pieces_overflow", "pieces_saved"),
     *("pieces_uneven", "pieces_partly_trained", "pieces_beside_others"),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
+KINDS += ["1-fp32-offloaded", "2-bf16-offloaded", "3-bf16-offloaded"]
 
 engine = pytest.mark.deepspeed
 
@@ -91,6 +93,11 @@ def check(found: list[dict[str, Any]], expected: list[Tensor], rtol: float = 1e-
 
 
 @engine
+def test_all_groups_have_the_timeout_given_to_init_distributed(four: Reports) -> None:
+    assert [report["timeouts"] for report in four] == [[3 * 3600]] * 4
+
+
+@engine
 def test_a_replica_may_run_out_of_data_before_the_other(four: Reports) -> None:
     """Two steps and a mean of both, two steps of the first alone: then all have its weights."""
     found = [rank["pieces_uneven"] for rank in four]
@@ -109,7 +116,7 @@ def test_a_replica_may_run_out_of_data_before_the_other(four: Reports) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_pieces_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) -> None:
     """In half precision DeepSpeed also rounds the mean of a replica's gradients."""
-    stage, dtype = kind.split("-")
+    stage, dtype, *_ = kind.split("-")
     found = [rank["pieces"][kind] for rank in four]
     path, optimizer = oracle(local_sgd(2), dtype)
     check(found, path, 1e-5 if dtype == "fp32" else 5e-3)
@@ -189,7 +196,7 @@ def test_engines_of_other_replicas_do_not_meet(four: Reports) -> None:
         assert rank["two"] == four[m]["pieces"]["2-fp32"]["path"][-1]
         torch.testing.assert_close(rank["every"], rank["own"], rtol=1e-5, atol=1e-6)
         assert rank["refused"][0] == "ValueError"
-        assert "'replica_size' is 3, and there are 4 ranks" in rank["refused"][1]
+        assert "replica_size is 3, and the job has 4 ranks" in rank["refused"][1]
     assert sorted(i for rank in found for i in rank["seen"]) == list(range(32))
 
 
@@ -206,12 +213,13 @@ def test_engines_of_other_replicas_do_not_meet(four: Reports) -> None:
         (3, None, None, 8, 1),
         (3, 8, "8", 8, 8),
         (2, 1, "4", 8, 1),
+        (0, "node", "4", 8, 4),
     ],
 )
-def test_replicas_are_machines_where_there_are_several(
+def test_replicas_are_nodes_where_there_are_several(
     monkeypatch: pytest.MonkeyPatch,
     stage: int,
-    given: int | None,
+    given: int | str | None,
     local: str | None,
     world: int,
     size: int,
@@ -226,9 +234,9 @@ def test_replicas_are_machines_where_there_are_several(
 @pytest.mark.parametrize(
     ("given", "kind", "text"),
     [
-        (3, ValueError, "divide their number"),
+        (3, ValueError, 'write "replica_size": "node"'),
         (0, ValueError, "at least 1"),
-        ("2", TypeError, '"replica_size": 4'),
+        ("2", TypeError, '"replica_size": 8'),
     ],
 )
 def test_sizes_that_ranks_cannot_form_are_refused(
