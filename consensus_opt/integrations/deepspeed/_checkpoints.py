@@ -126,7 +126,7 @@ class _Checkpoints:
                 self._engine.optimizer.refresh_fp32_params()
             self._consensus.reset_memory()
         self._consensus.loaded_weights.clear()
-        self._consensus.workers.engine.optimizer.written.mark()
+        self._consensus.workers.engine.optimizer.written.note_rebuilt()
         return path, client_state
 
     def _load_files(self, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any) -> Any:

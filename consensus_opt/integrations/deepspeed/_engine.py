@@ -77,7 +77,7 @@ class Masters:
         self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
         if self.applied:  # the update has rebuilt the model's weights
             self.is_stale = False
-            self.written.mark()
+            self.written.note_rebuilt()
         elif self.is_stale:
             self.refresh()
         return loss
@@ -131,7 +131,7 @@ class Masters:
             groups = zip(optimizer.fp16_groups, optimizer.param_groups, strict=True)
             for weights, group in groups:
                 _copy(group["params"], weights)
-        self.written.mark()
+        self.written.note_rebuilt()
 
     def _norm_before(self) -> Callable[[], float]:
         """Return a function that gives this step's gradient norm once the step is over.

@@ -60,14 +60,15 @@ class EngineOptimizer(ConsensusOptimizer):
         self.loaded_weights = LoadedWeights(engine, self)
         self._evaluated = ExitStack()
         self.backward_losses: list[Tensor] | None = []
-        masters.written.mark()
+        self.register_step_pre_hook(self._before_step)
+        masters.written.note_rebuilt()
 
-    def step(self, *arguments: Any, **keywords: Any) -> Any:
+    def _before_step(self, *_: Any) -> None:
+        inner: Any = self.inner
         if self.total_steps is None:
             _check_without_total_steps(self.method)
-        while self.backward_losses:
+        while self.backward_losses and inner.steps_next:
             super().report_loss(self.backward_losses.pop())
-        return super().step(*arguments, **keywords)
 
     def report_loss(self, loss: float | Tensor) -> None:
         self.backward_losses = None
@@ -106,7 +107,7 @@ class EngineOptimizer(ConsensusOptimizer):
         offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())
         if any(each.name.endswith("_params") for each in offloaded):
             raise RuntimeError(
-                "engine.offload_states() has offloaded the weights from which the mean is computed; "
+                "engine.offload_states() has offloaded the weights that the mean is made of; "
                 "call engine.reload_states() first"
             )
         self.loaded_weights.before_mean()

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.distributed_c10d import _set_pg_timeout
+from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -102,9 +102,10 @@ class Replica:
                 groups._create_expert_and_data_parallel(
                     size, use_data_before_expert_parallel_=data_first
                 )
+        timeout = timedelta(seconds=process_groups.job_timeout())
         for kind in ("_EXPERT_PARALLEL_GROUP", "_EXPERT_DATA_PARALLEL_GROUP"):
             for group in self._expert_groups[kind].values():
-                _set_pg_timeout(timedelta(seconds=process_groups.job_timeout()), group)
+                distributed_c10d._set_pg_timeout(timeout, group)
 
     def reshard(self, model: nn.Module, config: dict[str, Any]) -> None:
         """Shard over this replica what ``zero.Init()`` sharded over all ranks; a collective call.

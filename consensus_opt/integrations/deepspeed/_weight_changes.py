@@ -64,7 +64,7 @@ class LoadedWeights(Loads):
 
     def _refresh_masters(self) -> None:
         self._copy_to_masters()
-        self._seam.optimizer.written.mark()
+        self._seam.optimizer.written.note_rebuilt()
         if self._weights is None and not self._has_state:  # written without load_state_dict
             self._consensus.reset_memory()
 
@@ -96,7 +96,7 @@ class WrittenWeights:
         self._masters = masters if self._copy_to_masters else list
         self._sums: list[Tensor] = []
 
-    def mark(self) -> None:
+    def note_rebuilt(self) -> None:
         """Record that the weights were just rebuilt from the masters, without a device sync."""
         self._sums = [master.data.sum() for master in self._masters()]
 
@@ -123,7 +123,7 @@ class WrittenWeights:
         finally:
             if writes and not keep:
                 _swap(writes)
-                self.mark()
+                self.note_rebuilt()
 
 
 def _swap(writes: Writes) -> None:

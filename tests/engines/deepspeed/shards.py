@@ -94,7 +94,7 @@ def timeout_of_init_distributed(folder: Path) -> None:
 
 
 @CHECKS.add
-def pieces(folder: Path) -> dict[str, Any]:
+def shards(folder: Path) -> dict[str, Any]:
     kinds = [(s, d) for s in range(4) for d in ("fp32", "bf16")] + [(2, "fp16"), (3, "fp16")]
     found = {f"{s}-{d}": trajectory(s, d, "mean") for s, d in freeing(kinds)}
     for stage, dtype in freeing(((1, "fp32"), (2, "bf16"), (3, "bf16"))):
@@ -103,7 +103,7 @@ def pieces(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def piece_methods(folder: Path) -> dict[str, Any]:
+def shard_methods(folder: Path) -> dict[str, Any]:
     return {
         f"{block} {stage}": trajectory(stage, "fp32", block)
         for block in list(BLOCKS)[1:]
@@ -112,7 +112,7 @@ def piece_methods(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def pieces_clip(folder: Path) -> dict[str, Any]:
+def shards_clip(folder: Path) -> dict[str, Any]:
     return {
         str(stage): trajectory(
             stage, "fp32", "mean", gradient_clipping=0.1, gradient_accumulation_steps=2
@@ -122,7 +122,7 @@ def pieces_clip(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def pieces_overflow(folder: Path) -> dict[str, Any]:
+def shards_overflow(folder: Path) -> dict[str, Any]:
     """Rank 1's loss is infinite in step 2: its replica skips, and the round happens."""
     results = {}
     for stage in freeing(range(1, 4)):
@@ -133,7 +133,7 @@ def pieces_overflow(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def pieces_uneven(folder: Path) -> dict[str, Any]:
+def shards_uneven(folder: Path) -> dict[str, Any]:
     """The second replica has two batches, the first one four."""
     results = {}
     for stage in freeing((0, 1, 3)):
@@ -151,12 +151,12 @@ def pieces_uneven(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def pieces_saved(folder: Path) -> dict[str, Any]:
+def shards_saved(folder: Path) -> dict[str, Any]:
     """Save after 3 of 6 steps, with a round due after 4: resumed, the same bits as without."""
     results = {}
     for stage, dtype in freeing(((0, "fp32"), (1, "fp32"), (2, "bf16"), (3, "bf16"))):
         engine = train(make(stage, dtype, "dppf"), range(3))
-        place = str(folder / f"pieces-{stage}")
+        place = str(folder / f"shards-{stage}")
         engine.save_checkpoint(place)
         saved = whole(engine)
         train(engine, range(3, 6))
@@ -192,7 +192,7 @@ class Partly(nn.Module):
 
 
 @CHECKS.add
-def pieces_partly_trained(folder: Path) -> dict[str, Any]:
+def shards_partly_trained(folder: Path) -> dict[str, Any]:
     results = {}
     for stage, dtype in freeing(((1, "fp32"), (2, "bf16"), (3, "bf16"), (3, "fp32"))):
         torch.manual_seed(rank())
@@ -213,7 +213,7 @@ def pieces_partly_trained(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def pieces_beside_others(folder: Path) -> dict[str, Any]:
+def shards_beside_others(folder: Path) -> dict[str, Any]:
     """Engines with replicas of two, of one and of all ranks, and DeepSpeed's own, take turns."""
     two, one, every = make(2), make(3, replica_size=1), make(1, replica_size=4)
     model = mlp()

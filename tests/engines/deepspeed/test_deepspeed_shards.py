@@ -37,8 +37,8 @@ METHODS: dict[str, Method] = {
 }
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
-    *("pieces", "piece_methods", "pieces_clip", "pieces_overflow", "pieces_saved"),
-    *("pieces_uneven", "pieces_partly_trained", "pieces_beside_others"),
+    *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
+    *("shards_uneven", "shards_partly_trained", "shards_beside_others"),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
 KINDS += ["1-fp32-offloaded", "2-bf16-offloaded", "3-bf16-offloaded"]
@@ -100,7 +100,7 @@ def test_all_groups_have_the_timeout_given_to_init_distributed(four: Reports) ->
 @engine
 def test_a_replica_may_run_out_of_data_before_the_other(four: Reports) -> None:
     """Two steps and a mean of both, two steps of the first alone: then all have its weights."""
-    found = [rank["pieces_uneven"] for rank in four]
+    found = [rank["shards_uneven"] for rank in four]
     assert all(
         (r["clock"], r["rounds"], r["agree"]) == (4, 2, True) for f in found for r in f.values()
     )
@@ -114,10 +114,10 @@ def test_a_replica_may_run_out_of_data_before_the_other(four: Reports) -> None:
 
 @engine
 @pytest.mark.parametrize("kind", KINDS)
-def test_pieces_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) -> None:
+def test_shards_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) -> None:
     """In half precision DeepSpeed also rounds the mean of a replica's gradients."""
     stage, dtype, *_ = kind.split("-")
-    found = [rank["pieces"][kind] for rank in four]
+    found = [rank["shards"][kind] for rank in four]
     path, optimizer = oracle(local_sgd(2), dtype)
     check(found, path, 1e-5 if dtype == "fp32" else 5e-3)
     for replica in (found[:2], found[2:]):
@@ -132,7 +132,7 @@ def test_pieces_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) 
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("stage", [0, 1, 3])
 def test_methods_see_the_whole_model(four: Reports, name: str, stage: int) -> None:
-    found = [rank["piece_methods"][f"{name} {stage}"] for rank in four]
+    found = [rank["shard_methods"][f"{name} {stage}"] for rank in four]
     path, optimizer = oracle(METHODS[name])
     check(found, path)
     assert found[0]["distance"] == pytest.approx(optimizer.consensus_distance(), rel=1e-4, abs=1e-6)
@@ -142,7 +142,7 @@ def test_methods_see_the_whole_model(four: Reports, name: str, stage: int) -> No
 @pytest.mark.parametrize("stage", ["1", "2", "3"])
 def test_gradients_are_accumulated_and_clipped_in_each_replica(four: Reports, stage: str) -> None:
     path, _ = oracle(local_sgd(2), clip=0.1, parts=2)
-    found = [rank["pieces_clip"][stage] for rank in four]
+    found = [rank["shards_clip"][stage] for rank in four]
     for rank, result in enumerate(found):
         for step in (1, 3):
             actual = torch.tensor(result["path"][step])
@@ -154,7 +154,7 @@ def test_gradients_are_accumulated_and_clipped_in_each_replica(four: Reports, st
 def test_an_overflow_in_one_replica_leaves_the_rounds_as_they_are(
     four: Reports, stage: str
 ) -> None:
-    found = [rank["pieces_overflow"][stage] for rank in four]
+    found = [rank["shards_overflow"][stage] for rank in four]
     skipped = [[True, True, False, True]] * 2 + [[True] * 4] * 2
     assert [rank["applied"] for rank in found] == skipped
     assert {(rank["clock"], rank["rounds"], rank["agree"]) for rank in found} == {(4, 4, True)}
@@ -164,7 +164,7 @@ def test_an_overflow_in_one_replica_leaves_the_rounds_as_they_are(
 @engine
 @pytest.mark.parametrize("kind", ["0-fp32", "1-fp32", "2-bf16", "3-bf16"])
 def test_every_rank_resumes_with_the_same_bits(four: Reports, kind: str) -> None:
-    found = [rank["pieces_saved"][kind] for rank in four]
+    found = [rank["shards_saved"][kind] for rank in four]
     for rank in found:
         assert (rank["loaded"], rank["clock"], rank["agree"], rank["went on"]) == (
             True,
@@ -179,7 +179,7 @@ def test_every_rank_resumes_with_the_same_bits(four: Reports, kind: str) -> None
 @engine
 def test_partly_trained_models_of_several_groups_start_and_end_equal(four: Reports) -> None:
     for kind in ("1-fp32", "2-bf16", "3-bf16", "3-fp32"):
-        found = [rank["pieces_partly_trained"][kind] for rank in four]
+        found = [rank["shards_partly_trained"][kind] for rank in four]
         assert all(rank["start"] == found[0]["start"] for rank in found)
         assert all(rank["after"] == found[0]["after"] for rank in found)
         assert found[0]["after"] != found[0]["start"]
@@ -189,11 +189,11 @@ def test_partly_trained_models_of_several_groups_start_and_end_equal(four: Repor
 
 @engine
 def test_engines_of_other_replicas_do_not_meet(four: Reports) -> None:
-    found = [rank["pieces_beside_others"] for rank in four]
+    found = [rank["shards_beside_others"] for rank in four]
     for m, rank in enumerate(found):
         assert rank["workers"] == [2, 4, 1]
         assert rank["untouched"]
-        assert rank["two"] == four[m]["pieces"]["2-fp32"]["path"][-1]
+        assert rank["two"] == four[m]["shards"]["2-fp32"]["path"][-1]
         torch.testing.assert_close(rank["every"], rank["own"], rtol=1e-5, atol=1e-6)
         assert rank["refused"][0] == "ValueError"
         assert "replica_size is 3, and the job has 4 ranks" in rank["refused"][1]
