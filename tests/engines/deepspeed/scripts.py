@@ -314,6 +314,16 @@ def lengths(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
+def never_pushes(folder: Path) -> list[str]:
+    """The warnings of DPPF under a schedule that has no length and never falls."""
+    warm_up = {"type": "WarmupLR", "params": {"warmup_num_steps": 2}}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        train(start({"method": "dppf", "period": 1}, 1, scheduler=warm_up), range(24))
+    return [str(each.message) for each in caught]
+
+
+@CHECKS.add
 def leaders(folder: Path) -> dict[str, Any]:
     """The weights after a round that copies the leader, and before it in a run without rounds."""
     block = {"method": "dppf", "average": "leader", "period": 1, "alpha": 1, "lam": 0}

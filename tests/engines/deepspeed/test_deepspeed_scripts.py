@@ -18,7 +18,7 @@ pytestmark = pytest.mark.deepspeed
 
 CHECKS = [
     *("timeout_of_own_group", "timeouts", "older_deepspeed", "lengths", "leaders", "step_costs"),
-    *("skipped_updates", "keeps_last_two"),
+    *("skipped_updates", "keeps_last_two", "never_pushes"),
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
     *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
     "both_ways",
@@ -76,6 +76,10 @@ def test_an_older_deepspeed_works_without_the_block_and_is_refused_with_it(four:
 
 def test_total_steps_comes_from_the_scheduler_unless_the_block_has_it(four: Reports) -> None:
     assert four[0]["lengths"] == {"configuration": 40, "client": 50, "block": 60}
+
+
+def test_dppf_that_does_not_push_is_warned_of_in_json(four: Reports) -> None:
+    assert any('"total_steps": 10000' in text for text in four[0]["never_pushes"])
 
 
 def test_the_leader_is_chosen_by_the_loss_of_backward_unless_one_is_reported(four: Reports) -> None:
