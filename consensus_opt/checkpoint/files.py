@@ -6,7 +6,8 @@ import io
 import os
 import secrets
 from collections import OrderedDict
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import IO, Any
 
@@ -34,11 +35,18 @@ def read(path: Path | IO[bytes]) -> Any:
 
 
 def write(path: Path, data: Any) -> None:
-    """Write a file: complete or not at all."""
+    """Save tensors and plain types atomically."""
+    with replacing(path) as file:
+        torch.save(data, file)
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yield a file that replaces ``path`` when the block ends: completely, or not at all."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         with temporary.open("wb") as file:
-            torch.save(data, file)
+            yield file
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)

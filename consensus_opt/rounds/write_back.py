@@ -125,8 +125,8 @@ class Overwrite(WriteBack):
         if self._versions != [tensor._version for tensor in self.parameters.tensors]:
             raise RuntimeError(
                 f"parameters were changed after step {clock - 1}, while a round was in flight that "
-                "would overwrite them; load models before optimizer.step(), or write delay=2 in "
-                "place of overlap=True, which adds what a round has changed"
+                "would overwrite them; load models before optimizer.step(), or use a delay of 2 "
+                "in place of overlap, which adds what a round has changed"
             )
 
     @contextmanager

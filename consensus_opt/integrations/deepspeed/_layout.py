@@ -18,11 +18,12 @@ from __future__ import annotations
 import re
 import shutil
 import tempfile
-import uuid
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from consensus_opt.checkpoint.files import replacing
 
 COUNT = "replicas"
 PREFIX = "replica."
@@ -171,9 +172,8 @@ def clean(folder: Path) -> None:
 def write_text(file: Path, text: str) -> None:
     """Write a small file atomically."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    partial = file.with_name(f".{file.name}.{uuid.uuid4().hex}")
-    partial.write_text(text)
-    partial.replace(file)
+    with replacing(file) as stream:
+        stream.write(text.encode())
 
 
 def _read(file: Path) -> str | None:

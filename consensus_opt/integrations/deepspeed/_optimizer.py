@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Master
 from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights, WrittenWeights
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.rounds.monitoring.telemetry import JsonLines
 from consensus_opt.transports import Transport
 
@@ -58,7 +56,7 @@ class EngineOptimizer(ConsensusOptimizer):
             **options,
         )
         self.loaded_weights = LoadedWeights(engine, self)
-        self._evaluated = ExitStack()
+        self.mean_model.around = self._model_in_masters
         self.backward_losses: list[Tensor] | None = []
         self.register_step_pre_hook(self._before_step)
         masters.written.note_rebuilt()
@@ -74,34 +72,7 @@ class EngineOptimizer(ConsensusOptimizer):
         self.backward_losses = None
         super().report_loss(loss)
 
-    @contextmanager
-    def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
-        with self._model_in_masters(), super().averaged(buffers):
-            yield
-
-    def eval(self, buffers: Buffers = "average") -> None:
-        with ExitStack() as stack:
-            stack.enter_context(self._model_in_masters())
-            super().eval(buffers)
-            self._evaluated.enter_context(stack.pop_all())
-
-    def train(self) -> None:
-        with self._evaluated:
-            super().train()
-
-    def synchronize(self, buffers: Buffers = "average") -> None:
-        with self._model_in_masters(keep=True):
-            super().synchronize(buffers)
-
-    def consensus_distance(self) -> float:
-        with self._model_in_masters():
-            return super().consensus_distance()
-
-    def consensus_distances(self) -> dict[str, float]:
-        with self._model_in_masters():
-            return super().consensus_distances()
-
-    def _model_in_masters(self, keep: bool = False) -> AbstractContextManager[Any]:
+    def _model_in_masters(self, keep: bool) -> AbstractContextManager[Any]:
         """Return a context in which the masters hold what a script has loaded or written."""
         inner: Any = self.inner
         offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from itertools import chain, compress
 from typing import Any
 
@@ -44,6 +44,8 @@ class MeanModel:
     Attributes:
         models: Modules that are averaged beside what is trained.
         in_place: The ``buffers`` of the mean model while the parameters are its own, else None.
+        around: Returns a block around each use of the mean; it is told whether the mean stays. An
+            engine with master weights brings them up to date there.
     """
 
     def __init__(self, inner: Any, rounds: Rounds) -> None:
@@ -52,6 +54,7 @@ class MeanModel:
         self._has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
+        self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
 
     def check_absent(self, what: str) -> None:
         """Raise ``RuntimeError`` where the parameters are not this worker's own."""
@@ -79,13 +82,17 @@ class MeanModel:
         """
         if buffers == "average" == self.in_place:
             return  # another mean would round anew
-        own = stack.enter_context(ExitStack())
+        entered = ExitStack()
+        entered.enter_context(self.around(False))
+        own = entered.enter_context(ExitStack())
 
         def put() -> None:
             self._open(Call.AVERAGED, buffers)
             self._enter(buffers, own, warns)
 
-        self._rounds.workers.atomically(put, lambda: own.close)
+        with entered:
+            self._rounds.workers.atomically(put, lambda: own.close)
+            stack.enter_context(entered.pop_all())
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes, context = Modes(self.models), self._rounds.context
@@ -116,7 +123,8 @@ class MeanModel:
             self._open(Call.SYNCHRONIZE, buffers)
             self._replace(buffers)
 
-        self._rounds.workers.atomically(replace, self._keep_own)
+        with self.around(True):
+            self._rounds.workers.atomically(replace, self._keep_own)
 
     def _keep_own(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
@@ -127,8 +135,9 @@ class MeanModel:
     def distances(self) -> dict[int, float]:
         """Return the exact consensus distance of each parameter, by its ``id``."""
         self.check_absent("consensus_distance()")
-        self._open(Call.DISTANCE)
-        return self._measure()
+        with self.around(False):
+            self._open(Call.DISTANCE)
+            return self._measure()
 
     def answer(self, call: Call) -> None:
         """Take part, without data, in a call of the others, after their handshake."""

@@ -56,7 +56,12 @@ class Translation(Extension):
         if groups and not self._has_told:
             self._has_told = True
             if context.is_rank_0:
-                LOG.info(_report(kind, workers, old, new))
+                off = context.engine.spell("translate", False)
+                LOG.info(
+                    "%s; the method's %s uses them as they are",
+                    _report(kind, workers, old, new),
+                    off,
+                )
         try:
             for group, settings in zip(groups, new, strict=True):
                 group.update(settings)
@@ -101,5 +106,5 @@ def _report(kind: type, workers: int, old: list[dict[str, Any]], new: list[dict[
     return (
         f"consensus_opt: {kind.__name__} steps with settings translated for {workers} workers: "
         f"{''.join(sorted(changes))}lr x {math.sqrt(workers):.3g} once it falls, never above its "
-        "peak. param_groups keep your values; streaming(translate=False) uses them as they are"
+        "peak. param_groups keep your values"
     )

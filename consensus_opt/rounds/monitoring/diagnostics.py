@@ -172,7 +172,7 @@ def _constant_schedule(name: str, schedule: Any, advice: str) -> str:
     return (
         f"the {name} is {schedule!r}, which changes over training, and the number of steps is not "
         f"known: it stays at {schedule.at(0, None):g}. Give the number of optimizer steps of the "
-        f"training, as in {advice}, or a Constant(...) of consensus_opt.methods.schedules"
+        f"training, as in {advice}"
     )
 
 
@@ -180,6 +180,6 @@ def _large_radius(pull: float, push: float, norm: float) -> str:
     return (
         f"workers are pushed to a radius of lam / alpha = {push:g} / {pull:g} = {push / pull:g} "
         f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a fifth of it, "
-        "the mean of many networks is a poor model. Leave lam out, and the radius fits yours: "
-        f"write dppf(); or write a lam below {_LARGE * norm * pull:.2g}"
+        "the mean of many networks is a poor model. Leave lam out, and the radius fits yours; "
+        f"or choose a lam below {_LARGE * norm * pull:.2g}"
     )

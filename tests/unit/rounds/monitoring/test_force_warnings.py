@@ -32,7 +32,7 @@ def test_a_radius_that_is_large_for_the_network_is_told_once(topology: str | Non
     (text,) = told(dppf(alpha=0.1, lam=0.21, topology=topology), total_steps=12)
     assert "lam / alpha = 0.21 / 0.1 = 2.1" in text
     assert "norm of 10" in text
-    assert "write dppf()" in text
+    assert "Leave lam out" in text
 
 
 @pytest.mark.parametrize(
