@@ -1,4 +1,4 @@
-"""What the adapters of torch.distributed, Horovod and MPI share."""
+"""What the transports over torch.distributed, Horovod and MPI share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from consensus_opt.transports.transport import Then, arithmetic_dtype
 
 
 class BackendTransport(PointToPoint):
-    """A transport whose engine can sum.
+    """A transport whose backend has an all-reduce.
 
     Args:
         timeout: Seconds to wait for a peer before ``PeerError`` is raised.
@@ -31,17 +31,17 @@ class BackendTransport(PointToPoint):
         """Start to replace ``flat``, which is not in half precision, by its sum over the ranks."""
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
-        """Start the sum of what each rank contributes; half precision travels as fp32."""
+        """Start an all-reduce of ``flat / size``; half precision is sent as fp32."""
         self.bytes_sent += all_reduce_bytes(flat, self.size)
         wide = arithmetic_dtype(flat.dtype)
         if wide == flat.dtype:
             return self.start_sum(torch.div(flat, self.size, out=out))
-        shares = flat.to(wide).div_(self.size)
+        scaled = flat.to(wide).div_(self.size)
 
         def store() -> None:
-            out.copy_(shares)
+            out.copy_(scaled)
 
-        return Then(self.start_sum(shares), store)
+        return Then(self.start_sum(scaled), store)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(rank {self.rank} of {self.size})"

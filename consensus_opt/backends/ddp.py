@@ -2,8 +2,8 @@
 
 DDP averages gradients over all its ranks, so that workers never differ and there is nothing to
 average. A script may keep it all the same: ``ConsensusOptimizer(..., model=ddp_model)`` keeps
-gradients local, and ``replica_size=8`` averages them among 8 ranks that follow each other. Where
-the optimizer is made without ``model=``, write ``local_gradients(ddp_model)``.
+gradients local, and ``replica_size=8`` averages them among 8 consecutive ranks. If
+the optimizer is created without ``model=``, write ``local_gradients(ddp_model)``.
 
 DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
 or applied by ``replicate()``.
@@ -30,7 +30,7 @@ from consensus_opt.transports.hierarchical import HierarchicalTransport
 Model = TypeVar("Model", bound=nn.Module)
 
 _RANKS: WeakKeyDictionary[DDP, list[int] | None] = WeakKeyDictionary()
-"""Among which ranks our hook averages in each DDP: several optimizers may share one."""
+"""For each DDP, the ranks over which our hook averages. Several optimizers may share a DDP."""
 
 
 def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
@@ -38,16 +38,16 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 
     Args:
         model: A module that is or contains DistributedDataParallel.
-        group: Ranks that are one worker, and go on averaging gradients among themselves.
+        group: Ranks that are one worker, and keep averaging gradients among themselves.
 
     Raises:
         TypeError: If the model has no DistributedDataParallel.
-        RuntimeError: If it has another communication hook already; DDP takes one.
+        RuntimeError: If it has another communication hook already; DDP accepts only one.
     """
     found = _find(model)
     if not found:
         raise TypeError(
-            f"model is {type(model).__name__}, with no DistributedDataParallel in it; give the "
+            f"model is {type(model).__name__}, with no DistributedDataParallel in it; pass the "
             "wrapper and not its .module, or leave local_gradients() out"
         )
     for ddp, owner in found.items():
@@ -58,7 +58,7 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 def between_workers(
     model: nn.Module | None, size: int | None, timeout: float | None
 ) -> HierarchicalTransport | None:
-    """Let DDP average gradients inside each worker alone; collective.
+    """Let DDP average gradients only inside each worker; collective.
 
     Returns:
         The transport between workers of ``size`` ranks; None where each rank is one.
@@ -111,7 +111,7 @@ def _find(model: nn.Module) -> dict[DDP, Any]:
 
 
 def _mark_ignored(found: dict[DDP, Any]) -> None:
-    """Mark the layers that ``replicate()`` ignores as DDP marks a rank's own tensors."""
+    """Mark the layers that ``replicate()`` ignores as DDP marks rank-local tensors."""
     held = {id(p) for ddp in found for p in ddp.parameters()}
     owners = (owner for ddp, owner in found.items() if owner is not None and ddp not in _RANKS)
     for layer in (module for owner in owners for module in owner.modules()):
@@ -122,7 +122,7 @@ def _mark_ignored(found: dict[DDP, Any]) -> None:
 
 
 def _warn_of_subgroup(ddp: DDP, size: int) -> None:
-    """Warn of DDP over other ranks than all, or than those of this worker."""
+    """Warn if DDP's process group is neither the whole job nor this worker."""
     ranks, first = dist.get_process_group_ranks(ddp.process_group), dist.get_rank() // size * size
     if len(ranks) < dist.get_world_size() and ranks != [*range(first, first + size)]:
         warnings.warn(
@@ -144,12 +144,12 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
     except RuntimeError as error:
         raise RuntimeError(
             "DistributedDataParallel has a communication hook already, and takes only one: that "
-            "hook goes on averaging gradients in every step, over the ranks that it was given. "
-            "Leave register_comm_hook() out (compress='bf16' of a method shrinks its rounds), "
+            "hook keeps averaging gradients in every step, over the ranks that it was given. "
+            "Leave register_comm_hook() out (to send less, pass compress='bf16' to the method), "
             "and give all optimizers of a model the same replica_size"
         ) from error
     _RANKS[ddp], ddp.broadcast_buffers = ranks, False
-    if group is None:  # or DDP asks all ranks in each step which parameters were used
+    if group is None:  # otherwise DDP asks all ranks in each step which parameters were used
         ddp.require_backward_grad_sync = ddp.static_graph
         if owner is not None:
             owner.set_requires_gradient_sync(ddp.static_graph)
@@ -157,7 +157,7 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
         warnings.warn(
             "find_unused_parameters=True lets DistributedDataParallel ask all ranks in each step "
             "which parameters were used, those of other workers too; leave it out, or write "
-            "static_graph=True, where the same parameters are unused in every step",
+            "static_graph=True, if the same parameters are unused in every step",
             stacklevel=3,
         )
 
@@ -172,7 +172,7 @@ def _warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
     if names:
         warnings.warn(
             f"{len(names)} parameters, such as {names[0]!r}, train outside of "
-            "DistributedDataParallel, so the ranks of one worker come to differ in them; with "
+            "DistributedDataParallel, so the ranks of one worker diverge in them; with "
             "replica_size, put DDP around the whole model, after adding adapters",
             stacklevel=2,
         )

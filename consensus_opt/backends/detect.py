@@ -9,23 +9,23 @@ from typing import NamedTuple, NoReturn
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt.backends.launcher import Place, place, warn_of_idle_tasks
+from consensus_opt.backends.launcher import LaunchInfo, place, warn_of_idle_tasks
 from consensus_opt.transports import SoloTransport, Transport
 
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"
 
 
 class Candidate(NamedTuple):
-    """An engine that runs in this process, and its view of who this process is."""
+    """A backend that is initialised in this process, with the rank and size that it reports."""
 
-    engine: str
+    backend: str
     module: str
     transport: str
     rank: int
     size: int
 
     def connect(self, timeout: float | None) -> Transport:
-        """Return a transport over all ranks of the engine."""
+        """Return a transport over all ranks of the backend."""
         adapter = import_module(f"consensus_opt.backends.{self.module}")
         transport: Transport = getattr(adapter, self.transport)(timeout=timeout)
         return transport
@@ -34,7 +34,7 @@ class Candidate(NamedTuple):
 def find_transport(
     timeout: float | None, model: nn.Module | None = None, replica_size: int | None = None
 ) -> Transport:
-    """Return a transport over what runs in this process.
+    """Return a transport over the backend that runs in this process.
 
     The first of these that holds decides:
 
@@ -45,8 +45,8 @@ def find_transport(
     5. Another launcher started several processes: an error, because they are not connected.
     6. A single worker.
 
-    Where more than one of the first three hold, they have to agree on this process's rank and on
-    the size; and an engine that sees this process alone is an error where a launcher started more.
+    If several of the first three hold, they must agree on rank and size. A backend that reports a
+    size of 1 is an error if a launcher started several processes.
 
     Args:
         timeout: Seconds to wait for a peer.
@@ -55,15 +55,15 @@ def find_transport(
         replica_size: Number of ranks that are one worker; 1 if not given.
 
     Raises:
-        RuntimeError: If engines disagree, or several processes were started and are not connected.
+        RuntimeError: If backends disagree, or several processes were started and not connected.
         ImportError: If mpirun started this process, and mpi4py is missing.
     """
     running = [each for each in (_torch(), _horovod(), _mpi()) if each is not None]
     for other in running[1:]:
         if (other.rank, other.size) != (running[0].rank, running[0].size):
             raise RuntimeError(_disagreement(running[0], other))
-    here = place()
-    several = any(each is not None and each.size > 1 for each in (*running, here))
+    launch = place()
+    several = any(each is not None and each.size > 1 for each in (*running, launch))
     if several and (_torch() is not None or replica_size is not None):
         from consensus_opt.backends.ddp import between_workers
 
@@ -71,20 +71,20 @@ def find_transport(
             return found
     if not several:
         warn_of_idle_tasks()
-    if here is None or here.size == 1:
+    if launch is None or launch.size == 1:
         return running[0].connect(timeout) if running else SoloTransport()
     if not running:
-        return _over_mpi(here, timeout) if here.mpi else _not_connected(here)
-    if running[0].size == 1 and here.variable != "HOROVOD_SIZE":  # elastic jobs shrink to one
-        raise RuntimeError(_alone(running[0], here))
+        return _over_mpi(launch, timeout) if launch.mpi else _not_connected(launch)
+    if running[0].size == 1 and launch.variable != "HOROVOD_SIZE":  # elastic jobs shrink to one
+        raise RuntimeError(_alone(running[0], launch))
     return running[0].connect(timeout)
 
 
 def _torch() -> Candidate | None:
     if not (dist.is_available() and dist.is_initialized()):
         return None
-    place = dist.get_rank(), dist.get_world_size()
-    return Candidate("torch.distributed", "torch_distributed", "TorchTransport", *place)
+    rank, size = dist.get_rank(), dist.get_world_size()
+    return Candidate("torch.distributed", "torch_distributed", "TorchTransport", rank, size)
 
 
 def _horovod() -> Candidate | None:
@@ -99,56 +99,56 @@ def _mpi() -> Candidate | None:
     if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
         return None
     rank, size = mpi.COMM_WORLD.Get_rank(), mpi.COMM_WORLD.Get_size()
-    if size == 1:  # so it is for any program that imports mpi4py without mpirun
+    if size == 1:  # as in any program that imports mpi4py without mpirun
         return None
     return Candidate("MPI", "mpi.transport", "MPITransport", rank, size)
 
 
-def _over_mpi(here: Place, timeout: float | None) -> Transport:
+def _over_mpi(launch: LaunchInfo, timeout: float | None) -> Transport:
     try:
         from consensus_opt.backends.mpi.runtime import MPI
         from consensus_opt.backends.mpi.transport import MPITransport
     except ImportError as error:
         raise ImportError(
-            f"{here.launcher} started {here.size} processes ({here.variable}), and no engine "
-            f"connects them in this one: {error}; or {_OVER_TORCH} before ConsensusOptimizer"
+            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and no "
+            f"backend connects them in this one: {error}; or {_OVER_TORCH} before the optimizer"
         ) from error
     transport = MPITransport(timeout=timeout)
     if transport.size == 1:
         library = MPI.Get_library_version().split(",")[0].splitlines()[0]
         raise RuntimeError(
-            f"{here.launcher} started {here.size} processes ({here.variable}), and mpi4py sees "
-            f"only this one, because its MPI ({library}) is another; start with the mpirun of that "
-            "MPI, or build mpi4py for the launcher's: pip install --no-binary mpi4py mpi4py"
+            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and mpi4py "
+            f"sees only this one, because its MPI ({library}) is another; start with that MPI's "
+            "mpirun, or build mpi4py for the launcher's: pip install --no-binary mpi4py mpi4py"
         )
     return transport
 
 
-def _not_connected(here: Place) -> NoReturn:
-    ways = {
+def _not_connected(launch: LaunchInfo) -> NoReturn:
+    calls = {
         "WORLD_SIZE": "call torch.distributed.init_process_group('gloo') (or 'nccl')",
         "HOROVOD_SIZE": "call horovod.torch.init()",
     }
-    way = ways.get(here.variable, _OVER_TORCH)
+    call = calls.get(launch.variable, _OVER_TORCH)
     raise RuntimeError(
-        f"{here.launcher} started {here.size} processes ({here.variable}), and no engine connects "
-        f"them in this one; {way} before ConsensusOptimizer, or pass transport=...; "
-        f"to train alone, as in an interactive shell, start with {here.variable}=1 python train.py"
+        f"{launch.launcher} started {launch.size} processes ({launch.variable}), and no "
+        f"backend connects them in this one; {call} before ConsensusOptimizer, or pass transport=...; "
+        f"to train alone, as in an interactive shell, start with {launch.variable}=1 python train.py"
     )
 
 
-def _alone(engine: Candidate, here: Place) -> str:
+def _alone(found: Candidate, launch: LaunchInfo) -> str:
     return (
-        f"{here.launcher} started {here.size} processes ({here.variable}), and {engine.engine} "
-        "sees only this one, so that each would train by itself; start with the launcher that "
-        f"{engine.engine} belongs to (torchrun, horovodrun, mpirun), or pass "
-        f"transport={engine.transport}() if each is meant to train alone"
+        f"{launch.launcher} started {launch.size} processes ({launch.variable}), and "
+        f"{found.backend} sees only this one, so that each would train by itself; start with the "
+        f"launcher that {found.backend} belongs to (torchrun, horovodrun, mpirun), or pass "
+        f"transport={found.transport}() if each is meant to train alone"
     )
 
 
 def _disagreement(one: Candidate, other: Candidate) -> str:
     return (
-        f"{one.engine} says that this is rank {one.rank} of {one.size}, and {other.engine} that it "
-        f"is rank {other.rank} of {other.size}; say which of them carries the messages: pass "
+        f"{one.backend} says that this is rank {one.rank} of {one.size}, and {other.backend} that "
+        f"it is rank {other.rank} of {other.size}; choose the backend: pass "
         f"transport={one.transport}() or transport={other.transport}()"
     )

@@ -1,4 +1,4 @@
-"""Who did not answer, after a call that failed."""
+"""Finds out which ranks did not answer, after a collective call has failed."""
 
 from __future__ import annotations
 
@@ -12,81 +12,76 @@ from typing import Protocol
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import PeerError, RankMismatchError
 
-_LONGEST_ROLL_CALL = 30.0
-_SPARE_SECONDS = 3.0
-_LAST_ONE_SECONDS = 2.0
+_MAX_CHECK_SECONDS = 30.0
+_GRACE_SECONDS = 3.0
+_LAST_RANK_SECONDS = 2.0
 _FAILED = "failed"
 
 
-class SignIn(Protocol):
-    """What a roll call is signed in: a ``torch.distributed.Store``, or what does its part."""
+class StatusStore(Protocol):
+    """The part of ``torch.distributed.Store`` that a liveness check uses; keys are ranks."""
 
     def set(self, key: str, value: str) -> None:
-        """Sign as rank ``key``; raise RuntimeError if the list is out of reach."""
+        """Report the status of rank ``key``; raise RuntimeError if the store is unreachable."""
 
     def check(self, keys: list[str]) -> bool:
-        """Tell whether these ranks have signed."""
+        """Tell whether these ranks have reported."""
 
     def get(self, key: str) -> bytes:
-        """Return what rank ``key``, which has signed, wrote."""
+        """Return the status that rank ``key`` has reported."""
 
 
-class RollCall:
+class LivenessCheck:
     """Finds out, after a failure, which ranks do not answer, or why one of them gave up.
 
-    A rank that fails signs a list in a store that all ranks reach. Ranks that wait fail too, soon
-    (their peer has closed the group) or at their own timeout, and sign. Who does not sign is dead,
-    stopped or still busy elsewhere. A rank that found a mismatch writes what it is.
+    A rank whose call fails reports that to a store. Its waiting peers fail too, when it closes the
+    process group or at their own timeout, and report as well. A rank that does not report is dead,
+    stopped or busy elsewhere. A rank that found a mismatch between ranks reports its description.
 
     Args:
-        store: A list that all ranks reach, used for nothing else.
-        rank: Number of this rank.
+        store: Reachable by all ranks, and used for nothing else.
+        rank: This rank.
         size: Number of ranks.
-        timeout: Seconds by which ranks may come late to the roll call.
-        keeper: The rank whose process keeps the store, if one of them does.
+        timeout: Seconds to wait for the other ranks' reports; at most 30 are used.
+        keeper: The rank whose process hosts the store, if any does.
 
     Attributes:
-        reason: What a rank wrote that found a mismatch; empty if none did.
+        reason: The mismatch that a rank has reported; empty if none has.
     """
 
     reason = ""
 
     def __init__(
-        self,
-        store: SignIn,
-        rank: int,
-        size: int,
-        timeout: float,
-        keeper: int | None = None,
+        self, store: StatusStore, rank: int, size: int, timeout: float, keeper: int | None = None
     ) -> None:
         self._store, self._rank, self._size = store, rank, size
-        self._seconds = min(timeout, _LONGEST_ROLL_CALL) + _SPARE_SECONDS
+        self._seconds = min(timeout, _MAX_CHECK_SECONDS) + _GRACE_SECONDS
         self._absent: list[int] | None = None if keeper is None else [keeper]
 
     def absent(self) -> list[int] | None:
-        """Return the ranks that did not sign; where the store does not answer, its keeper.
+        """Return the ranks that did not report.
 
-        None if that is unknown.
+        If the store is unreachable, return the rank that hosts it, or None if no rank does.
         """
-        self._run(self._call, self._seconds + _SPARE_SECONDS)
+        self._run(self._check, self._seconds + _GRACE_SECONDS)
         return self._absent
 
     def leave(self, reason: str) -> None:
-        """Sign with what was found, for those who will call the roll."""
+        """Report a mismatch, which the other ranks will read in their liveness check."""
         self.reason = reason
-        self._run(partial(self._sign, reason), _SPARE_SECONDS)
+        self._run(partial(self._report, reason), _GRACE_SECONDS)
 
     def _run(self, call: Callable[[], None], seconds: float) -> None:
-        # A client of a store whose process is stopped waits without end, so not in this thread.
-        caller = threading.Thread(target=call, daemon=True)
-        caller.start()
-        caller.join(seconds)
+        # In another thread, because a store's client blocks forever if the server is stopped.
+        thread = threading.Thread(target=call, daemon=True)
+        thread.start()
+        thread.join(seconds)
 
-    def _sign(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         with suppress(RuntimeError):
             self._store.set(str(self._rank), text)
 
-    def _call(self) -> None:
+    def _check(self) -> None:
         with suppress(RuntimeError):
             if self.reason:
                 return
@@ -94,12 +89,12 @@ class RollCall:
             self._absent = self._wait_for_others()
 
     def _wait_for_others(self) -> list[int]:
-        start = alone_since = time.monotonic()
+        start = one_left_since = time.monotonic()
         absent = [rank for rank in range(self._size) if rank != self._rank]
         while absent and time.monotonic() - start < self._seconds:
             if len(absent) > 1:
-                alone_since = time.monotonic()
-            elif time.monotonic() - alone_since > _LAST_ONE_SECONDS:
+                one_left_since = time.monotonic()
+            elif time.monotonic() - one_left_since > _LAST_RANK_SECONDS:
                 break
             time.sleep(0.02)
             for rank in [rank for rank in absent if self._store.check([str(rank)])]:
@@ -112,17 +107,17 @@ class RollCall:
 
 
 def failure(
-    transport: BackendTransport, peer: int | None, roll_call: RollCall | None, cause: Exception
+    transport: BackendTransport, peer: int | None, liveness: LivenessCheck | None, cause: Exception
 ) -> PeerError | RankMismatchError:
-    """Call the roll, and say why a rank gave up, or who is absent; else the peer waited for."""
-    absent = None if roll_call is None else roll_call.absent()
-    if roll_call is not None and roll_call.reason:
-        return RankMismatchError(roll_call.reason)
+    """Run the liveness check and return the error to raise; without a result, blame ``peer``."""
+    absent = None if liveness is None else liveness.absent()
+    if liveness is not None and liveness.reason:
+        return RankMismatchError(liveness.reason)
     named = absent if absent is not None or peer is None else [peer]
     seconds = f"{transport.timeout:g} s"
     if named == []:
         text = (
-            f"all ranks gave up in the call that rank {transport.rank} is in: they did not come to "
+            f"all ranks gave up in the call that rank {transport.rank} is in: they did not reach "
             f"it within {seconds} of each other"
         )
     else:
@@ -132,9 +127,9 @@ def failure(
             f"or not in the same call within {seconds}. Look at the log of that rank"
         )
     return PeerError(
-        f"{text}; where a rank is only slow, because it evaluates or saves alone, pass a larger "
-        "timeout to ConsensusOptimizer; where it has fewer batches or stops earlier, write 'with "
-        "optimizer.join():' around the loop; and call eval(), averaged() and checkpoint.save() on "
-        f"all ranks, outside 'if rank == 0'. The engine said: {cause}",
+        f"{text}; if a rank is only slow, because it evaluates or saves alone, set a larger "
+        "timeout, for the job or the optimizer; if it has fewer batches or stops earlier, write "
+        "'with optimizer.join():' around the loop; and call eval(), averaged() and "
+        f"checkpoint.save() on all ranks, outside 'if rank == 0'. The backend said: {cause}",
         tuple(named or ()),
     )

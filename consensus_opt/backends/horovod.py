@@ -1,8 +1,8 @@
 """Horovod's collectives as a transport.
 
-Horovod knows its operations by name, and waits for them without end. So gossip is an alltoall whose
-splits are zero but for the neighbours, a name is taken again as soon as it is free (Horovod
-negotiates names that it knows faster), and every wait polls against a time limit.
+Horovod has no point-to-point messages, so gossip is an alltoall whose splits are zero except for
+the neighbours. It matches operations by name and negotiates cached names faster, so names are
+reused as soon as they are free. It has no timeout for an operation, so every wait polls.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.failure_detection import RollCall, failure
+from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
@@ -47,33 +47,33 @@ _LONGEST_PAUSE = 1e-3
 
 
 class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[misc]
-    """A peer is gone or late; ``hvd.elastic.run`` takes it as its sign to restore and reset."""
+    """A peer is dead or late; ``hvd.elastic.run`` catches this error, restores and resets."""
 
 
 class HorovodTransport(BackendTransport):
     """Workers are the ranks of a Horovod process set.
 
-    Making one is a collective call over the ranks of the set. Rank 0 then listens on a TCP port,
-    over which the ranks tell after a failure who is still there; where a rank cannot reach it,
-    errors say that a peer is missing without naming it.
+    Creating one is a collective call over the ranks of the set. Rank 0 then hosts a TCPStore for
+    the liveness check after a failure. If a rank cannot reach that store, errors report a missing
+    peer without naming it.
 
     Args:
         process_set: The process set; all ranks if not given. ``rank`` and ``size`` count within it.
         timeout: Seconds to wait for a peer before ``PeerError`` is raised.
-        bucket_bytes: Size of a message; less where those to all ranks would exceed 2 GiB.
+        bucket_bytes: Size of a message; reduced so that an alltoall stays below 2 GiB.
 
     Raises:
         ValueError: If this rank is not in the set.
         RuntimeError: If Horovod is not initialised.
-        PeerError: If the other ranks do not make theirs.
+        PeerError: If the other ranks do not create theirs.
     """
 
     local_headers = False
     takes_threads = True
     port = 0
-    """Of the roll call; it is the same on all ranks, and no other living transport has it."""
+    """The port of the TCPStore. It is the same on all ranks, and identifies the transport."""
     device = torch.device("cpu")
-    """Of the model: a rank in ``hvd.join(device)`` can answer all-reduces only there."""
+    """The model's device: a rank in ``hvd.join(device)`` can answer all-reduces only there."""
 
     def __init__(
         self, process_set: Any = None, timeout: float | None = None, bucket_bytes: int = 8 << 20
@@ -83,34 +83,34 @@ class HorovodTransport(BackendTransport):
         _check(self.process_set)
         self.rank, self.size = self.process_set.rank(), self.process_set.size()
         self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
-        self._nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._empty = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._prefix, self._names = "consensus_opt", set[str]()
-        self._roll_call: RollCall | None = None
+        self._liveness: LivenessCheck | None = None
         if self.size > 1:
-            self._roll_call = self._open_roll_call()
+            self._liveness = self._connect_liveness_check()
 
     def start_sum(self, flat: Tensor) -> Pending:
         return self._start("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
 
     def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
         """Start one alltoall, in which all ranks take part."""
-        self._nothing = flat.new_empty(0, dtype=torch.uint8)
+        self._empty = flat.new_empty(0, dtype=torch.uint8)
         return super().start_exchange(flat, mixing, out)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        """Start one alltoall; ranks without neighbours take part with nothing."""
+        """Start one alltoall; ranks without neighbours take part with an empty tensor."""
         splits = torch.zeros(self.size, dtype=torch.int32, device="cpu")
         for peer, data in sends:
             splits[peer] = data.numel()
         parts = [data for _, data in sends]
-        wire = parts[0] if len(parts) == 1 else torch.cat([self._nothing, *parts])
+        wire = parts[0] if len(parts) == 1 else torch.cat([self._empty, *parts])
         started = self._start("alltoall", hvd.alltoall_async, wire, splits)
 
         def distribute() -> None:
-            sizes = [place.numel() for _, place in receives]
+            sizes = [target.numel() for _, target in receives]
             parts = torch.split(started.result[0], sizes)
-            for (_, place), part in zip(receives, parts, strict=True):
-                place.copy_(part)
+            for (_, target), part in zip(receives, parts, strict=True):
+                target.copy_(part)
 
         return Then(started, distribute)
 
@@ -119,7 +119,7 @@ class HorovodTransport(BackendTransport):
         self._start("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root).wait()
 
     def gather(self, values: Tensor) -> Tensor:
-        self._call_joined_ranks()
+        self._wake_joined_ranks()
         own = values.detach().cpu().contiguous()
         kind = f"gather {own.numel()}"
         started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
@@ -127,11 +127,11 @@ class HorovodTransport(BackendTransport):
         rows: Tensor = started.result.view(own.dtype).view(self.size, *own.shape)
         return rows
 
-    def _call_joined_ranks(self) -> None:
-        """Count the ranks, and bring out those that wait in ``hvd.join()`` and count 0.
+    def _wake_joined_ranks(self) -> None:
+        """Count the active ranks, and wake those that wait in ``hvd.join()``.
 
-        While one waits there, Horovod 0.28 writes beyond its buffers in every operation but an
-        all-reduce whose name it knows.
+        While a rank waits there, Horovod 0.28 overruns its buffers in every operation except an
+        all-reduce with a cached name.
         """
         while True:
             present = torch.ones(1, dtype=torch.float32, device=self.device)
@@ -156,7 +156,7 @@ class HorovodTransport(BackendTransport):
         return _Operation(self, handle, name)
 
     def finish(self, handle: int, name: str) -> Any:
-        """Wait for an operation, up to the time limit, and return what Horovod returns."""
+        """Wait for an operation, up to the timeout, and return what Horovod returns."""
         deadline, pause = time.monotonic() + self.timeout, 1e-5
         with self.naming(), self.waiting():
             while not hvd.poll(handle):
@@ -169,34 +169,34 @@ class HorovodTransport(BackendTransport):
 
     @contextmanager
     def naming(self) -> Iterator[None]:
-        """Turn an engine's error into a ``PeerError`` that names who did not answer."""
+        """Turn Horovod's error into a ``PeerError`` that names the unresponsive ranks."""
         try:
             yield
         except (hvd.HorovodInternalError, TimeoutError) as error:
-            told = failure(self, None, self._roll_call, error)
-            if isinstance(told, PeerError):
-                told = HorovodPeerError(str(told), told.ranks)
-            raise told from error
+            named = failure(self, None, self._liveness, error)
+            if isinstance(named, PeerError):
+                named = HorovodPeerError(str(named), named.ranks)
+            raise named from error
 
-    def _open_roll_call(self) -> RollCall | None:
-        """Reach a store in rank 0's process, which lives on where Horovod fails."""
+    def _connect_liveness_check(self) -> LivenessCheck | None:
+        """Connect to a TCPStore in rank 0's process, which keeps working when Horovod fails."""
         store: Any = None
         address = ""
         if self.rank == 0:
-            store = _store("127.0.0.1", 0, keeper=True)
+            store = _store("127.0.0.1", 0, is_host=True)
             address = f"{_host_name()}:{store.port}"
         host, port = gather_texts(self, address)[0].rsplit(":", 1)
         self.port, self._prefix = int(port), f"consensus_opt {port}"
         if self.rank != 0:
             with suppress(RuntimeError):
-                store = _store(host, int(port), keeper=False)
+                store = _store(host, int(port), is_host=False)
         if not gather_numbers(self, [store is not None]).all():
             return None
-        return RollCall(store, self.rank, self.size, self.timeout, keeper=0)
+        return LivenessCheck(store, self.rank, self.size, self.timeout, keeper=0)
 
 
 class _Operation:
-    """One started operation of Horovod; ``result`` is there after ``wait()``."""
+    """One started operation of Horovod; ``result`` is set by ``wait()``."""
 
     result: Any = None
 
@@ -215,19 +215,19 @@ def meet_in_join(port: int = -1, device: int = -1) -> tuple[int, int]:
 
 
 def initialization() -> object:
-    """Return an object that ``hvd.init()`` makes anew each time."""
+    """Return an object that every call of ``hvd.init()`` replaces."""
     handles: object = mpi_ops._handle_map
     return handles
 
 
-def _store(host: str, port: int, keeper: bool) -> Any:
+def _store(host: str, port: int, is_host: bool) -> Any:
     wait = timedelta(seconds=_CONNECT_SECONDS)
-    options: dict[str, Any] = {"is_master": keeper, "wait_for_workers": False, "timeout": wait}
+    options: dict[str, Any] = {"is_master": is_host, "wait_for_workers": False, "timeout": wait}
     return dist.TCPStore(host, port, **options)  # type: ignore[attr-defined]
 
 
 def _host_name() -> str:
-    """Return the name by which the other ranks of this job reach this machine."""
+    """Return the name by which the other ranks of this job reach this node."""
     if hvd.local_size() == hvd.size():
         return "127.0.0.1"
     return os.environ.get("HOROVOD_HOSTNAME") or socket.gethostname()
@@ -246,5 +246,5 @@ def _check(process_set: Any) -> None:
     if not process_set.included():
         raise ValueError(
             f"rank {hvd.rank()} is not in the process set given, which has ranks "
-            f"{process_set.ranks}; make the transport only on these, or pass a set with this rank"
+            f"{process_set.ranks}; create the transport only on these, or pass a set with this rank"
         )

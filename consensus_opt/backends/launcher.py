@@ -1,6 +1,6 @@
-"""What the launcher that started this process left in its environment.
+"""Reads rank and world size from the environment variables of the launcher.
 
-Every launcher numbers its processes in variables of its own. Nothing here imports a backend.
+Every launcher uses different variables. Nothing here imports a backend.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Place:
-    """This process among those that one launcher started.
+class LaunchInfo:
+    """The rank of this process and the world size, according to a launcher.
 
     Attributes:
-        launcher: The launcher, in words.
+        launcher: The launcher's name, for messages.
         variable: The environment variable that gave the size.
         mpi: Whether the launcher starts MPI programs.
     """
@@ -28,6 +28,8 @@ class Place:
     size: int
 
 
+Place = LaunchInfo  # its name in earlier releases
+
 LAUNCHERS = (
     ("torchrun or the deepspeed launcher", False, "RANK", "WORLD_SIZE"),
     ("mpirun of Open MPI", True, "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
@@ -38,7 +40,7 @@ LAUNCHERS = (
     ("srun on a Cray", True, "PALS_RANKID", "SLURM_STEP_NUM_TASKS"),
     ("srun", False, "SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
 )
-"""Innermost first: mpirun or srun may start one torchrun a machine, which starts the workers."""
+"""Innermost first: mpirun or srun may start one torchrun per node, which starts the ranks."""
 _LOCAL_RANKS = (
     "LOCAL_RANK",
     "OMPI_COMM_WORLD_LOCAL_RANK",
@@ -62,18 +64,18 @@ _LOCAL_SIZES = (
 """In the same order. Slurm writes 8 tasks on each of 2 nodes as ``8(x2)``."""
 
 
-def place() -> Place | None:
-    """Return what the innermost launcher says; None where no launcher started this process."""
+def place() -> LaunchInfo | None:
+    """Return rank and size according to the innermost launcher; None without a launcher."""
     for launcher, mpi, rank, size in LAUNCHERS:
         if rank in os.environ and size in os.environ:
             if size in ("SLURM_STEP_NUM_TASKS", "PMI_SIZE") and _typed_into_slurm_shell():
-                return Place("an interactive shell of srun", size, False, 0, 1)
-            return Place(launcher, size, mpi, int(os.environ[rank]), int(os.environ[size]))
+                return LaunchInfo("an interactive shell of srun", size, False, 0, 1)
+            return LaunchInfo(launcher, size, mpi, int(os.environ[rank]), int(os.environ[size]))
     return None
 
 
 def local_rank() -> int:
-    """Return this process's number on its machine, under any launcher; 0 without one.
+    """Return this process's rank within its node, under any launcher; 0 without one.
 
     It chooses the GPU: ``torch.cuda.set_device(local_rank())``.
     """
@@ -81,17 +83,17 @@ def local_rank() -> int:
 
 
 def local_size() -> int | None:
-    """Return the number of ranks on this node; None where no launcher tells it."""
+    """Return the number of ranks on this node; None if the launcher does not report it."""
     text = next((os.environ[name] for name in _LOCAL_SIZES if name in os.environ), "")
     found = re.fullmatch(r"(\d+)(\(x\d+\))?", text)
     return int(found[1]) if found else None
 
 
 def _typed_into_slurm_shell() -> bool:
-    """Tell whether this is a command in ``srun --pty bash``, whose variables count shells.
+    """Tell whether this is a command in ``srun --pty bash``, whose variables describe the shell.
 
-    Variables alone cannot tell. The tasks of an srun or mpiexec in that shell inherit them, but
-    have no terminal. The first task of ``srun --pty python`` has one, but is no job of a shell.
+    The variables are not enough. Tasks of an srun or mpiexec in that shell inherit them, but have
+    no terminal. The first task of ``srun --pty python`` has one, but is not run by a shell.
     """
     if "SLURM_PTY_PORT" not in os.environ:
         return False
@@ -100,8 +102,8 @@ def _typed_into_slurm_shell() -> bool:
 
 def warn_of_idle_tasks() -> None:
     """Warn a process that trains alone if Slurm has reserved more tasks, and started none."""
-    tasks, here = os.environ.get("SLURM_NTASKS", "1"), place()
-    if tasks != "1" and (here is None or _typed_into_slurm_shell()):
+    tasks, launch = os.environ.get("SLURM_NTASKS", "1"), place()
+    if tasks != "1" and (launch is None or _typed_into_slurm_shell()):
         warnings.warn(
             f"Slurm has reserved {tasks} tasks, and this process trains alone; for {tasks} "
             "workers start it with srun python train.py",

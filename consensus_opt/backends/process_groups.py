@@ -1,8 +1,8 @@
-"""Process groups of our own, which only their members make, whatever groups those made before.
+"""Creates process groups with only their members taking part, and with the job's settings.
 
-torch names such a group after its ranks and how many groups this process has, and members look for
-each other in the store under that name: ranks with different numbers of groups never find each
-other. Here the name counts the groups over the same ranks, in the store itself.
+torch names such a group after its ranks and the number of groups in this process, and the members
+rendezvous in the store under that name. So ranks that have created different numbers of groups
+never find each other. Our names use a counter in the store, one for each set of ranks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from consensus_opt.errors import TIMEOUT, PeerError
 
 _TORCH: Any = distributed_c10d
 _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
-"""False in torch 2.6, where freeing a gloo group may deadlock: unused ones stay until the end."""
+"""False in torch 2.6, where freeing a gloo group may deadlock: unused groups stay open."""
 
 
 def job_timeout() -> float:
@@ -36,13 +36,13 @@ def job_timeout() -> float:
 def make(
     ranks: Sequence[int], timeout: float | None = None, backend: str | None = None
 ) -> tuple[Any, Any]:
-    """Make a process group over these ranks, of which this is one; collective over them.
+    """Create a process group over these ranks, which include this one; collective over them.
 
     Returns:
-        The group, and a part of the store for it alone.
+        The group, and a PrefixStore that is private to it.
 
     Raises:
-        PeerError: If a rank does not come within ``timeout`` seconds.
+        PeerError: If a rank does not arrive within ``timeout`` seconds.
     """
     timeout = job_timeout() if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
@@ -50,16 +50,16 @@ def make(
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
         name = f"{digest}/{number}"
         own = distributed_c10d.PrefixStore(name, store)
-        _assemble(own, ranks, timeout)
-        with _naming(name):
+        _barrier(own, ranks, timeout)
+        with _group_name(name):
             group = dist.new_group(
                 list(ranks),
                 timeout=timedelta(seconds=timeout),
                 backend=backend,
                 use_local_synchronization=True,
             )
-        # A rank that drops the group at once would break the connections that others still make.
-        _assemble(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
+        # A rank that drops the group at once would break connections that others still open.
+        _barrier(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
     return group, own
 
 
@@ -75,7 +75,7 @@ def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
 
 
 def release(group: Any, pid: int) -> None:
-    """Close a group that this process made and nobody uses any more, unless torch has done so."""
+    """Close an unused group that process ``pid`` created, unless torch has closed it."""
     if _ABORTS_GLOO and os.getpid() == pid and group in _TORCH._world.pg_map:
         abort(group)
 
@@ -85,7 +85,7 @@ def abort(group: Any) -> None:
     if not _ABORTS_GLOO:
         disconnect(group)
     if _ABORTS_GLOO or "nccl" in dist.get_backend_config(group):
-        _TORCH._abort_process_group(group)  # destroy_process_group() warns, of hooks
+        _TORCH._abort_process_group(group)  # destroy_process_group() would warn about hooks
 
 
 def disconnect(group: Any) -> None:
@@ -95,29 +95,29 @@ def disconnect(group: Any) -> None:
             group.recv([torch.empty(1, device="cpu")], peer, 1).wait(timedelta(milliseconds=1))
 
 
-def _assemble(store: Any, ranks: Sequence[int], timeout: float) -> None:
-    """Wait for all, and name those who do not come."""
-    places = [f"here/{rank}" for rank in ranks]
+def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
+    """Wait for all ranks in the store; the error names those that do not arrive."""
+    keys = [f"here/{rank}" for rank in ranks]
     store.set(f"here/{dist.get_rank()}", "")
     try:
-        store.wait(places, timedelta(seconds=timeout))
+        store.wait(keys, timedelta(seconds=timeout))
     except RuntimeError as error:
-        absent = [m for m, place in enumerate(places) if not store.check([place])]
+        absent = [m for m, key in enumerate(keys) if not store.check([key])]
         names = ", ".join(str(ranks[m]) for m in absent)
         raise PeerError(
             f"rank {dist.get_rank()} waited {timeout:g} s for rank {names} to join a process group "
-            f"of {len(ranks)} ranks; it is dead, stopped or busy elsewhere; make the optimizer (or "
-            "transport) on all ranks of the group, in the same order, or give a longer timeout=",
+            f"of {len(ranks)} ranks; it is dead, stopped or busy elsewhere; create the optimizer "
+            "(or transport) on all ranks of the group, in the same order, or set a longer timeout",
             tuple(absent),
         ) from error
 
 
 @contextmanager
 def _fresh_store() -> Iterator[Any]:
-    """Let new groups meet in a part of the default store that is this attempt's own.
+    """Let new groups rendezvous under a store prefix that is unique to this restart.
 
-    torchrun keeps the store when it restarts workers (``--max-restarts``), and in it the addresses
-    and the roll calls of processes that are gone, under the names that groups have again.
+    torchrun keeps the store when it restarts ranks (``--max-restarts``). It still holds addresses
+    and failure reports of the dead processes, under group names that will be used again.
     """
     groups = _TORCH._world.pg_map
     default = dist.group.WORLD
@@ -135,11 +135,11 @@ def _fresh_store() -> Iterator[Any]:
 
 
 @contextmanager
-def _naming(name: str) -> Iterator[None]:
-    """Let torch give this name to the next group."""
-    usual = _TORCH._process_group_name
+def _group_name(name: str) -> Iterator[None]:
+    """Patch torch to give this name to the next group."""
+    original = _TORCH._process_group_name
     _TORCH._process_group_name = lambda *args, **kwargs: name
     try:
         yield
     finally:
-        _TORCH._process_group_name = usual
+        _TORCH._process_group_name = original

@@ -1,8 +1,8 @@
 """torch.distributed as a transport: any process group, gloo on CPU or NCCL on GPU.
 
-The transport works in a process group of its own over the same ranks, so that its messages never
-meet the user's, and so that a failure can close it: then every rank that waits hears of it at once,
-and a roll call through the store tells who did not answer.
+The transport creates its own process group over the same ranks, so that its messages never mix
+with the user's, and so that it can close the group after a failure. Every waiting rank then fails
+at once, and a liveness check through the store finds the ranks that did not answer.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.failure_detection import RollCall, failure
+from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError, RankMismatchError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
@@ -35,7 +35,7 @@ _LIVE: WeakSet[TorchTransport] = WeakSet()
 
 @atexit.register
 def _close_all() -> None:
-    """Join the engine's threads before Python ends: one that lets go of a tensor later aborts."""
+    """Join the backend's threads before Python ends: one that frees a tensor later aborts."""
     for transport in list(_LIVE):
         transport.close_at_exit()
 
@@ -43,7 +43,7 @@ def _close_all() -> None:
 class TorchTransport(BackendTransport):
     """Workers are the ranks of a torch.distributed process group.
 
-    Making one is a collective call over the ranks of the group.
+    Creating one is a collective call over the ranks of the group.
 
     Args:
         group: The process group; the default group if not given.
@@ -51,8 +51,8 @@ class TorchTransport(BackendTransport):
         bucket_bytes: Size of a message.
 
     Attributes:
-        group: The process group whose ranks these are; messages travel in one of our own.
-        started: Works that may not be done.
+        group: The process group that was given; messages use a private group over the same ranks.
+        started: Asynchronous operations that may be in flight.
 
     Raises:
         ValueError: If this rank is not in the group, or a number is not positive.
@@ -70,13 +70,13 @@ class TorchTransport(BackendTransport):
         self.group = group or dist.group.WORLD
         backend = dist.get_backend_config(group)
         self._ranks: list[int] = dist.get_process_group_ranks(self.group)
-        if "cpu:" not in backend:  # what is decided on the host travels there, beside NCCL
+        if "cpu:" not in backend:  # control messages are CPU tensors, which NCCL cannot send
             backend = f"cpu:gloo,{backend}"
         self._group, store = process_groups.make(self._ranks, self.timeout, backend)
         self._pid = os.getpid()
         self._finalizer = weakref.finalize(self, process_groups.release, self._group, self._pid)
         self._finalizer.atexit = False
-        if "nccl" in backend:  # closing may wait for other ranks, which let go when they like
+        if "nccl" in backend:  # closing may block on other ranks, which free theirs at other times
             self._finalizer.detach()
         self.waits_on_device = "nccl" in backend
         self.takes_threads = not self.waits_on_device
@@ -84,8 +84,8 @@ class TorchTransport(BackendTransport):
         self._connected: set[torch.device] = set()
         _LIVE.add(self)
         self.rank, self.size = dist.get_rank(self._group), len(self._ranks)
-        roll = distributed_c10d.PrefixStore("roll call", store)
-        self._roll_call = RollCall(roll, self.rank, self.size, self.timeout)
+        statuses = distributed_c10d.PrefixStore("liveness", store)
+        self._liveness = LivenessCheck(statuses, self.rank, self.size, self.timeout)
 
     def start_sum(self, flat: Tensor) -> Pending:
         with self.naming():
@@ -93,7 +93,7 @@ class TorchTransport(BackendTransport):
         return _Work(self, [(work, None)])
 
     def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
-        """Let NCCL connect all ranks first: those without neighbours would never come to it."""
+        """Initialise NCCL's communicator first: ranks without neighbours would never join it."""
         if self.waits_on_device and flat.is_cuda and flat.device not in self._connected:
             self._connected.add(flat.device)
             with self.naming():
@@ -115,15 +115,15 @@ class TorchTransport(BackendTransport):
         return _Work(self, list(zip(works, peers, strict=True)))
 
     def _through_host(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        """Send from GPU to GPU by gloo, which does not read their memory."""
-        rooms = [(peer, torch.empty_like(place, device="cpu")) for peer, place in receives]
-        pending = self.post([(peer, data.cpu()) for peer, data in sends], rooms)
+        """Stage GPU tensors in host memory, because gloo cannot send them directly."""
+        staged = [(peer, torch.empty_like(target, device="cpu")) for peer, target in receives]
+        pending = self.post([(peer, data.cpu()) for peer, data in sends], staged)
 
-        def land() -> None:
-            for (_, place), (_, room) in zip(receives, rooms, strict=True):
-                place.copy_(room)
+        def copy_to_device() -> None:
+            for (_, target), (_, buffer) in zip(receives, staged, strict=True):
+                target.copy_(buffer)
 
-        return Then(pending, land)
+        return Then(pending, copy_to_device)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         with self.naming():
@@ -141,7 +141,7 @@ class TorchTransport(BackendTransport):
 
     @contextmanager
     def naming(self, peer: int | None = None) -> Iterator[None]:
-        """Turn an engine's error into a ``PeerError`` that names who did not answer."""
+        """Turn the backend's error into a ``PeerError`` that names the unresponsive ranks."""
         if self._group is not None and self._group not in distributed_c10d._world.pg_map:
             raise RuntimeError(
                 "torch.distributed was shut down: destroy_process_group() was called after this "
@@ -156,16 +156,16 @@ class TorchTransport(BackendTransport):
             if isinstance(error, (PeerError, RankMismatchError)):
                 raise
             self.abandon()
-            raise failure(self, peer, self._roll_call, error) from error
+            raise failure(self, peer, self._liveness, error) from error
 
     def give_up(self, reason: str) -> NoReturn:
-        """Raise, after closing the group: ranks that wait for this one hear of it at once."""
-        self._roll_call.leave(reason)
+        """Raise, after closing the group: ranks that wait for this one fail at once."""
+        self._liveness.leave(reason)
         self.abandon()
         super().give_up(reason)
 
     def close_at_exit(self) -> None:
-        """Close the group where this process made it and closing waits for no other rank."""
+        """Close the group, if this process created it and closing cannot block on other ranks."""
         idle = not any(work.works for work in self.started)
         if idle and self._finalizer.alive and os.getpid() == self._pid:
             self.abandon()
@@ -182,7 +182,7 @@ class TorchTransport(BackendTransport):
 
 
 class _Work:
-    """Started works with the peer that each one waits for."""
+    """Asynchronous ``Work`` handles, each with the peer that it waits for."""
 
     def __init__(self, transport: TorchTransport, works: Sequence[tuple[Any, int | None]]) -> None:
         self._transport, self.works = transport, deque(works)
@@ -190,10 +190,10 @@ class _Work:
 
     def wait(self) -> None:
         with self._transport.naming():
-            pass  # it was closed since
+            pass  # raises if the group has been closed
         while self.works:
             with self._transport.naming(self.works[0][1]), self._transport.waiting():
-                self.works[0][0].wait()  # in no variable: see abandon()
+                self.works[0][0].wait()  # a local reference would defeat abandon()
             self.works.popleft()
 
 
@@ -205,6 +205,6 @@ def _check(group: dist.ProcessGroup | None) -> None:
         )
     if dist.get_rank(group) < 0:
         raise ValueError(
-            f"rank {dist.get_rank()} is not in the process group given; make the transport only on "
-            "the group's ranks, or pass the group that this rank belongs to"
+            f"rank {dist.get_rank()} is not in the process group given; create the transport only "
+            "on the group's ranks, or pass the group that this rank belongs to"
         )

@@ -2,7 +2,7 @@
 
 Importing this module imports mpi4py, which starts MPI unless it runs already (Horovod may have
 started it) or ``mpi4py.rc`` says otherwise. A child process, such as a DataLoader's, starts none.
-Nothing here ends MPI: mpi4py does, if it started it. For ranks that end early see mpi_exit.py.
+Nothing here ends MPI: mpi4py does, if it started it. For ranks that exit early see ``exit``.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ __all__ = ["EXITS", "MPI", "check_running", "check_thread", "drained_at_end", "i
 
 @cache
 def is_gpu_aware() -> bool:
-    """Tell whether the MPI library says that it takes GPU memory.
+    """Tell whether the MPI library reports that it accepts GPU memory.
 
-    Open MPI, MPICH and Intel MPI answer a call of their own, Cray MPICH obeys a variable. A library
-    that does neither counts as unaware.
+    Open MPI, MPICH and Intel MPI have a query function, and Cray MPICH an environment variable.
+    Any other library counts as not GPU-aware.
     """
     query = "MPIX_Query_rocm_support" if torch.version.hip else "MPIX_Query_cuda_support"
     library = ctypes.CDLL(MPI.__file__)
-    told = hasattr(library, query) and bool(getattr(library, query)())
-    return told or os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
+    reported = hasattr(library, query) and bool(getattr(library, query)())
+    return reported or os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
 
 
 EXITS = Exits(MPI)
@@ -84,7 +84,7 @@ def check_running() -> None:
 
 
 def check_thread() -> None:
-    """Raise ``RuntimeError`` where MPI does not allow calls from this thread."""
+    """Raise ``RuntimeError`` if MPI does not allow calls from this thread."""
     if MPI.Query_thread() < MPI.THREAD_SERIALIZED and not MPI.Is_thread_main():
         level = "FUNNELED" if MPI.Query_thread() == MPI.THREAD_FUNNELED else "SINGLE"
         raise RuntimeError(

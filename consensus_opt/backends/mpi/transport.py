@@ -1,10 +1,9 @@
 """MPI as a transport, through mpi4py: any MPI-3 library, any communicator.
 
-The transport works on a duplicate of the communicator, so that its messages never meet the user's,
-and only ever calls MPI from the thread that calls it. MPI waits without end; every operation here
-is non-blocking, and every wait polls against a time limit. MPI also lets the other ranks wait when
-one of them fails, so a failure here sends a token to all, and under mpirun an uncaught exception
-ends the job. Whoever started MPI ends it: mpi4py, if it was started by its import.
+The transport uses a duplicate of the communicator, so that its messages never mix with the user's,
+and calls MPI only from the thread that calls it. MPI has no timeouts, so every operation here is
+non-blocking and every wait polls. MPI also leaves the other ranks waiting when one fails, so a
+failing rank notifies all others, and under mpirun an uncaught exception aborts the job.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.failure_detection import RollCall, failure
+from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.backends.mpi.runtime import (
     EXITS,
     MPI,
@@ -31,11 +30,11 @@ from consensus_opt.backends.mpi.runtime import (
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 
-_DATA, _FAILED = 0, 32767  # Tags. The second can travel on the user's communicator: an unusual one.
-_LONGEST_TOKEN = 1024
+_DATA, _FAILED = 0, 32767  # Tags. The second is unusual: it may be used on the user's comm.
+_MAX_STATUS_BYTES = 1024
 _SPIN_SECONDS = 0.01
 _PAUSES = (2e-5, 1e-3)
-_give_way = getattr(os, "sched_yield", lambda: time.sleep(0))
+_yield_cpu = getattr(os, "sched_yield", lambda: time.sleep(0))
 _ABANDONED: list[MPI.Request] = []
 """After a failure MPI may still write into the buffers of these, which must not be freed."""
 
@@ -43,20 +42,20 @@ _ABANDONED: list[MPI.Request] = []
 class MPITransport(BackendTransport):
     """Workers are the ranks of an MPI communicator.
 
-    Making one is a collective call over the communicator.
+    Creating one is a collective call over the communicator.
 
     Args:
         comm: Any intra-communicator of mpi4py; ``MPI.COMM_WORLD`` if not given.
         timeout: Seconds to wait for a peer before ``PeerError`` is raised.
         bucket_bytes: Size of a message.
-        gpu_aware: Whether MPI may be given GPU memory in gossip; asked of the library if not given.
-            Otherwise, and in collectives, data on a GPU travel through pinned memory.
+        gpu_aware: Whether gossip may pass GPU memory to MPI; by default the library is queried.
+            Otherwise, and in collectives, GPU tensors are staged in pinned host memory.
 
     Raises:
         TypeError: If ``comm`` is no intra-communicator.
         ValueError: If this rank is not in it.
         RuntimeError: If MPI is not running, or does not allow calls from this thread.
-        PeerError: If the other ranks do not make theirs.
+        PeerError: If the other ranks do not create theirs.
     """
 
     _owns = False
@@ -75,95 +74,98 @@ class MPITransport(BackendTransport):
         self.gpu_aware = is_gpu_aware() if gpu_aware is None else gpu_aware
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         self._pid = os.getpid()
-        self._talk_over(comm)
+        self._use(comm)
         check_thread()
-        self.takes_threads = _calls_from_anywhere()
-        self._in_world = _ranks_in_world(comm)
+        self.takes_threads = _is_thread_multiple()
+        self._world_ranks = _ranks_in_world(comm)
         EXITS.timeouts.add(self.timeout)
-        EXITS.count(self._in_world)
+        EXITS.count(self._world_ranks)
         duplicate, request = self._comm.Idup()
         self.complete([request])
         duplicate.Set_errhandler(MPI.ERRORS_RETURN)
-        self._talk_over(duplicate)
+        self._use(duplicate)
         self._owns = True
         drained_at_end().add(self)
 
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()
-        wire = flat if flat.device.type == "cpu" else _room(flat, fill=True)
-        EXITS.count(self._in_world)
+        wire = flat if flat.device.type == "cpu" else _host_buffer(flat, fill=True)
+        EXITS.count(self._world_ranks)
         request = self._comm.Iallreduce(MPI.IN_PLACE, wire.numpy())
         return _Messages(self, [request], [None], [(flat, wire)])
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         check_thread()
         staged: dict[int, Tensor] = {}
-        requests, landings = [], []
+        requests, copies = [], []
         for peer, target in receives:
-            room = target if self._is_direct(target) else _room(target)
-            requests.append(self._comm.Irecv(self._buffer(room), peer, _DATA))
-            landings.append((target, room))
+            buffer = target if self._is_direct(target) else _host_buffer(target)
+            requests.append(self._comm.Irecv(self._buffer(buffer), peer, _DATA))
+            copies.append((target, buffer))
         for peer, data in sends:
             if data.data_ptr() not in staged:
-                staged[data.data_ptr()] = data if self._is_direct(data) else _room(data, fill=True)
+                is_direct = self._is_direct(data)
+                staged[data.data_ptr()] = data if is_direct else _host_buffer(data, fill=True)
             wire = staged[data.data_ptr()]
             requests.append(self._comm.Isend(self._buffer(wire), peer, _DATA))
         peers = [peer for peer, _ in (*receives, *sends)]
-        EXITS.count([self._in_world[peer] for peer in peers])
-        return _Messages(self, requests, peers, landings)
+        EXITS.count([self._world_ranks[peer] for peer in peers])
+        return _Messages(self, requests, peers, copies)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         check_thread()
         data = flat.view(torch.uint8)
-        wire = data if data.device.type == "cpu" else _room(data, fill=True)
-        EXITS.count(self._in_world)
+        wire = data if data.device.type == "cpu" else _host_buffer(data, fill=True)
+        EXITS.count(self._world_ranks)
         self.complete([self._comm.Ibcast([wire.numpy(), MPI.BYTE], source)])
-        _land(wire, data)
+        _copy_back(wire, data)
 
     def gather(self, values: Tensor) -> Tensor:
         check_thread()
         own = values.detach().cpu().contiguous()
         rows = own.new_empty((self.size, *own.shape))
         send, receive = (t.view(torch.uint8).numpy() for t in (own, rows))
-        EXITS.count(self._in_world)
+        EXITS.count(self._world_ranks)
         self.complete([self._comm.Iallgather([send, MPI.BYTE], [receive, MPI.BYTE])])
         return rows
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
-        """Wait for requests up to the time limit; MPI makes progress only while it is polled."""
+        """Wait for requests up to the timeout; MPI makes progress only while it is polled."""
         start, pause = time.monotonic(), _PAUSES[0]
-        with self._naming(requests, peers), self.waiting():
+        with self._peer_errors(requests, peers), self.waiting():
             while not MPI.Request.Testall(requests):
                 waited = time.monotonic() - start
                 if waited < _SPIN_SECONDS:
-                    _give_way()
+                    _yield_cpu()
                     continue
                 if waited > self.timeout:
                     raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")
-                EXITS.check(self._in_world)
-                if self._owns and self._tokens.any():
+                EXITS.check(self._world_ranks)
+                if self._owns and self._statuses.any():
                     raise TimeoutError("another rank gave up")
                 time.sleep(pause)
                 pause = min(2 * pause, _PAUSES[1])
 
     @contextmanager
-    def _naming(self, requests: list[MPI.Request], peers: Sequence[int | None]) -> Iterator[None]:
-        """Turn a failure into a ``PeerError`` that names who did not answer."""
+    def _peer_errors(
+        self, requests: list[MPI.Request], peers: Sequence[int | None]
+    ) -> Iterator[None]:
+        """Turn a failure into a ``PeerError`` that names the unresponsive ranks."""
         try:
             yield
         except (MPI.Exception, TimeoutError) as error:
             _ABANDONED.extend(requests)
             late = [p for p, r in zip(peers, requests, strict=True) if not _is_done(r)]
-            raise failure(self, late[0] if late else None, self._roll_call, error) from error
+            raise failure(self, late[0] if late else None, self._liveness, error) from error
 
     def give_up(self, reason: str) -> NoReturn:
-        """Raise, after telling the ranks that wait for this one."""
-        self._roll_call.leave(reason)
+        """Raise, after notifying the ranks that wait for this one."""
+        self._liveness.leave(reason)
         super().give_up(reason)
 
-    def _talk_over(self, comm: MPI.Intracomm) -> None:
-        self._comm, self._tokens = comm, _Tokens(comm)
-        self._roll_call = _RollCall(self._tokens, self.rank, self.size, self.timeout)
+    def _use(self, comm: MPI.Intracomm) -> None:
+        self._comm, self._statuses = comm, _StatusMessages(comm)
+        self._liveness = _LivenessCheck(self._statuses, self.rank, self.size, self.timeout)
 
     def _is_direct(self, tensor: Tensor) -> bool:
         return tensor.device.type == "cpu" or self.gpu_aware
@@ -175,51 +177,51 @@ class MPITransport(BackendTransport):
         return [tensor, MPI.BYTE]
 
     def __del__(self) -> None:
-        with suppress(Exception):  # the interpreter may be half gone
+        with suppress(Exception):  # the interpreter may be shutting down
             ours = self._owns and os.getpid() == self._pid and not MPI.Is_finalized()
-            if ours and not _ABANDONED and (MPI.Is_thread_main() or _calls_from_anywhere()):
+            if ours and not _ABANDONED and (MPI.Is_thread_main() or _is_thread_multiple()):
                 self._comm.Free()
 
 
 class _Messages:
-    """Started operations; what arrived for a GPU is copied there at the end."""
+    """Started operations; ``wait()`` copies staged data to the GPU."""
 
     def __init__(
         self,
         transport: MPITransport,
         requests: list[MPI.Request],
         peers: Sequence[int | None],
-        landings: Sequence[tuple[Tensor, Tensor]],
+        copies: Sequence[tuple[Tensor, Tensor]],
     ) -> None:
         self._transport, self._requests, self._peers = transport, requests, peers
-        self._landings = landings
+        self._copies = copies
 
     def wait(self) -> None:
         self._transport.complete(self._requests, self._peers)
-        for target, room in self._landings:
-            _land(room, target)
+        for target, buffer in self._copies:
+            _copy_back(buffer, target)
 
 
-class _RollCall(RollCall):
-    """A roll call in the calling thread, because MPI may not allow calls from another."""
+class _LivenessCheck(LivenessCheck):
+    """A liveness check in the calling thread, because MPI may not allow calls from another."""
 
     def _run(self, call: Callable[[], None], seconds: float) -> None:
         call()
 
 
-class _Tokens:
-    """The list that is signed in a roll call, in messages: who signs sends a text to all."""
+class _StatusMessages:
+    """A ``StatusStore`` made of messages: a rank reports by sending its status to all others."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
         self._texts: dict[str, bytes] = {}
 
     def any(self) -> bool:
-        """Tell whether a rank has signed."""
+        """Tell whether a rank has reported a failure."""
         return bool(self._texts) or self._comm.Iprobe(MPI.ANY_SOURCE, _FAILED)
 
     def set(self, key: str, value: str) -> None:
-        text = value.encode()[:_LONGEST_TOKEN]  # MPI sends what is short without being waited for
+        text = value.encode()[:_MAX_STATUS_BYTES]  # MPI sends short messages eagerly
         others = (peer for peer in range(self._comm.Get_size()) if peer != int(key))
         _ABANDONED.extend(self._comm.Isend([text, MPI.BYTE], peer, _FAILED) for peer in others)
 
@@ -228,21 +230,21 @@ class _Tokens:
 
     def get(self, key: str) -> bytes:
         if key not in self._texts:
-            text = bytearray(_LONGEST_TOKEN)
+            text = bytearray(_MAX_STATUS_BYTES)
             status = MPI.Status()
             self._comm.Recv([text, MPI.BYTE], int(key), _FAILED, status)
             self._texts[key] = bytes(text[: status.Get_count(MPI.BYTE)])
         return self._texts[key]
 
 
-def _room(tensor: Tensor, fill: bool = False) -> Tensor:
-    """Return memory on the CPU of the tensor's shape, pinned where there is a GPU."""
+def _host_buffer(tensor: Tensor, fill: bool = False) -> Tensor:
+    """Return a host buffer of the tensor's shape, pinned if there is a GPU."""
     pinned = torch.cuda.is_available()
-    room = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=pinned)
-    return room.copy_(tensor) if fill else room
+    buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=pinned)
+    return buffer.copy_(tensor) if fill else buffer
 
 
-def _land(wire: Tensor, target: Tensor) -> None:
+def _copy_back(wire: Tensor, target: Tensor) -> None:
     if wire is not target:
         target.copy_(wire, non_blocking=True)
 
@@ -255,7 +257,7 @@ def _ranks_in_world(comm: MPI.Intracomm) -> list[int]:
     return ranks
 
 
-def _calls_from_anywhere() -> bool:
+def _is_thread_multiple() -> bool:
     return MPI.Query_thread() == MPI.THREAD_MULTIPLE
 
 
@@ -270,7 +272,7 @@ def _check(comm: Any) -> None:
     if comm == MPI.COMM_NULL:
         raise ValueError(
             f"rank {MPI.COMM_WORLD.Get_rank()} is not in the communicator given (MPI.COMM_NULL); "
-            "make the transport only on the communicator's ranks"
+            "create the transport only on the communicator's ranks"
         )
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(

@@ -3,7 +3,7 @@
 The one line that a user changes is the import: ``import consensus_opt.integrations.horovod as hvd``
 in place of ``import horovod.torch as hvd``. Whatever this module does not define is Horovod's own.
 
-``hvd.shutdown()`` on one rank fails what the others still wait for: call ``hvd.barrier()`` before.
+``hvd.shutdown()`` on one rank fails the others' pending operations: call ``hvd.barrier()`` first.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ def __getattr__(name: str) -> Any:
 
 
 class DistributedOptimizer(ConsensusOptimizer):
-    """Takes the place of ``horovod.torch.DistributedOptimizer``: averages models, not gradients.
+    """Replaces ``horovod.torch.DistributedOptimizer``: averages models, not gradients.
 
-    What differs for who comes from Horovod:
+    Differences from Horovod's optimizer:
 
     - Gradients stay local, so ``synchronize()`` before clipping has nothing to do and
       ``skip_synchronize()`` nothing to skip; both may stay where they are. To make all models
@@ -53,15 +53,15 @@ class DistributedOptimizer(ConsensusOptimizer):
     - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
       ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter sends the clock too, and
       changes no parameter.
-    - A rank in ``hvd.join()`` answers rounds with the model that it has.
+    - A rank in ``hvd.join()`` takes part in rounds with its current model.
     - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
-      latest clock, and begins the topology's cycle and the control anew over the workers that there
-      are; starting from equal models is left to ``TorchState``. A failed peer raises an error that
+      latest clock, and restarts the topology's cycle and the control over the current workers;
+      starting from equal models is left to ``TorchState``. A failed peer raises an error that
       ``hvd.elastic.run`` handles.
 
     Args:
         optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
-            which averages gradients inside a node while the models meet over ``process_set``.
+            which averages gradients inside a node while models are averaged over ``process_set``.
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
         backward_passes_per_step: Accepted and not needed, like ``num_groups``, ``groups`` and
             ``sparse_as_dense``.
@@ -74,7 +74,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
 
     Raises:
-        ValueError: If an argument asks for what only makes sense for gradients that travel.
+        ValueError: If an argument only applies to Horovod's all-reduce of gradients.
     """
 
     def __init__(
@@ -117,16 +117,18 @@ class DistributedOptimizer(ConsensusOptimizer):
         getattr(self.inner, "set_backward_passes_per_step", lambda _: None)(passes)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state; to ``broadcast_optimizer_state`` none, after loading the root's.
+        """Return the state; for ``broadcast_optimizer_state``, broadcast it and return a stub.
 
-        Horovod would take a step to have state to send, which moves parameters by their weight
-        decay, and wait for ever where ranks have state of different parameters.
+        Horovod's function would call ``step()`` on ranks without state, which applies weight decay
+        and may start a round, and it hangs if ranks have state for different parameters. Scripts
+        may call it from ``horovod.torch``, and it first calls this method, with no argument that
+        identifies it: hence the look at the caller's frame.
         """
         code = hvd.broadcast_optimizer_state.__code__
-        asking = find_caller(lambda frame: frame.f_code is code)
-        if asking is None:
+        caller = find_caller(lambda frame: frame.f_code is code)
+        if caller is None:
             return super().state_dict()
-        root, file = asking.f_locals["root_rank"], io.BytesIO()
+        root, file = caller.f_locals["root_rank"], io.BytesIO()
         if hvd.rank() == root:
             torch.save(super().state_dict(), file)
         length = hvd.broadcast_object(file.tell(), root)
@@ -142,7 +144,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         getattr(self.inner, "synchronize", lambda: None)()
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
-        """Hold around ``step()`` after ``synchronize()``, as with Horovod's own optimizer."""
+        """Wrap ``step()`` in this after ``synchronize()``, as with Horovod's own optimizer."""
         skip: AbstractContextManager[None] = getattr(self.inner, "skip_synchronize", nullcontext)()
         return skip
 

@@ -1,4 +1,4 @@
-"""What rounds ask of an optimizer in a Horovod job: names, and who the workers are now."""
+"""The ``Engine`` of a Horovod job: parameter names, the current transport, outside writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from consensus_opt.transports import SoloTransport, Transport
 
 
 class HorovodEngine(Engine):
-    """An optimizer in a Horovod job, whose workers may come and go.
+    """An optimizer in a Horovod job, which may be elastic.
 
     Args:
         optimizer: The inner optimizer.
@@ -35,19 +35,19 @@ class HorovodEngine(Engine):
         return super().names() | {id(parameter): name for name, parameter in self._named}
 
     def first_transport(self, process_set: Any, timeout: float | None) -> Transport:
-        """Return the transport to begin with."""
+        """Return the initial transport."""
         self._process_set, self._timeout, self._initialization = process_set, timeout, object()
-        # Under elastic, others may be elsewhere now: the workers meet in the first step.
+        # In an elastic job the other ranks may be mid-training, so connect in the first step.
         elastic = os.environ.get("HOROVOD_ELASTIC") == "1"
         return SoloTransport() if elastic else self._connect()
 
     @property
     def is_current(self) -> bool:
-        """Whether the transport was made after the last ``hvd.init()``."""
+        """Whether the transport was created after the last ``hvd.init()``."""
         return self._initialization is None or self._initialization is initialization()
 
     def new_transport(self) -> Transport | None:
-        """Return a transport where ``hvd.init()`` was called again since."""
+        """Return a new transport if ``hvd.init()`` has been called again."""
         return None if self.is_current else self._connect()
 
     def _connect(self) -> Transport:
@@ -61,15 +61,15 @@ class HorovodEngine(Engine):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def watch(self, on: bool) -> None:
-        """Begin to notice writes to the parameters, or stop."""
+        """Start or stop tracking in-place writes to the parameters."""
         self._versions = [(p, p._version) for p in self.parameters()] if on else []
 
     def written(self) -> list[Tensor]:
-        """Return the watched parameters that something else than the optimizer has written."""
+        """Return the tracked parameters that were written by something other than the optimizer."""
         return [p for p, version in self._versions if p._version != version]
 
     def refresh(self) -> None:
-        """Take what the optimizer has just written for its own."""
+        """Exclude the optimizer's latest writes from ``written()``."""
         self.watch(bool(self._versions))
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -1,7 +1,8 @@
-"""``hvd.join()``: a rank without data answers the rounds of the others with the model that it has.
+"""``hvd.join()``: a rank without data takes part in the others' rounds with its current model.
 
-It waits in Horovod's own join, which answers the script's all-reduces with zeros. So the others
-miss it when they count the ranks before a round; they join too, and name their transport.
+It waits in Horovod's own join, which answers the script's all-reduces with zeros. The other ranks
+notice that when they count the ranks before a round. They then join too, which wakes it, and send
+the port that identifies the transport of the round.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def join(device: int = -1) -> int:
     ranks = hvd.allgather_object(own, "consensus_opt clocks")
     for port in sorted(set(own).intersection(*ranks)):
         if len({rank[port] for rank in ranks}) > 1:
-            _answer(optimizers[port])  # all take the clock of the rank that is furthest
+            _answer(optimizers[port])  # all ranks adopt the largest clock
     return last
 
 
@@ -45,4 +46,4 @@ def _answer(optimizer: ConsensusOptimizer) -> None:
     optimizer.mean_model.answer(optimizer._rounds.answer())
 
 
-hvd.join = join  # for scripts that take only the optimizer from this package
+hvd.join = join  # for scripts that import only the optimizer from this package

@@ -1,8 +1,8 @@
-"""Horovod's ways to replace weights: ``broadcast_parameters`` and ``elastic.TorchState``.
+"""Horovod's functions that replace weights: ``broadcast_parameters`` and ``elastic.TorchState``.
 
 Both write to a model without its optimizer, which has to know: the mean model may be in place, and
-the method may remember the weights before. Weights count as loaded alone if they were written after
-the last step, and the optimizer's state was not loaded since that step.
+the method's state may refer to the previous weights. That state is reset if the weights were
+written after the last step, and the optimizer's state was not loaded since that step.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _elastic = hvd.elastic.state
 
 
 def follow(optimizer: ConsensusOptimizer) -> None:
-    """Tell an optimizer with a ``HorovodEngine`` whenever Horovod replaces its weights."""
+    """Notify an optimizer with a ``HorovodEngine`` whenever Horovod replaces its weights."""
     engine = optimizer.workers.engine
     optimizer.register_step_post_hook(lambda *_: engine.watch(True))
     optimizer.register_load_state_dict_post_hook(lambda _: engine.watch(False))
@@ -32,7 +32,7 @@ def follow(optimizer: ConsensusOptimizer) -> None:
 
 
 def broadcast_parameters(params: Any, root_rank: int) -> None:
-    """Horovod's function; where the root has loaded weights alone, methods drop their memory."""
+    """Horovod's function; resets the method's state if the root has loaded only weights."""
     own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
     written = _addresses(p for each in own for p in each.workers.engine.written())
     hvd.broadcast_parameters(params, root_rank)
@@ -106,6 +106,6 @@ def _tensors(optimizer: ConsensusOptimizer) -> set[Tensor]:
 
 
 def _addresses(tensors: Iterable[Any]) -> set[int]:
-    """Identify tensors by their memory: a state dict holds other objects than the model."""
+    """Identify tensors by address: a state dict holds aliases of the model's tensors."""
     dense = (t for t in tensors if isinstance(t, Tensor) and t.layout == torch.strided)
     return {tensor.data_ptr() for tensor in dense} - {0}

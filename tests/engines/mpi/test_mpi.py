@@ -1,4 +1,4 @@
-"""MPI: real jobs under mpirun, most checks together in one (see mpi_worker.py).
+"""MPI: real jobs under mpirun, most checks together in one (see worker.py).
 
 The oracle is StackedTransport, or what is computed here. Names that begin with R are those of
 cases in the list of what goes wrong with launchers.
@@ -336,11 +336,11 @@ def test_R047_under_mpirun_the_transport_and_torch_distributed_are_found(two: Re
         assert seen["sum"] == "1.0"
 
 
-def test_engines_that_disagree_are_both_named(two: Results) -> None:
+def test_backends_that_disagree_are_both_named(two: Results) -> None:
     for rank, seen in enumerate(two["found"]):
         assert seen["alone in torch"] == (
             "RuntimeError: torch.distributed says that this is rank 0 of 1, and MPI that it is "
-            f"rank {rank} of 2; say which of them carries the messages: pass "
+            f"rank {rank} of 2; choose the backend: pass "
             "transport=TorchTransport() or transport=MPITransport()"
         )
 
