@@ -103,7 +103,7 @@ class HorovodTransport(BackendTransport):
         for peer, data in sends:
             splits[peer] = data.numel()
         parts = [data for _, data in sends]
-        wire = parts[0] if len(parts) == 1 else torch.cat([self._empty, *parts])
+        wire = parts[0] if len(parts) == 1 else torch.cat(parts or [self._empty])
         started = self._start("alltoall", hvd.alltoall_async, wire, splits)
 
         def distribute() -> None:

@@ -94,7 +94,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         timeout: float | None = None,
         **options: Any,
     ) -> None:
-        _refuse_gradient_options(compression, op, gradient_predivide_factor)
+        _refuse_gradient_options(compression, op, gradient_predivide_factor, method)
         engine = HorovodEngine(optimizer, named_parameters or ())
         transport = engine.first_transport(process_set, timeout)
         super().__init__(
@@ -157,14 +157,16 @@ class DistributedOptimizer(ConsensusOptimizer):
         return state | {"held": (*state["held"], self.workers.engine)}
 
 
-def _refuse_gradient_options(compression: Any, op: Any, predivide_factor: float) -> None:
+def _refuse_gradient_options(
+    compression: Any, op: Any, predivide_factor: float, method: Any
+) -> None:
+    compress = "; to halve the bytes, pass compress='bf16' to the method"
+    if kind := getattr(method, "compress", None):
+        compress = f"; the method has compress={kind!r} already"
+    scale = "; in place of hvd.Sum, multiply the loss by hvd.size()" if op == hvd.Sum else ""
     for name, is_set, advice in (
-        (
-            "compression",
-            compression is not hvd.Compression.none,
-            ", and write method=local_sgd(4, compress='bf16') to halve the bytes",
-        ),
-        ("op", op != hvd.Average, "; in place of hvd.Sum, multiply the loss by hvd.size()"),
+        ("compression", compression is not hvd.Compression.none, compress),
+        ("op", op != hvd.Average, scale),
         ("gradient_predivide_factor", predivide_factor != 1.0, ""),
     ):
         if is_set:
