@@ -7,6 +7,7 @@ from abc import abstractmethod
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.errors import TIMEOUT, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.point_to_point import PointToPoint
@@ -17,13 +18,14 @@ class BackendTransport(PointToPoint):
     """A transport whose backend has an all-reduce.
 
     Args:
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
+            the timeout of torch's default process group if that is longer.
         bucket_bytes: Size of a message.
     """
 
     def __init__(self, timeout: float | None, bucket_bytes: int) -> None:
         super().__init__()
-        self.timeout = TIMEOUT if timeout is None else seconds(timeout)
+        self.timeout = max(TIMEOUT, job_timeout()) if timeout is None else seconds(timeout)
         self.bucket_bytes = integer(bucket_bytes, "bucket_bytes", "bucket_bytes=8 << 20")
 
     @abstractmethod

@@ -44,6 +44,11 @@ __all__ = ["HorovodPeerError", "HorovodTransport", "hvd", "initialization"]
 
 _CONNECT_SECONDS = 10.0
 _LONGEST_PAUSE = 1e-3
+_TIMEOUTS = (
+    "HOROVOD_GLOO_TIMEOUT_SECONDS",
+    "HOROVOD_STALL_CHECK_TIME_SECONDS",
+    "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
+)
 
 
 class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[misc]
@@ -59,7 +64,8 @@ class HorovodTransport(BackendTransport):
 
     Args:
         process_set: The process set; all ranks if not given. ``rank`` and ``size`` count within it.
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
+            Horovod's gloo timeout or stall times if the job has set longer ones.
         bucket_bytes: Size of a message; reduced so that an alltoall stays below 2 GiB.
 
     Raises:
@@ -79,6 +85,8 @@ class HorovodTransport(BackendTransport):
         self, process_set: Any = None, timeout: float | None = None, bucket_bytes: int = 8 << 20
     ) -> None:
         super().__init__(timeout, bucket_bytes)
+        if timeout is None:
+            self.timeout = max(self.timeout, *(float(os.getenv(name) or 0) for name in _TIMEOUTS))
         self.process_set = hvd.global_process_set if process_set is None else process_set
         _check(self.process_set)
         self.rank, self.size = self.process_set.rank(), self.process_set.size()

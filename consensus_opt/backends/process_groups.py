@@ -25,18 +25,35 @@ _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
 """False in torch 2.6, where freeing a gloo group may deadlock: unused groups stay open."""
 
 
-def job_timeout() -> float:
-    """Return the seconds that the default process group waits for a peer."""
-    world: Any = dist.group.WORLD
-    backends = (world._get_backend(device) for device in world._device_types)
-    options = [backend.options for backend in backends if getattr(backend, "options", None)]
+def job_timeout(*groups: Any) -> float:
+    """Return the longest timeout of the default process group and of these, in seconds."""
+    options = (each for group in (dist.group.WORLD, *groups) if group for each in _options(group))
     return max((each._timeout.total_seconds() for each in options), default=TIMEOUT)
 
 
+def _options(group: Any) -> list[Any]:
+    """Return the options of a group's backends, which ``TORCH_DISTRIBUTED_DEBUG`` may wrap."""
+    backends = (group._get_backend(device) for device in group._device_types)
+    found = (getattr(getattr(each, "wrapped_pg", each), "options", None) for each in backends)
+    return [options for options in found if options is not None]
+
+
+def _nccl_options(group: Any, timeout: float) -> Any:
+    """Copy a group's stream priority and NCCL configuration; None if it does not use NCCL."""
+    for theirs in _options(group):
+        if hasattr(theirs, "is_high_priority_stream") and hasattr(theirs, "config"):
+            ours = type(theirs)(is_high_priority_stream=theirs.is_high_priority_stream)
+            ours.config, ours._timeout = theirs.config, timedelta(seconds=timeout)
+            return ours
+    return None
+
+
 def make(
-    ranks: Sequence[int], timeout: float | None = None, backend: str | None = None
+    ranks: Sequence[int], timeout: float | None = None, backend: str | None = None, like: Any = None
 ) -> tuple[Any, Any]:
     """Create a process group over these ranks, which include this one; collective over them.
+
+    It inherits the NCCL options of the group ``like``, by default those of the default group.
 
     Returns:
         The group, and a PrefixStore that is private to it.
@@ -44,7 +61,7 @@ def make(
     Raises:
         PeerError: If a rank does not arrive within ``timeout`` seconds.
     """
-    timeout = job_timeout() if timeout is None else timeout
+    timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     with _fresh_store() as store:
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
@@ -56,6 +73,7 @@ def make(
                 list(ranks),
                 timeout=timedelta(seconds=timeout),
                 backend=backend,
+                pg_options=_nccl_options(like or dist.group.WORLD, timeout),
                 use_local_synchronization=True,
             )
         # A rank that drops the group at once would break connections that others still open.

@@ -47,7 +47,8 @@ class TorchTransport(BackendTransport):
 
     Args:
         group: The process group; the default group if not given.
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default the
+            timeout of ``group`` or of the default group, whichever is longer.
         bucket_bytes: Size of a message.
 
     Attributes:
@@ -66,13 +67,14 @@ class TorchTransport(BackendTransport):
         bucket_bytes: int = 32 << 20,
     ) -> None:
         _check(group)
-        super().__init__(process_groups.job_timeout() if timeout is None else timeout, bucket_bytes)
+        timeout = process_groups.job_timeout(group) if timeout is None else timeout
+        super().__init__(timeout, bucket_bytes)
         self.group = group or dist.group.WORLD
         backend = dist.get_backend_config(group)
         self._ranks: list[int] = dist.get_process_group_ranks(self.group)
         if "cpu:" not in backend:  # control messages are CPU tensors, which NCCL cannot send
             backend = f"cpu:gloo,{backend}"
-        self._group, store = process_groups.make(self._ranks, self.timeout, backend)
+        self._group, store = process_groups.make(self._ranks, self.timeout, backend, group)
         self._pid = os.getpid()
         self._finalizer = weakref.finalize(self, process_groups.release, self._group, self._pid)
         self._finalizer.atexit = False

@@ -46,7 +46,7 @@ class MPITransport(BackendTransport):
 
     Args:
         comm: Any intra-communicator of mpi4py; ``MPI.COMM_WORLD`` if not given.
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised; 600 by default.
         bucket_bytes: Size of a message.
         gpu_aware: Whether gossip may pass GPU memory to MPI; by default the library is queried.
             Otherwise, and in collectives, GPU tensors are staged in pinned host memory.
