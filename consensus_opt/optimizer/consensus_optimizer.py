@@ -203,9 +203,11 @@ class ConsensusOptimizer(Collectives):
         if transport is not None:
             rounds.connect(transport, shards)
             self._is_connected, self._pieces = True, rounds.context.shards.size
+            transport.attach(self)
         elif (new := rounds.context.engine.new_transport()) is not None:
             rounds.connect(new, restarted=True)
             rounds.start([])
+            new.attach(self)
         elif not self._is_connected:
             if self._pieces > 1:
                 raise RuntimeError(

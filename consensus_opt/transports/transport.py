@@ -134,6 +134,9 @@ class Transport(ABC):
     def put_together(self, out: Tensor) -> None:  # noqa: B027 - most workers are one rank
         """Give each rank of a worker what the others have received; see :meth:`share`."""
 
+    def attach(self, optimizer: object) -> None:  # noqa: B027 - most transports need no hooks
+        """Take note that an optimizer uses this transport from now on."""
+
     def give_up(self, reason: str) -> NoReturn:
         """Leave a round that others are in: raise, and see to it that they raise soon too."""
         raise RankMismatchError(reason)
