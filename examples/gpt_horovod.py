@@ -22,7 +22,7 @@ optimizer = hvd.DistributedOptimizer(
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 
-torch.manual_seed(hvd.rank())  # each worker draws pieces of its own
+torch.manual_seed(hvd.rank())  # each worker draws its own batches
 for _ in range(options.steps):
     optimizer.zero_grad()
     loss_of(model, train, options, options.batch_size).backward()

@@ -2,8 +2,8 @@
 
 DDP averages gradients over all its ranks, so that workers never differ and there is nothing to
 average. A script may keep it all the same: ``ConsensusOptimizer(..., model=ddp_model)`` keeps
-gradients local, and ``replica_size=8`` averages them among 8 consecutive ranks. If
-the optimizer is created without ``model=``, write ``local_gradients(ddp_model)``.
+gradients local, and ``replica_size=8`` averages them among 8 consecutive ranks, or
+``"node"`` among those of a node. Without ``model=``, write ``local_gradients(ddp_model)``.
 
 DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
 or applied by ``replicate()``.
@@ -23,8 +23,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends import process_groups
+from consensus_opt.backends.launcher import local_rank
+from consensus_opt.backends.replica_size import ReplicaSize, divide, ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.errors import integer
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
 Model = TypeVar("Model", bound=nn.Module)
@@ -56,7 +57,7 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 
 
 def between_workers(
-    model: nn.Module | None, size: int | None, timeout: float | None
+    model: nn.Module | None, size: ReplicaSize, timeout: float | None
 ) -> HierarchicalTransport | None:
     """Let DDP average gradients only inside each worker; collective.
 
@@ -64,11 +65,11 @@ def between_workers(
         The transport between workers of ``size`` ranks; None where each rank is one.
     """
     found = {} if model is None else _find(model)
-    if size is not None:
-        size = integer(size, "replica_size", "replica_size=8 for machines with 8 GPUs")
+    by_node = divide(TorchTransport(None, timeout), size, local_rank()) if size == "node" else None
+    size = len(by_node[0]) if by_node else ranks_per_worker(size, dist.get_world_size())
     for ddp in found:
-        _warn_of_subgroup(ddp, size or 1)
-    if size is None or size == 1:
+        _warn_of_subgroup(ddp, size, by_node or [])
+    if size == 1:
         for ddp, owner in found.items():
             if ddp not in _RANKS and ddp.process_group.size() == dist.get_world_size():
                 try:
@@ -76,16 +77,24 @@ def between_workers(
                 except RuntimeError as error:  # the user's hook may keep gradients local itself
                     warnings.warn(str(error), stacklevel=2)
         return None
-    if model is None or not found or dist.get_world_size() % size:
+    if model is None or not found:
         raise ValueError(
-            f"replica_size is {size}, and model is {type(model).__name__}; the ranks must be a "
-            f"multiple of {size}, among which DistributedDataParallel averages gradients; write "
-            "model=DDP(model), and a replica_size that divides the number of ranks"
+            f"replica_size is {size}, and model is {type(model).__name__}; under torch.distributed "
+            "DistributedDataParallel averages the gradients of a worker; write model=DDP(model)"
         )
     _warn_of_parameters_outside(model, [*found])
-    inside, across = process_groups.of_replica(size, timeout)
+    if by_node:
+        inside, across = process_groups.of_worker(by_node, timeout)
+    else:
+        inside, across = process_groups.of_replica(size, timeout)
     local_gradients(model, inside)
     return HierarchicalTransport(TorchTransport(inside, timeout), TorchTransport(across, timeout))
+
+
+def job_timeout(model: nn.Module | None) -> float:
+    """Return the longest timeout of the default process group and of the model's DDP groups."""
+    found = {} if model is None else _find(model)
+    return process_groups.job_timeout(*(ddp.process_group for ddp in found))
 
 
 def averages_over_all(model: nn.Module) -> bool:
@@ -121,10 +130,12 @@ def _mark_ignored(found: dict[DDP, Any]) -> None:
                 vars(tensor)["_ddp_ignored"] = True
 
 
-def _warn_of_subgroup(ddp: DDP, size: int) -> None:
+def _warn_of_subgroup(ddp: DDP, size: int, by_node: list[list[int]]) -> None:
     """Warn if DDP's process group is neither the whole job nor this worker."""
     ranks, first = dist.get_process_group_ranks(ddp.process_group), dist.get_rank() // size * size
-    if len(ranks) < dist.get_world_size() and ranks != [*range(first, first + size)]:
+    if len(ranks) < dist.get_world_size() and ranks not in (
+        by_node or [[*range(first, first + size)]]
+    ):
         warnings.warn(
             f"DistributedDataParallel spans only the ranks {ranks}, and rounds average over all "
             "ranks. If the others hold other parts of the model (tensor or pipeline parallelism), "

@@ -9,7 +9,9 @@ from typing import NamedTuple, NoReturn
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt.backends.launcher import LaunchInfo, place, warn_of_idle_tasks
+from consensus_opt.backends.gradients import group_into_workers
+from consensus_opt.backends.launcher import LaunchInfo, local_rank, place, warn_of_idle_tasks
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.transports import SoloTransport, Transport
 
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"
@@ -32,7 +34,7 @@ class Candidate(NamedTuple):
 
 
 def find_transport(
-    timeout: float | None, model: nn.Module | None = None, replica_size: int | None = None
+    timeout: float | None, model: nn.Module | None = None, replica_size: ReplicaSize = None
 ) -> Transport:
     """Return a transport over the backend that runs in this process.
 
@@ -49,10 +51,10 @@ def find_transport(
     size of 1 is an error if a launcher started several processes.
 
     Args:
-        timeout: Seconds to wait for a peer.
-        model: What is trained; any DistributedDataParallel in it then averages gradients inside
-            a worker alone.
-        replica_size: Number of ranks that are one worker; 1 if not given.
+        timeout: Seconds to wait for a peer; the job's own timeout if None.
+        model: What is trained; any DistributedDataParallel in it then averages gradients only
+            inside a worker.
+        replica_size: Number of ranks that are one worker, or "node"; 1 if not given.
 
     Raises:
         RuntimeError: If backends disagree, or several processes were started and not connected.
@@ -64,13 +66,23 @@ def find_transport(
             raise RuntimeError(_disagreement(running[0], other))
     launch = place()
     several = any(each is not None and each.size > 1 for each in (*running, launch))
-    if several and (_torch() is not None or replica_size is not None):
-        from consensus_opt.backends.ddp import between_workers
-
-        if (found := between_workers(model, replica_size, timeout)) is not None:
-            return found
     if not several:
         warn_of_idle_tasks()
+    elif _torch() is None:
+        own = sys.modules["horovod.torch"].local_rank() if _horovod() else local_rank()
+        return group_into_workers(_over_all_ranks(running, launch, timeout), replica_size, own)
+    elif running[0].size > 1:
+        from consensus_opt.backends import ddp
+
+        timeout = ddp.job_timeout(model) if timeout is None else timeout
+        if (found := ddp.between_workers(model, replica_size, timeout)) is not None:
+            return found
+    return _over_all_ranks(running, launch, timeout)
+
+
+def _over_all_ranks(
+    running: list[Candidate], launch: LaunchInfo | None, timeout: float | None
+) -> Transport:
     if launch is None or launch.size == 1:
         return running[0].connect(timeout) if running else SoloTransport()
     if not running:
@@ -132,8 +144,9 @@ def _not_connected(launch: LaunchInfo) -> NoReturn:
     call = calls.get(launch.variable, _OVER_TORCH)
     raise RuntimeError(
         f"{launch.launcher} started {launch.size} processes ({launch.variable}), and no "
-        f"backend connects them in this one; {call} before ConsensusOptimizer, or pass transport=...; "
-        f"to train alone, as in an interactive shell, start with {launch.variable}=1 python train.py"
+        f"backend connects them in this one; {call} before ConsensusOptimizer, or pass "
+        "transport=...; to train alone, as in an interactive shell, start with "
+        f"{launch.variable}=1 python train.py"
     )
 
 

@@ -97,6 +97,11 @@ class HorovodTransport(BackendTransport):
         if self.size > 1:
             self._liveness = self._connect_liveness_check()
 
+    def split(self, groups: Sequence[Sequence[int]]) -> HorovodTransport:
+        """Return a transport over this rank's group in a partition of all ranks; collective."""
+        sets = [_process_set(sorted(ranks)) for ranks in groups]
+        return HorovodTransport(next(each for each in sets if each.included()), self.timeout)
+
     def start_sum(self, flat: Tensor) -> Pending:
         return self._start("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
 
@@ -127,7 +132,8 @@ class HorovodTransport(BackendTransport):
         self._start("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root).wait()
 
     def gather(self, values: Tensor) -> Tensor:
-        self._wake_joined_ranks()
+        if self.process_set.process_set_id == 0:  # hvd.join() concerns only the global set
+            self._wake_joined_ranks()
         own = values.detach().cpu().contiguous()
         kind = f"gather {own.numel()}"
         started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
@@ -226,6 +232,20 @@ def initialization() -> object:
     """Return an object that every call of ``hvd.init()`` replaces."""
     handles: object = mpi_ops._handle_map
     return handles
+
+
+def _process_set(ranks: list[int]) -> Any:
+    """Return the process set of these ranks, which all ranks add unless it exists; collective."""
+    found = hvd.ProcessSet(ranks)
+    known = mpi_ops._basics._get_process_set_ids_and_ranks()
+    found.process_set_id = next((number for number in known if known[number] == ranks), None)
+    try:
+        return hvd.add_process_set(found) if found.process_set_id is None else found
+    except ValueError as error:
+        raise ValueError(
+            f"replica_size needs a process set of the ranks {ranks}; write "
+            f'hvd.init(process_sets="dynamic") on all ranks. Horovod said: {error}'
+        ) from error
 
 
 def _store(host: str, port: int, is_host: bool) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -18,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
 
 _TORCH: Any = distributed_c10d
@@ -82,14 +84,22 @@ def make(
 
 
 def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
-    """Make the groups of this replica, and of the ranks with this one's place in all; collective.
+    """Return :func:`of_worker` for workers of ``size`` consecutive ranks; collective."""
+    if (local_size() or 1) % size == 0 and (dist.get_rank() - local_rank()) % size:
+        warnings.warn(
+            f"a worker is {size} consecutive ranks, and the launcher has spread these over several "
+            "nodes, so gradients cross the network in every step; start the job with mpirun "
+            "--map-by slot or srun --distribution=block",
+            stacklevel=2,
+        )
+    return of_worker([range(r, r + size) for r in range(0, dist.get_world_size(), size)], timeout)
 
-    The ``size`` ranks of a replica follow each other.
-    """
-    rank, world = dist.get_rank(), dist.get_world_size()
-    first, place = rank - rank % size, rank % size
-    inside = make(range(first, first + size), timeout)[0]
-    return inside, make(range(place, world, size), timeout)[0]
+
+def of_worker(workers: Sequence[Sequence[int]], timeout: float | None) -> tuple[Any, Any]:
+    """Create the groups of this rank's worker, and of its counterparts in all workers."""
+    own = next(ranks for ranks in workers if dist.get_rank() in ranks)
+    counterparts = [ranks[own.index(dist.get_rank())] for ranks in workers]
+    return make(own, timeout)[0], make(counterparts, timeout)[0]
 
 
 def release(group: Any, pid: int) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Literal, TypeAlias
 
 from consensus_opt.backends.launcher import local_size
 from consensus_opt.errors import integer
+from consensus_opt.transports import Transport
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 ReplicaSize: TypeAlias = int | Literal["node"] | None
 
@@ -20,7 +23,7 @@ def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}
 
     Raises:
         TypeError: If it is none of these.
-        ValueError: If it does not divide the ranks, or the launcher does not tell a node's ranks.
+        ValueError: If it does not divide the ranks, or the launcher does not report a node's ranks.
     """
     by_node = spelling.replace("{}", '"node"')
     if given is None:
@@ -29,7 +32,7 @@ def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}
         size = integer(given, "replica_size", f"{spelling.replace('{}', '8')} or {by_node}")
     elif not (size := 1 if world == 1 else local_size() or 0):
         raise ValueError(
-            'replica_size is "node", and the launcher does not tell one number of ranks per node; '
+            'replica_size is "node", and the launcher reports no single number of ranks per node; '
             f"start equally many on each node, and write {spelling.replace('{}', '8')} for 8"
         )
     if world % size:
@@ -40,3 +43,21 @@ def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}
             f"on each node, and write {by_node}"
         )
     return size
+
+
+def divide(world: Transport, given: object, local_rank: int) -> list[list[int]]:
+    """Return the ranks of each worker, wherever the launcher has placed them; collective."""
+    seen, nodes = Counter[float](), []
+    for (each,) in gather_numbers(world, [local_rank]).tolist():
+        nodes.append(seen[each])  # the k-th rank with this local rank is on node k
+        seen[each] += 1
+    if given == "node" and len(seen) > 1:
+        given, sizes = len(seen), sorted(set(Counter(nodes).values()))
+        if len(sizes) > 1:
+            raise ValueError(
+                f'replica_size is "node", and nodes have different numbers of ranks, {sizes}; '
+                "start equally many on each node, or write a number that divides all of these"
+            )
+    size = ranks_per_worker(given, world.size)
+    by_node = sorted(range(world.size), key=nodes.__getitem__)
+    return [by_node[first : first + size] for first in range(0, world.size, size)]

@@ -87,6 +87,13 @@ class MPITransport(BackendTransport):
         self._owns = True
         drained_at_end().add(self)
 
+    def split(self, groups: Sequence[Sequence[int]]) -> MPITransport:
+        """Return a transport over this rank's group in a partition of the ranks; collective."""
+        comm: Any = self._comm.Split(next(i for i, g in enumerate(groups) if self.rank in g))
+        transport = MPITransport(comm, self.timeout, self.bucket_bytes, self.gpu_aware)
+        comm.Free()
+        return transport
+
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()
         wire = flat if flat.device.type == "cpu" else _host_buffer(flat, fill=True)

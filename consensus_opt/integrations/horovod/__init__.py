@@ -9,14 +9,18 @@ in place of ``import horovod.torch as hvd``. Whatever this module does not defin
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from functools import wraps
+from inspect import signature
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.integrations.horovod._engine import HorovodEngine
 from consensus_opt.integrations.horovod._join import join
 from consensus_opt.integrations.horovod._state import broadcast_parameters, follow
@@ -32,12 +36,32 @@ __all__ = [
     "broadcast_parameters",
     "join",
 ]
+_BLOCKING = {"allreduce", "allreduce_", "allgather", "broadcast", "broadcast_", "alltoall"}
+_BLOCKING |= {"reducescatter", "grouped_allreduce", "grouped_allreduce_", "grouped_allgather"}
+
+# replica_size adds process sets, which Horovod allows only if hvd.init() has seen this variable.
+# It costs an allgather in each cycle, so it stays unset where replica_size is of no use.
+_ONE_RANK_PER_NODE = os.getenv("HOROVOD_CROSS_SIZE") == os.getenv("HOROVOD_SIZE", "unknown")
+if os.getenv("HOROVOD_ELASTIC") != "1" and not _ONE_RANK_PER_NODE:
+    os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
 
 
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    return getattr(hvd, name)
+    return _with_default_name(getattr(hvd, name)) if name in _BLOCKING else getattr(hvd, name)
+
+
+def _with_default_name(collective: Callable[..., Any]) -> Callable[..., Any]:
+    """Horovod names an unnamed call by a count of all calls, which ours make differ by rank."""
+
+    @wraps(collective)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        bound = signature(collective).bind(*args, **kwargs)
+        bound.arguments["name"] = bound.arguments.get("name") or "unnamed"
+        return collective(*bound.args, **bound.kwargs)
+
+    return call
 
 
 class DistributedOptimizer(ConsensusOptimizer):
@@ -45,9 +69,9 @@ class DistributedOptimizer(ConsensusOptimizer):
 
     Differences from Horovod's optimizer:
 
-    - Gradients stay local, so ``synchronize()`` before clipping has nothing to do and
-      ``skip_synchronize()`` nothing to skip; both may stay where they are. To make all models
-      equal to their mean, call ``synchronize_models()``.
+    - Gradients stay inside a worker, and are final when ``backward()`` returns. Calls of
+      ``synchronize()`` and ``skip_synchronize()`` may stay. To make all models equal to their
+      mean, call ``synchronize_models()``.
     - ``zero_grad()`` is legal at any time, and gradients may accumulate over any number of backward
       passes: the method's period counts calls of ``step()``.
     - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
@@ -63,14 +87,16 @@ class DistributedOptimizer(ConsensusOptimizer):
         optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
             which averages gradients inside a node while models are averaged over ``process_set``.
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
-        backward_passes_per_step: Accepted and not needed, like ``num_groups``, ``groups`` and
-            ``sparse_as_dense``.
+        backward_passes_per_step: With ``replica_size``, gradients are averaged only after this many
+            backward passes. ``num_groups``, ``groups`` and ``sparse_as_dense`` are ignored.
         compression: Only ``Compression.none``.
         op: Only ``Average``.
         gradient_predivide_factor: Only 1.
         process_set: The ranks that average; all if not given. Any other rank trains alone.
         method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
-        timeout: Seconds to wait for a peer.
+        replica_size: Number of ranks that are one worker and average their gradients in every step,
+            or "node" for the ranks of each node; 1 if not given.
+        timeout: Seconds to wait for a peer; by default 600, or Horovod's timeouts if longer.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
 
     Raises:
@@ -91,16 +117,17 @@ class DistributedOptimizer(ConsensusOptimizer):
         process_set: Any = hvd.global_process_set,
         *,
         method: Method,
+        replica_size: ReplicaSize = None,
         timeout: float | None = None,
         **options: Any,
     ) -> None:
         _refuse_gradient_options(compression, op, gradient_predivide_factor, method)
         engine = HorovodEngine(optimizer, named_parameters or ())
-        transport = engine.first_transport(process_set, timeout)
+        transport = engine.first_transport(process_set, timeout, replica_size)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
         )
-        vars(self)["process_set"] = process_set
+        vars(self).update(process_set=process_set, _replica_size=replica_size)
         for name, value in {
             "backward_passes_per_step": backward_passes_per_step,
             "op": op,
@@ -140,7 +167,9 @@ class DistributedOptimizer(ConsensusOptimizer):
         return {"state": {None: {}}, "param_groups": []}
 
     def synchronize(self) -> None:  # type: ignore[override]
-        """Let an inner optimizer of Horovod finish its gradients; otherwise nothing is to do."""
+        """Finish averaging gradients inside the worker, if it has several ranks."""
+        if averager := vars(self).get("_gradient_averager"):
+            averager.synchronize()
         getattr(self.inner, "synchronize", lambda: None)()
 
     def skip_synchronize(self) -> AbstractContextManager[None]:

@@ -10,7 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.horovod import HorovodTransport, initialization
+from consensus_opt.backends.gradients import group_into_workers
+from consensus_opt.backends.horovod import HorovodTransport, hvd, initialization
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import SoloTransport, Transport
 
@@ -34,11 +36,18 @@ class HorovodEngine(Engine):
         """Return the names that the script gave to Horovod, by ``id``."""
         return super().names() | {id(parameter): name for name, parameter in self._named}
 
-    def first_transport(self, process_set: Any, timeout: float | None) -> Transport:
+    def first_transport(
+        self, process_set: Any, timeout: float | None, replica_size: ReplicaSize = None
+    ) -> Transport:
         """Return the initial transport."""
         self._process_set, self._timeout, self._initialization = process_set, timeout, object()
+        self._replica_size, elastic = replica_size, os.environ.get("HOROVOD_ELASTIC") == "1"
+        if replica_size not in (None, 1) and (elastic or getattr(process_set, "process_set_id", 0)):
+            raise ValueError(
+                f"replica_size is {replica_size!r}, which divides all ranks of a job of fixed "
+                "size; leave it out with process_set= and in elastic Horovod jobs"
+            )
         # In an elastic job the other ranks may be mid-training, so connect in the first step.
-        elastic = os.environ.get("HOROVOD_ELASTIC") == "1"
         return SoloTransport() if elastic else self._connect()
 
     @property
@@ -57,7 +66,7 @@ class HorovodEngine(Engine):
         transport = HorovodTransport(ranks, self._timeout)
         with suppress(AttributeError, IndexError):  # the wrapper refuses what is no optimizer
             transport.device = self.parameters()[0].device
-        return transport
+        return group_into_workers(transport, self._replica_size, hvd.local_rank())
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def watch(self, on: bool) -> None:

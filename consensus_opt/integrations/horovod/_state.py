@@ -35,9 +35,10 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
     """Horovod's function; resets the method's state if the root has loaded only weights."""
     own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
     written = _addresses(p for each in own for p in each.workers.engine.written())
+    if isinstance(params, list):  # unnamed calls would not match: see _with_default_name
+        params = [p if isinstance(p, tuple) else (f"unnamed {i}", p) for i, p in enumerate(params)]
     hvd.broadcast_parameters(params, root_rank)
-    items = sorted(params.items()) if isinstance(params, dict) else params
-    tensors = [item[1] if isinstance(item, tuple) else item for item in items]
+    tensors = [p for _, p in (sorted(params.items()) if isinstance(params, dict) else params)]
     loaded = [i for i, tensor in enumerate(tensors) if tensor.data_ptr() in written]
     loaded = hvd.broadcast_object(loaded, root_rank, "consensus_opt loaded")
     addresses = _addresses(tensors[i] for i in loaded)

@@ -60,10 +60,24 @@ def nest(rank: int, name: str) -> list[tuple[list[Tensor], list[Tensor]]]:
     return [(gradients(model, rank), gradients(mlp(), *ranks)) for model, ranks in workers.items()]
 
 
+def group_by_node(rank: int) -> None:
+    """With the local ranks that ``mpirun --map-by node`` gives on two nodes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LOCAL_RANK", str(rank // 2))
+        patch.setenv("LOCAL_WORLD_SIZE", "2")
+        wrap(model := DDP(mlp()), replica_size="node")
+        torch.testing.assert_close(gradients(model, rank), gradients(mlp(), rank, rank ^ 2))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            wrap(DDP(mlp()), replica_size=2)
+        assert any("--map-by slot" in str(each.message) for each in caught) == (rank in (1, 2))
+
+
 def nest_all(rank: int) -> dict[str, Any]:
     group, _ = torch.distributed.new_subgroups(2)
     with pytest.warns(UserWarning, match="spans only the ranks .* write replica_size=2"):
         wrap(DDP(mlp(), process_group=group))
+    group_by_node(rank)
     return {name: nest(rank, name) for name in NESTINGS}
 
 
@@ -94,6 +108,8 @@ def meet_hooks_and_gaps(rank: int) -> None:
             wrap(model, replica_size=size)  # a second optimizer meets the hook of the first
     with pytest.warns(UserWarning, match=r"such as '1\.weight', train outside of"):
         wrap(nn.Sequential(DDP(mlp()), nn.Linear(3, 3)), replica_size=2)
+    with pytest.raises(ValueError, match=r'is 8, and the job has 2 ranks.* replica_size="node"'):
+        wrap(DDP(mlp()), replica_size=8)
     with pytest.raises(TypeError, match=r"not its \.module"):
         local_gradients(model.module)
 

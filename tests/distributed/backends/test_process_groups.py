@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,19 @@ def averaged(transport: TorchTransport | None = None, gossip: bool = False) -> f
     return parameter.item()
 
 
+def inherit_timeouts() -> None:
+    """Our groups wait as long as the user's, also the one in which DDP averages a worker."""
+    patient = dist.new_group(timeout=timedelta(hours=3))
+    assert TorchTransport(patient).timeout == 3 * 3600
+    for size in 1, 3:
+        model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), process_group=patient)
+        inner = torch.optim.SGD(model.parameters())
+        optimizer = ConsensusOptimizer(inner, local_sgd(1), model=model, replica_size=size)
+        assert {level.timeout for level in optimizer.transport.levels()} == {3 * 3600}
+    of_ddp = optimizer.transport.inside.group._get_backend(torch.device("cpu"))
+    assert of_ddp.options._timeout == timedelta(hours=3)
+
+
 def pair_first(rank: int) -> list[float]:
     """Ranks 0 and 1 train alone, then all do; rank 2 makes groups of its own meanwhile."""
     pair = dist.new_group([0, 1])
@@ -40,10 +54,11 @@ def pair_first(rank: int) -> list[float]:
             dist.new_group([2], use_local_synchronization=True)
     found.append(averaged())
     found.append(averaged())
+    inherit_timeouts()
     return found
 
 
-def test_ranks_that_have_made_other_groups_before_find_each_other() -> None:
+def test_ranks_that_have_made_other_groups_before_find_each_other_and_keep_timeouts() -> None:
     assert run_ranks(3, pair_first) == [[1.5, 1.5, 2.0, 2.0], [1.5, 1.5, 2.0, 2.0], [2.0, 2.0]]
 
 

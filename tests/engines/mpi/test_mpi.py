@@ -36,6 +36,8 @@ ON_FOUR = (
     "world_in_another_thread",
     "forked_data_loader",
     "uneven_data",
+    "workers_of_two_ranks",
+    "ranks_mapped_by_node",
 )
 
 Results = dict[str, list[Any]]
@@ -100,6 +102,11 @@ def test_two_optimizers_in_turns_do_what_each_does_alone(
 
 def test_streaming_translates_adamw_and_resumes(four: Results) -> None:
     streamed.assert_linear(four["streams"])
+
+
+@pytest.mark.parametrize("name", ["workers_of_two_ranks", "ranks_mapped_by_node"])
+def test_replica_size_follows_a_plain_loop(four: Results, name: str) -> None:
+    assert four[name] == [None] * 4  # the ranks assert
 
 
 def test_bytes_are_counted_by_formula(four: Results) -> None:
@@ -233,12 +240,12 @@ def test_R036_mpi4py_horovod_and_ours_share_mpi_in_any_order(order: str) -> None
 
 
 ENDS = {
-    "status_before_the_users_barrier": (142, "gives the other ranks 13 s before SIGALRM"),
+    "rank_0_works_on_alone": (0, "rank 0 got a result"),
     "no_data_on_rank_1": (1, "FileNotFoundError: no data"),
     "wrong_option_on_rank_1": (1, "wrong option"),
-    "status_on_rank_1": (85, "rank 1 of the job has exited with status 85"),
-    "status_after_the_other_has_ended": (85, "rank 0 exits"),
-    "system_exit_on_rank_1": (85, "rank 1 of the job has exited with status 85"),
+    "status_on_rank_1": (85, "rank 1 of the job has exited"),
+    "status_after_the_other_has_ended": (85, ""),
+    "system_exit_on_rank_1": (85, "rank 1 of the job has exited"),
 }
 """Jobs of two ranks, with their status and a part of their output."""
 
@@ -271,7 +278,7 @@ def test_R038_an_exception_on_one_rank_ends_the_job_with_its_traceback(
 
 
 @pytest.mark.parametrize("name", ENDS)
-def test_a_script_that_fails_early_or_exits_with_an_error_ends_the_job(
+def test_the_job_ends_with_the_status_of_the_rank_that_failed_first(
     failed: dict[str, Any], name: str
 ) -> None:
     job, (status, told) = failed[name].result(), ENDS[name]

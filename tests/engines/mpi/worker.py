@@ -2,7 +2,7 @@
 
     mpirun -n 4 python -m tests.engines.mpi.worker CHECK [CHECK ...]
 
-A check is a function here or in mpi_transport.py. It returns what happened beside what should have;
+A check is a function here or in transport.py. It returns what happened beside what should have;
 test_mpi.py compares, and says why.
 """
 
@@ -10,9 +10,13 @@ from __future__ import annotations
 
 import os
 import sys
+import tempfile
 import threading
+from functools import partial
+from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from mpi4py import MPI
@@ -24,6 +28,7 @@ from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group
 from consensus_opt.integrations.mpi import MPITransport
 from consensus_opt.topology import topology
+from tests.engines import replicas
 from tests.engines.mpi import transport as mpi_transport
 from tests.engines.mpi.rank import RANK, SIZE, TIMEOUT, WORLD, error_of, sgd
 from tests.support import parity, streamed, uneven
@@ -168,6 +173,34 @@ def forked_data_loader() -> tuple[Tensor, Tensor]:
     return flat(model), optimizer.transport.gather(flat(model))
 
 
+# ---------------------------------------------------------------------------- replica_size
+
+
+@CHECKS.add
+def workers_of_two_ranks() -> None:
+    in_pairs = partial(ConsensusOptimizer, replica_size=2, timeout=TIMEOUT)
+    replicas.follows_a_plain_loop(in_pairs, RANK)
+    replicas.agrees_on_overflow(in_pairs, RANK)
+    replicas.averages_what_is_left_in_step(in_pairs, RANK)
+    with tempfile.TemporaryDirectory() as folder:
+        replicas.resumes_a_round_in_flight(in_pairs, RANK, Path(WORLD.bcast(folder)))
+        WORLD.Barrier()
+    replicas.names_mistakes(in_pairs, RANK)
+
+
+@CHECKS.add
+def ranks_mapped_by_node() -> None:
+    """With the local ranks that ``mpirun --map-by node`` gives on two nodes."""
+    by_node = partial(ConsensusOptimizer, replica_size="node", timeout=TIMEOUT)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("OMPI_COMM_WORLD_LOCAL_RANK", str(RANK // 2))
+        replicas.follows_a_plain_loop(by_node, RANK, [(0, 2), (1, 3)])
+        patch.setenv("OMPI_COMM_WORLD_LOCAL_RANK", str(RANK % 3))
+        assert "different numbers of ranks, [1, 3]" in error_of(
+            lambda: by_node(sgd(mlp()), local_sgd(1))
+        )
+
+
 # ---------------------------------------------------------------------------- uneven data
 
 
@@ -211,7 +244,8 @@ def found() -> dict[str, str]:
     """What transport=None means as torch.distributed comes and goes."""
     seen = {"mpirun": repr(find_transport(TIMEOUT))}
     init_process_group(timeout=TIMEOUT)
-    seen["both"] = repr(find_transport(TIMEOUT))
+    seen["both"] = repr(both := find_transport(None))
+    assert both.timeout == TIMEOUT
     ring = torch.tensor([float(RANK)])
     dist.all_reduce(ring)
     seen["sum"] = str(ring.item())

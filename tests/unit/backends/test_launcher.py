@@ -1,4 +1,4 @@
-"""What launchers leave in the environment, and what becomes of it without an engine."""
+"""What launchers leave in the environment, and what becomes of it without a backend."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_torchrun_started_by_another_launcher_counts(
         ("srun", r"environment.init_process_group\('gloo'\)"),
     ],
 )
-def test_several_processes_without_an_engine_are_told_how_to_connect(
+def test_several_processes_without_a_backend_are_told_how_to_connect(
     monkeypatch: pytest.MonkeyPatch, launcher: str, way: str
 ) -> None:
     start(monkeypatch, launcher, 0, 4)
@@ -85,7 +85,7 @@ def test_several_processes_without_an_engine_are_told_how_to_connect(
         find_transport(1.0)
 
 
-def test_an_engine_that_sees_one_of_several_processes_is_an_error(
+def test_a_backend_that_sees_one_of_several_processes_is_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
