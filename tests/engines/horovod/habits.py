@@ -1,88 +1,62 @@
-"""What each rank runs in the tests of Horovod's habits: its arguments, calls and optimizer state.
-
-A check returns what happened beside what should have; test_horovod.py compares, and says why.
-"""
+"""Tests of Horovod's habits: the arguments of its optimizer, and its broadcast of the state."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import torch
 from torch import nn
 
-import consensus_opt.integrations.horovod as hvd
-from consensus_opt import ConsensusOptimizer, local_sgd
+from consensus_opt import ConsensusOptimizer, consensus_control, local_sgd, streaming
 from consensus_opt.transports import SoloTransport
-from tests.engines.horovod.rank import MEAN, TIMEOUT, both_ways, error_of, usual, wrap
-from tests.support.launchers import Checks
-from tests.support.problems import embedding, flat, loss_of, mlp, train
-
-CHECKS = Checks()
+from tests.engines.horovod.rank import FOUR, MEAN, TIMEOUT, by_hand, hvd, on_ranks, usual, wrap
+from tests.support.problems import embedding, flat, mlp, same, train
 
 
-@CHECKS.add
-def arguments_for_gradients() -> dict[str, str]:
-    wrong = {
-        "compression": hvd.Compression.fp16,
-        "op": hvd.Adasum,
-        "gradient_predivide_factor": 2.0,
-    }
-    return {name: error_of(wrap, ValueError, usual()[1], **{name: w}) for name, w in wrong.items()}
+def is_identical_on_all_ranks(value: Any) -> bool:
+    return all(same(value, other) for other in hvd.allgather_object(value))
 
 
-@CHECKS.add
-def accepted_arguments() -> dict[str, Any]:
-    def build() -> tuple[nn.Module, torch.optim.Optimizer]:
-        return usual()
+@on_ranks()
+def test_arguments_for_an_allreduce_of_gradients_are_refused_with_advice_that_fits() -> None:
+    fp16 = {"compression": hvd.Compression.fp16}
+    for text, options in {
+        "^compression .* compress='bf16' to the method$": fp16
+        | {"method": consensus_control("ring")},
+        "^compression .* has compress='fp16' already$": fp16 | {"method": streaming()},
+        "^op .* leave it out$": {"op": hvd.Adasum},
+        "^op .* multiply the loss": {"op": hvd.Sum},
+        "^gradient_predivide_factor ": {"gradient_predivide_factor": 2.0},
+    }.items():
+        with pytest.raises(ValueError, match=text):
+            wrap(usual()[1], **options)
 
-    model, inner = build()
+
+@on_ranks()
+def test_arguments_in_horovods_order_are_accepted() -> None:
+    model, inner = usual()
+    arguments = (hvd.Compression.none, 2, hvd.Average, 1.0, 0, 2, True, hvd.global_process_set)
     optimizer = hvd.DistributedOptimizer(
-        inner,
-        model.named_parameters(),
-        hvd.Compression.none,
-        2,
-        hvd.Average,
-        1.0,
-        0,
-        2,
-        True,
-        hvd.global_process_set,
-        method=MEAN,
-        timeout=TIMEOUT,
+        inner, model.named_parameters(), *arguments, method=MEAN, timeout=TIMEOUT
     )
     train(model, optimizer, range(2), hvd.rank())
-    return {"did": flat(model), "should": both_ways(build, steps=2, period=1)["should"]}
+    torch.testing.assert_close(flat(model), by_hand(usual, steps=2, period=1))
 
 
-@CHECKS.add
-def synchronize_before_clipping() -> dict[str, Any]:
-    def clipped(model: nn.Module, optimizer: Any, rank: int, step: int) -> None:
-        optimizer.zero_grad()
-        loss_of(model, rank, step).backward()
-        if isinstance(optimizer, hvd.DistributedOptimizer):
-            optimizer.synchronize()
-            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-            with optimizer.skip_synchronize():
-                optimizer.step()
-        else:
-            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-            optimizer.step()
-
-    return both_ways(usual, clipped)
-
-
-@CHECKS.add
-def synchronize_models() -> dict[str, Any]:
+@on_ranks()
+def test_synchronize_models_makes_all_equal() -> None:
     model, inner = usual()
     optimizer = wrap(inner, local_sgd(100))
     train(model, optimizer, range(3), hvd.rank())
-    apart = optimizer.consensus_distance()
+    assert optimizer.consensus_distance() > 1e-3
     optimizer.synchronize_models()
-    return {"apart": apart, "together": optimizer.consensus_distance(), "rounds": optimizer.rounds}
+    assert optimizer.consensus_distance() < 1e-6
+    assert optimizer.rounds == 0
 
 
-@CHECKS.add
-def state_only_on_some_ranks() -> dict[str, Any]:
+@on_ranks(*FOUR)
+def test_broadcast_optimizer_state_steps_no_clock_on_new_ranks() -> None:
     """What an elastic reset leaves: rank 0 has Adam's state, the others are new."""
     model = mlp()
     inner = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -91,36 +65,33 @@ def state_only_on_some_ranks() -> dict[str, Any]:
         train(model, inner, range(3))
     hvd.broadcast_parameters(model.state_dict(), 0)
     hvd.broadcast_optimizer_state(optimizer, 0)
-    steps = [float(state["step"]) for state in inner.state.values()]
-    moments = torch.cat([state["exp_avg"].flatten() for state in inner.state.values()])
-    return {"clock": optimizer.clock, "steps": steps, "moments": moments, "model": flat(model)}
+    assert is_identical_on_all_ranks([state["exp_avg"] for state in inner.state.values()])
+    assert [float(state["step"]) for state in inner.state.values()] == [3.0] * 4
+    assert optimizer.clock == 0
 
 
-@CHECKS.add
-def resumed_on_rank_0() -> dict[str, Any]:
-    """The usual resume: rank 0 loads a state, in which a parameter without gradients has none."""
-    return {
-        "decay": resume(mlp(), lambda p: torch.optim.AdamW(p, weight_decay=0.5)),
-        "sparse": resume(embedding(), torch.optim.SparseAdam),
-    }
+@on_ranks()
+def test_what_rank_0_has_loaded_is_broadcast_with_its_clock_and_moves_no_parameter() -> None:
+    for size in 1, 2:
+        assert_resumes(mlp(), lambda p: torch.optim.AdamW(p, weight_decay=0.5), size)
+        assert_resumes(embedding(), torch.optim.SparseAdam, size)
 
 
-def resume(model: nn.Module, make: Any) -> dict[str, Any]:
+def assert_resumes(model: nn.Module, make: Any, replica_size: int) -> None:
+    """Rank 0 loads a state in which a parameter without gradients has no entry."""
     unused = nn.Parameter(torch.ones(3))
     held = [*model.parameters(), unused]
     if hvd.rank() == 0:
         alone = ConsensusOptimizer(make(held), local_sgd(4), transport=SoloTransport())
         train(model, alone, range(3))
-    optimizer = wrap(make(held), local_sgd(4), broadcast=False)
+    optimizer = wrap(make(held), local_sgd(4), broadcast=False, replica_size=replica_size)
     if hvd.rank() == 0:
         optimizer.load_state_dict(alone.state_dict())
     hvd.broadcast_parameters(model.state_dict(), 0)
     start = flat(model)
     hvd.broadcast_optimizer_state(optimizer, 0)
-    found = {
-        "clock": optimizer.clock,
-        "still": torch.equal(flat(model), start) and torch.equal(unused, torch.ones(3)),
-        "steps": [float(state["step"]) for state in optimizer.state.values()],
-    }
+    assert same([flat(model), unused], [start, torch.ones(3)])
+    assert {optimizer.clock, *(float(state["step"]) for state in optimizer.state.values())} == {3}
     train(model, optimizer, [3], hvd.rank())
-    return {**found, "rounds": optimizer.rounds, "end": flat(model)}
+    assert is_identical_on_all_ranks(flat(model))
+    assert optimizer.rounds == 1

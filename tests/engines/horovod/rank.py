@@ -1,16 +1,18 @@
-"""What the checks of Horovod share: wrapped and plain optimizers, and the same training by hand."""
+"""What the tests of Horovod share: their jobs, optimizers, and the same training by hand."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from importlib import import_module
 from typing import Any
 
+import pytest
 import torch
 from torch import nn
 
-import consensus_opt.integrations.horovod as hvd
 from consensus_opt import local_sgd
+from tests.support.launchers import launch
 from tests.support.problems import average_by_hand, flat, loss_of, mlp
 
 Build = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
@@ -18,15 +20,60 @@ Step = Callable[[nn.Module, torch.optim.Optimizer, int, int], None]
 
 MEAN = local_sgd(1)
 TIMEOUT = 30.0
+GLOO, MPI = "horovodrun-gloo", "horovodrun-mpi"
+TWO, FOUR = (GLOO, 2), ((GLOO, 4), (MPI, 4))
+SEVERAL = (TWO, *FOUR)
+TESTS: dict[tuple[str, int], dict[str, Callable[[], None]]] = {}
+"""For each launcher and number of ranks, what its job runs, in the order of definition."""
+
+
+class _Lazy:
+    """A module that is imported at its first use: pytest collects these tests without Horovod."""
+
+    def __init__(self, module: str) -> None:
+        self._module = module
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(import_module(self._module), name)
+
+
+hvd: Any = _Lazy("consensus_opt.integrations.horovod")
+bare: Any = _Lazy("horovod.torch")
+
+
+def on_ranks(*jobs: tuple[str, int]) -> Callable[[Callable[[], None]], Any]:
+    """Run the body of a test on every rank of these jobs; by default on four ranks over gloo."""
+    jobs = jobs or FOUR[:1]
+
+    def decorate(body: Callable[[], None]) -> Any:
+        for job in jobs:
+            TESTS.setdefault(job, {})[body.__name__] = body
+
+        @pytest.mark.parametrize(("kind", "n"), jobs)
+        def test(kind: str, n: int) -> None:
+            results = (rank[body.__name__] for rank in _results(kind, n))
+            errors = [error for passed, error in results if not passed]
+            assert not errors, "\n".join(errors)
+
+        return test
+
+    return decorate
+
+
+@cache
+def _results(kind: str, n: int) -> list[dict[str, tuple[bool, Any]]]:
+    return launch(kind, n, "tests.engines.horovod.worker", [kind], timeout=480)
 
 
 def wrap(optimizer: Any, method: Any = MEAN, **options: Any) -> hvd.DistributedOptimizer:
     return hvd.DistributedOptimizer(optimizer, method=method, timeout=TIMEOUT, **options)
 
 
-@cache
 def process_set(*ranks: int) -> Any:
-    return hvd.add_process_set(list(ranks))
+    """Add a process set, unless ``replica_size`` or another test has."""
+    return import_module("consensus_opt.backends.horovod")._process_set(list(ranks))
 
 
 def sgd(model: nn.Module, **options: Any) -> torch.optim.SGD:
@@ -44,31 +91,24 @@ def ordinary(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, step
     optimizer.step()
 
 
-def both_ways(
-    build: Build, step: Step = ordinary, steps: int = 6, period: int = 2, rounds: int | None = None
-) -> dict[str, Any]:
-    """This rank's parameters with local_sgd, and those of plain optimizers averaged by hand."""
-    model, inner = build()
-    optimizer = wrap(inner, local_sgd(period))
+def by_hand(
+    build: Build, step: Step = ordinary, steps: int = 6, period: int = 2, workers: int = 0
+) -> torch.Tensor:
+    """This worker's parameters with plain optimizers whose models are averaged by hand."""
+    pairs = [build() for _ in range(workers or hvd.size())]
     for number in range(steps):
-        step(model, optimizer, hvd.rank(), number)
-    workers = [build() for _ in range(hvd.size())]
-    for number in range(steps):
-        for rank, (other, plain) in enumerate(workers):
-            step(other, plain, rank, number)
+        for worker, (model, plain) in enumerate(pairs):
+            step(model, plain, worker, number)
         if (number + 1) % period == 0:
-            average_by_hand([other for other, _ in workers])
-    return {
-        "did": flat(model),
-        "should": flat(workers[hvd.rank()][0]),
-        "clock": optimizer.clock,
-        "rounds": optimizer.rounds,
-    }
+            average_by_hand([model for model, _ in pairs])
+    return flat(pairs[hvd.rank() * len(pairs) // hvd.size()][0])
 
 
-def error_of(call: Callable[..., Any], kind: type[Exception], *args: Any, **options: Any) -> str:
-    try:
-        call(*args, **options)
-    except kind as error:
-        return str(error)
-    return "none"
+def assert_as_by_hand(build: Build, step: Step = ordinary) -> tuple[nn.Module, Any]:
+    """Train with local_sgd(2), compare with :func:`by_hand`, and return model and optimizer."""
+    model, inner = build()
+    optimizer = wrap(inner, local_sgd(2))
+    for number in range(6):
+        step(model, optimizer, hvd.rank(), number)
+    torch.testing.assert_close(flat(model), by_hand(build, step), rtol=1e-5, atol=1e-6)
+    return model, optimizer

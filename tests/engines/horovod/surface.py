@@ -1,23 +1,32 @@
-"""Checks of Horovod's public names: the same script with and without us, and replaced weights."""
+"""Tests of Horovod's public names: the same script with and without us, and replaced weights."""
 
 from __future__ import annotations
 
 import copy
 from typing import Any
 
-import horovod.torch as bare
 import torch
 from torch.testing import assert_close
 
-import consensus_opt.integrations.horovod as hvd
 from consensus_opt import diloco, easgd, gossip_sgd, local_sgd, slowmo, streaming
-from tests.engines.horovod.rank import MEAN, TIMEOUT, both_ways, process_set, sgd, usual, wrap
+from tests.engines.horovod.rank import (
+    FOUR,
+    MEAN,
+    TIMEOUT,
+    TWO,
+    bare,
+    by_hand,
+    hvd,
+    on_ranks,
+    process_set,
+    sgd,
+    usual,
+    wrap,
+)
 from tests.support import streamed
-from tests.support.launchers import Checks
 from tests.support.problems import flat, loss_of, mlp, same, train
 
-CHECKS = Checks()
-WITH_MEMORY = (
+WITH_STATE = (
     diloco(2),
     slowmo(2),
     easgd(2),
@@ -55,26 +64,26 @@ def script(engine: Any, **ours: Any) -> tuple[torch.Tensor, dict[str, Any]]:
     return flat(model), counted | {"batch": state.batch, "lr": scheduler.get_last_lr()}
 
 
-@CHECKS.add
-def a_script_gives_what_it_gives_under_bare_horovod() -> None:
+@on_ranks(TWO)
+def test_a_script_gives_what_it_gives_under_bare_horovod() -> None:
     theirs, ours = script(bare), script(hvd, method=MEAN, timeout=TIMEOUT)
     assert_close(ours[0], theirs[0], rtol=1e-5, atol=1e-6)
     assert ours[1] == theirs[1]
 
 
-@CHECKS.add
-def named_parameters_match_parameters_in_any_order() -> None:
+@on_ranks(TWO)
+def test_named_parameters_match_parameters_in_any_order() -> None:
     model = mlp()
     inner = torch.optim.SGD([*model.parameters()][:: (-1) ** hvd.rank()], lr=0.1, momentum=0.9)
     optimizer = wrap(inner, local_sgd(2), named_parameters=model.named_parameters())
     train(model, optimizer, range(3), hvd.rank())
     model, optimizer = copy.deepcopy((model, optimizer))
     train(model, optimizer, range(3, 6), hvd.rank())
-    assert_close(flat(model), both_ways(usual)["should"])
+    assert_close(flat(model), by_hand(usual))
 
 
-@CHECKS.add
-def ranks_outside_the_process_set_train_alone() -> None:
+@on_ranks(TWO)
+def test_ranks_outside_the_process_set_train_alone() -> None:
     (model, inner), (alone, plain) = usual(), usual()
     train(model, wrap(inner, process_set=process_set(0)), range(2), hvd.rank())
     train(alone, plain, range(2), hvd.rank())
@@ -88,9 +97,9 @@ def trained(method: Any) -> tuple[torch.nn.Module, hvd.DistributedOptimizer]:
     return model, optimizer
 
 
-@CHECKS.add
-def weights_that_are_loaded_alone_stay_without_gradients() -> None:
-    for method in WITH_MEMORY:
+@on_ranks(TWO)
+def test_weights_that_are_loaded_alone_stay_without_gradients() -> None:
+    for method in WITH_STATE:
         model, optimizer = trained(method)
         if hvd.rank() == 1:
             model.load_state_dict(mlp(seed=7).state_dict())
@@ -105,8 +114,8 @@ def weights_that_are_loaded_alone_stay_without_gradients() -> None:
             state.restore()
 
 
-@CHECKS.add
-def memory_stays_unless_weights_are_loaded_alone() -> None:
+@on_ranks(TWO)
+def test_the_methods_state_stays_unless_weights_are_loaded_alone() -> None:
     ends = []
     for way in ("undisturbed", "broadcast", "model first", "optimizer first"):
         model, optimizer = trained(diloco(3))
@@ -126,9 +135,9 @@ def memory_stays_unless_weights_are_loaded_alone() -> None:
     assert all(same(end, ends[0]) for end in ends)
 
 
-@CHECKS.add
-def training_goes_on_from_a_mean_model_that_was_committed() -> None:
-    for method in WITH_MEMORY:
+@on_ranks(TWO)
+def test_training_goes_on_from_a_mean_model_that_was_committed() -> None:
+    for method in WITH_STATE:
         for call in ("restore", "sync"):
             model, optimizer = trained(method)
             state = hvd.elastic.TorchState(model, optimizer)
@@ -143,8 +152,8 @@ def training_goes_on_from_a_mean_model_that_was_committed() -> None:
             assert optimizer.clock == 6
 
 
-@CHECKS.add
-def streaming_translates_adamw_and_resumes() -> None:
+@on_ranks(TWO)
+def test_streaming_translates_adamw_and_resumes() -> None:
     streamed.assert_linear(hvd.allgather_object(streamed.whole_and_resumed(wrap, hvd.rank())))
 
 
@@ -161,8 +170,8 @@ def joined(method: Any, batches: int, join: Any) -> tuple[torch.Tensor, int]:
     return flat(model), optimizer.clock
 
 
-@CHECKS.add
-def ranks_in_hvd_join_answer_rounds() -> None:
+@on_ranks(TWO, FOUR[1])
+def test_ranks_in_hvd_join_answer_rounds() -> None:
     # The last rank trains on alone: a gather of its own would then write over Horovod's heap.
     batches = 3 if hvd.rank() == hvd.size() - 1 else min(hvd.rank(), 1) + 1
     for method in (local_sgd(4), gossip_sgd("ring")):

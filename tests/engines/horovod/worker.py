@@ -1,34 +1,42 @@
-"""What each rank runs in the tests of Horovod: named checks in one job, as starting it is slow.
+"""What each rank runs in the tests of Horovod: all tests marked ``@on_ranks`` for this job.
 
-    horovodrun -np 4 python -m tests.engines.horovod.worker CHECK [CHECK ...]
-
-A check is a function of transport.py, habits.py, cases.py or surface.py.
+horovodrun --gloo -np 4 python -m tests.engines.horovod.worker horovodrun-gloo
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+import traceback
+from collections.abc import Callable
 
+import pytest
 import torch
 
 import consensus_opt.integrations.horovod as hvd
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd
-from tests.engines.horovod import cases, habits, surface, transport
-from tests.engines.horovod.rank import TIMEOUT, sgd
+from tests.engines.horovod import test_horovod  # noqa: F401 - fills TESTS
+from tests.engines.horovod.rank import TESTS, TIMEOUT, sgd
 from tests.support import streamed
-from tests.support.launchers import attempt, report
+from tests.support.launchers import report
 from tests.support.problems import mlp, train
 
 
-def main(names: Iterable[str]) -> None:
+def main(kind: str) -> None:
     torch.set_num_threads(1)
-    checks = {**transport.CHECKS, **habits.CHECKS, **cases.CHECKS, **surface.CHECKS}
-    hvd.init(process_sets="dynamic")
-    report(hvd.rank(), {name: attempt(checks[name]) for name in names})
+    hvd.init()
+    tests = TESTS[kind, hvd.size()]
+    report(hvd.rank(), {name: run(test) for name, test in tests.items()})
     streamed.in_flight(hvd.HorovodTransport)  # the job ends well all the same
     hvd.barrier()
     hvd.shutdown()
+
+
+def run(test: Callable[[], None]) -> tuple[bool, str | None]:
+    try:
+        return True, test()
+    except (Exception, pytest.fail.Exception):
+        traceback.print_exc()  # there may be no report, if the other ranks wait for this one
+        return False, traceback.format_exc()
 
 
 def end_on_rank_1(how: str) -> None:
@@ -54,4 +62,4 @@ if __name__ == "__main__":
     if sys.argv[1] in ("exit", "raise"):
         end_on_rank_1(sys.argv[1])
     else:
-        main(sys.argv[1:])
+        main(sys.argv[1])

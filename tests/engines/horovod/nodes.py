@@ -1,0 +1,87 @@
+"""Tests of ``replica_size`` under Horovod, after a plain ``hvd.init()``."""
+
+from __future__ import annotations
+
+import tempfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from consensus_opt import ConsensusOptimizer, streaming
+from tests.engines import replicas
+from tests.engines.horovod.rank import FOUR, TIMEOUT, hvd, on_ranks, process_set, usual, wrap
+from tests.support.problems import flat, loss_of, mlp, same, train
+
+in_pairs = partial(wrap, replica_size=2)
+
+
+@on_ranks(*FOUR)
+def test_workers_of_two_ranks_accumulate_and_clip_as_a_plain_loop_does() -> None:
+    replicas.follows_a_plain_loop(partial(in_pairs, backward_passes_per_step=2), hvd.rank())
+
+
+@on_ranks()
+def test_the_ranks_of_a_node_are_one_worker_also_in_consensus_optimizer() -> None:
+    by_node = partial(ConsensusOptimizer, replica_size="node", timeout=TIMEOUT)
+    replicas.follows_a_plain_loop(by_node, hvd.rank(), [range(4)])
+
+
+@on_ranks()
+def test_the_ranks_of_a_worker_agree_on_overflow() -> None:
+    replicas.agrees_on_overflow(in_pairs, hvd.rank())
+
+
+@on_ranks()
+def test_gradients_that_are_not_averaged_yet_are_averaged_in_step() -> None:
+    replicas.averages_what_is_left_in_step(in_pairs, hvd.rank())
+
+
+@on_ranks(*FOUR)
+def test_workers_of_two_ranks_stream_and_resume() -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        replicas.resumes_a_round_in_flight(in_pairs, hvd.rank(), Path(hvd.broadcast_object(folder)))
+        hvd.barrier()
+
+
+@on_ranks()
+def test_workers_of_two_ranks_resume_from_what_rank_0_has_saved() -> None:
+    def start() -> tuple[torch.nn.Module, ConsensusOptimizer]:
+        model = mlp()
+        return model, in_pairs(torch.optim.AdamW(model.parameters()), streaming(compress="int8"))
+
+    (saved, old), (model, optimizer) = start(), start()
+    train(saved, old, range(3), hvd.rank())
+    old.eval()
+    if hvd.rank() == 0:
+        model.load_state_dict(saved.state_dict())
+        optimizer.load_state_dict(old.state_dict())
+    hvd.broadcast_parameters(model.state_dict(), 0)
+    hvd.broadcast_optimizer_state(optimizer, 0)
+    train(model, optimizer, range(3, 7), hvd.rank())
+    hvd.join()
+    rows = hvd.allgather_object(flat(model))
+    assert [same(rows[0], row) for row in rows] == [True, True, False, False]
+    assert same(rows[2], rows[3])
+    assert optimizer.clock == 7
+
+
+@on_ranks()
+def test_unnamed_collectives_of_the_script_match_though_nodes_make_different_calls() -> None:
+    model, inner = usual()
+    optimizer = in_pairs(inner, streaming())
+    for step in range(3):
+        if hvd.rank() < 2:  # the other node has no gradients to send
+            loss_of(model, hvd.rank(), step).backward()
+        optimizer.step()
+        assert hvd.allreduce(torch.full((step + 1,), float(hvd.rank()))).mean() == 1.5
+    optimizer.eval()
+    hvd.broadcast_parameters([p.detach() for p in model.parameters()], 0)
+
+
+@on_ranks()
+def test_mistakes_with_replica_size_are_named() -> None:
+    replicas.names_mistakes(in_pairs, hvd.rank())
+    with pytest.raises(ValueError, match="leave it out with process_set="):
+        in_pairs(usual()[1], process_set=[process_set(0, 2), process_set(1, 3)][hvd.rank() % 2])
