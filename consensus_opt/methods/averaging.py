@@ -1,7 +1,7 @@
 """How the consensus variable x_C is formed from the other workers.
 
-Each way is a value that names the mixing matrices of a round; all of them are elementwise, so that
-every bucket of the model can go through them by itself.
+Each average is a value that names the mixing matrices of a round; all of them are elementwise, so
+that every bucket is averaged by itself.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ class Gossip:
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the topology does not fit this number of workers."""
         mixing, fixed = self.topology.mixing(size), self.topology.cycle(size) == 1
+        if self.accelerated:
+            mixing._check_spectrum("set accelerated=False")
         if self.accelerated and not (fixed and np.allclose(mixing.weights, mixing.weights.T)):
             raise ValueError(
                 f"{type(self.topology).__name__} is not symmetric or changes over time, and only "
@@ -158,7 +160,7 @@ class MovingCentre(AllReduce):
         return centre
 
     def update(self, mean: Tensor, centre: Tensor) -> None:
-        """Change the kept values in place, after the workers have moved."""
+        """Update those buffers in place, after the workers have moved."""
         centre.lerp_(mean, self.rate)
 
     def __post_init__(self) -> None:

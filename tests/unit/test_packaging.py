@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 MODULES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.py")}
@@ -50,6 +52,13 @@ def test_wheel_and_sdist_hold_each_module_once(built: Path) -> None:
         assert "consensus_opt/py.typed" in names
 
 
+def test_pip_takes_the_wheel_for_newer_than_every_release(built: Path) -> None:
+    (wheel,) = built.glob("*.whl")
+    archives = (ROOT / "tests" / "released").glob("*.tar.xz")
+    newest = max(Version(archive.name.removesuffix(".tar.xz")) for archive in archives)
+    assert Version(wheel.name.split("-")[1]) > newest
+
+
 def test_hosted_jobs_call_what_everybody_calls() -> None:
     workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "tests.yml").read_text())
     steps = [step for job in workflow["jobs"].values() for step in job["steps"]]
@@ -79,3 +88,32 @@ def test_the_wheel_runs_without_this_checkout(built: Path, tmp_path: Path) -> No
     place, version = output.splitlines()
     assert Path(place).is_relative_to(tmp_path)
     assert f"{version.replace('consensus-opt ', 'consensus_opt-')}-py3-none-any.whl" == wheel.name
+
+
+def test_R079_the_wheel_is_pure_python_and_holds_the_integrations(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    for name in ("consensus_opt", "integrations"):
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    build = "import setuptools.build_meta as b; print(b.build_wheel('..'))"
+    run = subprocess.run(
+        [sys.executable, "-c", build], cwd=source, capture_output=True, text=True, timeout=120
+    )
+    assert run.returncode == 0, run.stderr
+    (wheel,) = tmp_path.glob("*.whl")
+    assert wheel.name.endswith("-py3-none-any.whl")
+    files = zipfile.ZipFile(wheel).namelist()
+    assert "consensus_opt/backends/torch_distributed.py" in files
+    assert not [name for name in files if name.endswith((".so", ".pyd", ".cu", ".cpp"))]
+
+
+def test_R078_of_mpi_only_two_sided_and_collective_calls_are_used() -> None:
+    one_sided = {"Win", "Put", "Get", "Accumulate", "Rput", "Rget", "Lock", "Fence"}
+    paths = [*(ROOT / "consensus_opt" / "backends" / "mpi").glob("*.py")]
+    assert paths
+    for path in paths:
+        names = {
+            n.attr for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.Attribute)
+        }
+        assert not names & one_sided, path.name
