@@ -17,7 +17,7 @@ from consensus_opt.backends.replica_size import ReplicaSize, divide
 from consensus_opt.transports import HierarchicalTransport, Transport
 from consensus_opt.transports.buckets import Buckets
 
-_HOOKS: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_HOOKS: Any = WeakIdKeyDictionary()
 """The handle of our hook on each parameter: a newer optimizer takes the parameter over."""
 
 

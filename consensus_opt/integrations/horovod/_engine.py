@@ -42,7 +42,8 @@ class HorovodEngine(Engine):
         """Return the initial transport."""
         self._process_set, self._timeout, self._initialization = process_set, timeout, object()
         self._replica_size, elastic = replica_size, os.environ.get("HOROVOD_ELASTIC") == "1"
-        if replica_size not in (None, 1) and (elastic or getattr(process_set, "process_set_id", 0)):
+        is_subset = getattr(process_set, "process_set_id", None) not in (None, 0)
+        if replica_size not in (None, 1) and (elastic or is_subset):
             raise ValueError(
                 f"replica_size is {replica_size!r}, which divides all ranks of a job of fixed "
                 "size; leave it out with process_set= and in elastic Horovod jobs"
