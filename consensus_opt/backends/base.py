@@ -1,4 +1,4 @@
-"""What the adapters of torch.distributed, Horovod and MPI share."""
+"""What the transports over torch.distributed, Horovod and MPI share."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from abc import abstractmethod
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.errors import TIMEOUT, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.point_to_point import PointToPoint
@@ -14,16 +15,17 @@ from consensus_opt.transports.transport import Then, arithmetic_dtype
 
 
 class BackendTransport(PointToPoint):
-    """A transport whose engine can sum.
+    """A transport whose backend has an all-reduce.
 
     Args:
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
+            the timeout of torch's default process group if that is longer.
         bucket_bytes: Size of a message.
     """
 
     def __init__(self, timeout: float | None, bucket_bytes: int) -> None:
         super().__init__()
-        self.timeout = TIMEOUT if timeout is None else seconds(timeout)
+        self.timeout = max(TIMEOUT, job_timeout()) if timeout is None else seconds(timeout)
         self.bucket_bytes = integer(bucket_bytes, "bucket_bytes", "bucket_bytes=8 << 20")
 
     @abstractmethod
@@ -31,17 +33,17 @@ class BackendTransport(PointToPoint):
         """Start to replace ``flat``, which is not in half precision, by its sum over the ranks."""
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
-        """Start the sum of what each rank contributes; half precision travels as fp32."""
+        """Start an all-reduce of ``flat / size``; half precision is sent as fp32."""
         self.bytes_sent += all_reduce_bytes(flat, self.size)
         wide = arithmetic_dtype(flat.dtype)
         if wide == flat.dtype:
             return self.start_sum(torch.div(flat, self.size, out=out))
-        shares = flat.to(wide).div_(self.size)
+        scaled = flat.to(wide).div_(self.size)
 
         def store() -> None:
-            out.copy_(shares)
+            out.copy_(scaled)
 
-        return Then(self.start_sum(shares), store)
+        return Then(self.start_sum(scaled), store)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(rank {self.rank} of {self.size})"

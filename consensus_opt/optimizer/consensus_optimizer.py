@@ -205,9 +205,11 @@ class ConsensusOptimizer(Collectives):
         if transport is not None:
             rounds.connect(transport, shards)
             self._is_connected, self._shards = True, rounds.context.shards.size
+            transport.attach(self)
         elif (new := rounds.context.engine.new_transport()) is not None:
             rounds.connect(new, restarted=True)
             rounds.start([])
+            new.attach(self)
         elif not self._is_connected:
             if self._shards > 1:
                 raise RuntimeError(

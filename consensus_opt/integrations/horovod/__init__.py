@@ -3,20 +3,24 @@
 The one line that a user changes is the import: ``import consensus_opt.integrations.horovod as hvd``
 in place of ``import horovod.torch as hvd``. Whatever this module does not define is Horovod's own.
 
-``hvd.shutdown()`` on one rank fails what the others still wait for: call ``hvd.barrier()`` before.
+``hvd.shutdown()`` on one rank fails the others' pending operations: call ``hvd.barrier()`` first.
 """
 
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from functools import wraps
+from inspect import signature
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.integrations.horovod._engine import HorovodEngine
 from consensus_opt.integrations.horovod._join import join
 from consensus_opt.integrations.horovod._state import broadcast_parameters, follow
@@ -32,49 +36,71 @@ __all__ = [
     "broadcast_parameters",
     "join",
 ]
+_BLOCKING = {"allreduce", "allreduce_", "allgather", "broadcast", "broadcast_", "alltoall"}
+_BLOCKING |= {"reducescatter", "grouped_allreduce", "grouped_allreduce_", "grouped_allgather"}
+
+# replica_size adds process sets, which Horovod allows only if hvd.init() has seen this variable.
+# It costs an allgather in each cycle, so it stays unset where replica_size is of no use.
+_ONE_RANK_PER_NODE = os.getenv("HOROVOD_CROSS_SIZE") == os.getenv("HOROVOD_SIZE", "unknown")
+if os.getenv("HOROVOD_ELASTIC") != "1" and not _ONE_RANK_PER_NODE:
+    os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
 
 
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    return getattr(hvd, name)
+    return _with_default_name(getattr(hvd, name)) if name in _BLOCKING else getattr(hvd, name)
+
+
+def _with_default_name(collective: Callable[..., Any]) -> Callable[..., Any]:
+    """Horovod names an unnamed call by a count of all calls, which ours make differ by rank."""
+
+    @wraps(collective)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        bound = signature(collective).bind(*args, **kwargs)
+        bound.arguments["name"] = bound.arguments.get("name") or "unnamed"
+        return collective(*bound.args, **bound.kwargs)
+
+    return call
 
 
 class DistributedOptimizer(ConsensusOptimizer):
-    """Takes the place of ``horovod.torch.DistributedOptimizer``: averages models, not gradients.
+    """Replaces ``horovod.torch.DistributedOptimizer``: averages models, not gradients.
 
-    What differs for who comes from Horovod:
+    Differences from Horovod's optimizer:
 
-    - Gradients stay local, so ``synchronize()`` before clipping has nothing to do and
-      ``skip_synchronize()`` nothing to skip; both may stay where they are. To make all models
-      equal to their mean, call ``synchronize_models()``.
+    - Gradients stay inside a worker, and are final when ``backward()`` returns. Calls of
+      ``synchronize()`` and ``skip_synchronize()`` may stay. To make all models equal to their
+      mean, call ``synchronize_models()``.
     - ``zero_grad()`` is legal at any time, and gradients may accumulate over any number of backward
       passes: the method's period counts calls of ``step()``.
     - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
       ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter sends the clock too, and
       changes no parameter.
-    - A rank in ``hvd.join()`` answers rounds with the model that it has.
+    - A rank in ``hvd.join()`` takes part in rounds with its current model.
     - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
-      latest clock, and begins the topology's cycle and the control anew over the workers that there
-      are; starting from equal models is left to ``TorchState``. A failed peer raises an error that
+      latest clock, and restarts the topology's cycle and the control over the current workers;
+      starting from equal models is left to ``TorchState``. A failed peer raises an error that
       ``hvd.elastic.run`` handles.
 
     Args:
         optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
-            which averages gradients inside a node while the models meet over ``process_set``.
+            which averages gradients inside a node while models are averaged over ``process_set``.
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
-        backward_passes_per_step: Accepted and not needed, like ``num_groups``, ``groups`` and
-            ``sparse_as_dense``.
+        backward_passes_per_step: With ``replica_size``, gradients are averaged only after this many
+            backward passes. ``num_groups``, ``groups`` and ``sparse_as_dense`` are ignored.
         compression: Only ``Compression.none``.
         op: Only ``Average``.
         gradient_predivide_factor: Only 1.
         process_set: The ranks that average; all if not given. Any other rank trains alone.
         method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
-        timeout: Seconds to wait for a peer.
+        replica_size: Number of ranks that are one worker and average their gradients in every step,
+            or "node" for the ranks of each node; 1 if not given.
+        timeout: Seconds to wait for a peer; by default 600, or Horovod's timeouts if longer.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
 
     Raises:
-        ValueError: If an argument asks for what only makes sense for gradients that travel.
+        ValueError: If an argument only applies to Horovod's all-reduce of gradients.
     """
 
     def __init__(
@@ -91,16 +117,17 @@ class DistributedOptimizer(ConsensusOptimizer):
         process_set: Any = hvd.global_process_set,
         *,
         method: Method,
+        replica_size: ReplicaSize = None,
         timeout: float | None = None,
         **options: Any,
     ) -> None:
-        _refuse_gradient_options(compression, op, gradient_predivide_factor)
+        _refuse_gradient_options(compression, op, gradient_predivide_factor, method)
         engine = HorovodEngine(optimizer, named_parameters or ())
-        transport = engine.first_transport(process_set, timeout)
+        transport = engine.first_transport(process_set, timeout, replica_size)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
         )
-        vars(self)["process_set"] = process_set
+        vars(self).update(process_set=process_set, _replica_size=replica_size)
         for name, value in {
             "backward_passes_per_step": backward_passes_per_step,
             "op": op,
@@ -117,16 +144,18 @@ class DistributedOptimizer(ConsensusOptimizer):
         getattr(self.inner, "set_backward_passes_per_step", lambda _: None)(passes)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state; to ``broadcast_optimizer_state`` none, after loading the root's.
+        """Return the state; for ``broadcast_optimizer_state``, broadcast it and return a stub.
 
-        Horovod would take a step to have state to send, which moves parameters by their weight
-        decay, and wait for ever where ranks have state of different parameters.
+        Horovod's function would call ``step()`` on ranks without state, which applies weight decay
+        and may start a round, and it hangs if ranks have state for different parameters. Scripts
+        may call it from ``horovod.torch``, and it first calls this method, with no argument that
+        identifies it: hence the look at the caller's frame.
         """
         code = hvd.broadcast_optimizer_state.__code__
-        asking = find_caller(lambda frame: frame.f_code is code)
-        if asking is None:
+        caller = find_caller(lambda frame: frame.f_code is code)
+        if caller is None:
             return super().state_dict()
-        root, file = asking.f_locals["root_rank"], io.BytesIO()
+        root, file = caller.f_locals["root_rank"], io.BytesIO()
         if hvd.rank() == root:
             torch.save(super().state_dict(), file)
         length = hvd.broadcast_object(file.tell(), root)
@@ -138,11 +167,13 @@ class DistributedOptimizer(ConsensusOptimizer):
         return {"state": {None: {}}, "param_groups": []}
 
     def synchronize(self) -> None:  # type: ignore[override]
-        """Let an inner optimizer of Horovod finish its gradients; otherwise nothing is to do."""
+        """Finish averaging gradients inside the worker, if it has several ranks."""
+        if averager := vars(self).get("_gradient_averager"):
+            averager.synchronize()
         getattr(self.inner, "synchronize", lambda: None)()
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
-        """Hold around ``step()`` after ``synchronize()``, as with Horovod's own optimizer."""
+        """Wrap ``step()`` in this after ``synchronize()``, as with Horovod's own optimizer."""
         skip: AbstractContextManager[None] = getattr(self.inner, "skip_synchronize", nullcontext)()
         return skip
 
@@ -155,14 +186,16 @@ class DistributedOptimizer(ConsensusOptimizer):
         return state | {"held": (*state["held"], self.workers.engine)}
 
 
-def _refuse_gradient_options(compression: Any, op: Any, predivide_factor: float) -> None:
+def _refuse_gradient_options(
+    compression: Any, op: Any, predivide_factor: float, method: Any
+) -> None:
+    compress = "; to halve the bytes, pass compress='bf16' to the method"
+    if kind := getattr(method, "compress", None):
+        compress = f"; the method has compress={kind!r} already"
+    scale = "; in place of hvd.Sum, multiply the loss by hvd.size()" if op == hvd.Sum else ""
     for name, is_set, advice in (
-        (
-            "compression",
-            compression is not hvd.Compression.none,
-            ", and write method=local_sgd(4, compress='bf16') to halve the bytes",
-        ),
-        ("op", op != hvd.Average, "; in place of hvd.Sum, multiply the loss by hvd.size()"),
+        ("compression", compression is not hvd.Compression.none, compress),
+        ("op", op != hvd.Average, scale),
         ("gradient_predivide_factor", predivide_factor != 1.0, ""),
     ):
         if is_set:
