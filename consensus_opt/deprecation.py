@@ -92,6 +92,8 @@ MOVED = {
     "integrations.deepspeed_engine.share_data": "integrations.deepspeed._patches:share_data",
     "integrations.deepspeed_replica.lent": "patching:patched",
     "integrations.engine_transport.EngineTransport": "backends.base:BackendTransport",
+    "integrations.failure_detection.RollCall": "backends.failure_detection:LivenessCheck",
+    "integrations.failure_detection.SignIn": "backends.failure_detection:StatusStore",
     "integrations.huggingface_hook.extend": "integrations.accelerate:extend",
 }
 """Old paths below ``consensus_opt``: of modules, and of names in them (``module:name`` now)."""

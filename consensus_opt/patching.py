@@ -1,4 +1,39 @@
-"""Tools to change other libraries."""
+"""Every change that the package makes to other libraries, with its reason; and the tools for it.
+
+``import consensus_opt`` wraps these, now or when their library is imported (``autopatch/``). They
+do nothing without a ``"consensus"`` block in a DeepSpeed configuration:
+
+- ``deepspeed.initialize``, in every module that holds it, reads the block: frameworks call it where
+  a script cannot change the import.
+- ``Accelerator._prepare_deepspeed`` and ``transformers.trainer.deepspeed_init`` give the object the
+  methods of our subclass, or it would evaluate and export one worker's model.
+- ``DeepSpeedEngine.__init__`` and ``Accelerator.__init__`` warn of a block that nobody has read.
+
+The import also adds finders to ``sys.meta_path``, for these hooks and for old module paths.
+
+Using an adapter or backend changes more:
+
+- Horovod: ``hvd.join`` answers rounds, also for scripts that import only our optimizer.
+  ``HOROVOD_DYNAMIC_PROCESS_SETS`` is set, because ``replica_size`` adds process sets after
+  ``hvd.init()``. ``TorchState`` gets handlers that know the mean model, through its registry.
+- MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
+- DeepSpeed: methods of the engine that we create (``_patches.py``), which takes one worker for the
+  whole job. At ZeRO stage 3 ``GatheredParameters``, so that ``modifier_rank`` reaches all workers.
+
+For the time of one call (:func:`patched`):
+
+- torch's name and store for a new process group, so that only its members have to take part.
+- DeepSpeed's global ``mpu`` and expert groups, which differ between engines, and the tag from which
+  it loads weights alone. Accelerate's ``ddp_handler``, for DDP's process group.
+- ``_DistWrapper.__init__`` of torch 2.6, whose checkpoints send to global rank 0.
+
+Four places look at a caller's frame, because the library tells nothing else:
+
+- ``optimizer/grad_scaler.py``: has the calling ``GradScaler`` unscaled the inner optimizer?
+- ``Engine.begin_step``: is this the step by which ``torch.distributed.checkpoint`` creates state?
+- Horovod's ``state_dict``: does ``broadcast_optimizer_state`` ask? It would step ranks without one.
+- ``GatheredParameters``: is it DeepSpeed's own export, which passes a writer's arguments?
+"""
 
 from __future__ import annotations
 

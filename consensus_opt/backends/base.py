@@ -45,5 +45,13 @@ class BackendTransport(PointToPoint):
 
         return Then(self.start_sum(scaled), store)
 
+    def gather(self, values: Tensor) -> Tensor:
+        """Run :meth:`start_gather`, which each backend implements, and wait for it."""
+        own = values.detach().cpu().contiguous()
+        with torch.inference_mode(False):  # the backend's own thread may write to it
+            rows = torch.empty((self.size, *own.shape), dtype=own.dtype, device="cpu")
+        self.start_gather(own, rows).wait()
+        return rows
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}(rank {self.rank} of {self.size})"

@@ -25,6 +25,7 @@ from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
+from consensus_opt.transports.pipeline import wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import Then
@@ -74,6 +75,7 @@ class HorovodTransport(BackendTransport):
         PeerError: If the other ranks do not create theirs.
     """
 
+    backend = "Horovod"
     local_headers = False
     takes_threads = True
     port = 0
@@ -131,15 +133,16 @@ class HorovodTransport(BackendTransport):
         root = self.process_set.ranks[source]
         self._start("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root).wait()
 
-    def gather(self, values: Tensor) -> Tensor:
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         if self.process_set.process_set_id == 0:  # hvd.join() concerns only the global set
             self._wake_joined_ranks()
-        own = values.detach().cpu().contiguous()
-        kind = f"gather {own.numel()}"
-        started = self._start(kind, hvd.allgather_async, own.view(torch.uint8).view(-1))
-        started.wait()
-        rows: Tensor = started.result.view(own.dtype).view(self.size, *own.shape)
-        return rows
+        kind = f"gather {values.numel()}"
+        started = self._start(kind, hvd.allgather_async, values.view(torch.uint8).view(-1))
+
+        def store() -> None:
+            out.copy_(started.result.view(out.dtype).view_as(out))
+
+        return Then(started, store)
 
     def _wake_joined_ranks(self) -> None:
         """Count the active ranks, and wake those that wait in ``hvd.join()``.
@@ -152,7 +155,8 @@ class HorovodTransport(BackendTransport):
             self._start("count", hvd.allreduce_async_, present, op=hvd.Sum).wait()
             if present.item() == self.size:
                 return
-            if hvd.join is mpi_ops.join:
+            # Joining beside a collective call of the script would count this rank twice.
+            if hvd.join is mpi_ops.join or not wait_until_awaited(self.timeout):
                 raise HorovodPeerError(
                     "a rank waits in Horovod's own join(), and answers no round; write 'with "
                     "optimizer.join():' around the loop"

@@ -80,6 +80,7 @@ class TorchTransport(BackendTransport):
         self._finalizer.atexit = False
         if "nccl" in backend:  # closing may block on other ranks, which free theirs at other times
             self._finalizer.detach()
+        self.backend = str(dist.get_backend(group))
         self.waits_on_device = "nccl" in backend
         self.takes_threads = not self.waits_on_device
         self.started: WeakSet[_Work] = WeakSet()
@@ -131,12 +132,10 @@ class TorchTransport(BackendTransport):
         with self.naming():
             dist.broadcast(flat.view(torch.uint8), self._ranks[source], group=self._group)
 
-    def gather(self, values: Tensor) -> Tensor:
-        own = values.detach().cpu().contiguous()
-        rows = own.new_empty((self.size, *own.shape))
-        with self.naming(), self.waiting():
-            dist.all_gather(list(rows), own, group=self._group)
-        return rows
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
+        with self.naming():
+            work = dist.all_gather(list(out), values, group=self._group, async_op=True)
+        return _Work(self, [(work, None)])
 
     def _message(self, operation: Callable[..., Any], peer: int, data: Tensor) -> dist.P2POp:
         return dist.P2POp(operation, data, self._ranks[peer], self._group)

@@ -67,7 +67,7 @@ class ConsensusOptimizer(Collectives):
             gradients, except among the ranks of one worker.
         replica_size: Number of ranks that are one worker, or "node" for the ranks of a node.
             They average gradients among themselves, under torch.distributed through the
-            DistributedDataParallel in ``model``. 1 if not given.
+            DistributedDataParallel in ``model``, else through Horovod or MPI. 1 if not given.
             With NCCL set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
         transport: How to reach the other workers; found from what is initialised if not given.
         shards: How to reach the ranks that hold the other shards of this replica;
@@ -221,8 +221,7 @@ class ConsensusOptimizer(Collectives):
     def _find_transport(self) -> Transport:
         if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
             return own
-        size: Any = self._replica_size
-        return find_transport(self._timeout, next(iter(self.models), None), size)
+        return find_transport(self._timeout, next(iter(self.models), None), self._replica_size)
 
     @property
     def total_steps(self) -> int | None:

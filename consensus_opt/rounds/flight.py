@@ -92,7 +92,7 @@ class Flight:
                 self._pipeline.launch()
 
     def _count_bytes(self) -> None:
-        """Stop counting when the last bucket is complete: other calls may send before ``apply``."""
+        """Stop counting: other calls may send between a round's last bucket and its write-back."""
         self.bytes_sent += self.context.traffic()[0]
 
     def _buckets(self) -> Iterator[Iterator[Pending]]:
@@ -176,8 +176,10 @@ class Flight:
             if not parameters.is_current(parameters.tensors):  # ``p.data = ...`` has moved values
                 parameters = self.context.cut(parameters.tensors)
             parameters.load()
+        self.bytes_sent -= self.context.traffic()[0]
         with self.write_back.applying(parameters, self._finish):
             yield
+        self._count_bytes()
         parameters.store()
 
     def _finish(self) -> None:
@@ -185,9 +187,8 @@ class Flight:
         for _, result in self.write_back.flat:
             self.context.transport.put_together(result)
         if self._only_sends:
-            self.bytes_sent -= self.context.traffic()[0]
             received = [each.received() for each in self.plan.compressors]
-            Pipeline(map(self._transfer, count(), received), 1, self._count_bytes).wait()
+            Pipeline(map(self._transfer, count(), received), 1).wait()
         elif self._buffers is not self._originals:
             for name, original in self._originals.items():
                 original.copy_(self._buffers[name])

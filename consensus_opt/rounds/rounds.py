@@ -179,6 +179,7 @@ class Rounds(Worker):
         write_back = write_back_of(context.method, background)(x, snapshot, self._scratch)
         if context.is_elastic and not write_back.in_background:
             self._back_up(x, sends)
+        sent = context.traffic()[0]
         planned = plan(context, start, snapshot or x)
         for extension in self._extensions:
             extension.before_round(context, start)
@@ -186,6 +187,7 @@ class Rounds(Worker):
             has_arrived=start.has_arrived and "compressors" not in planned.changes
         )
         flight = Flight(context, start, planned, write_back)
+        flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches
         self._flight = flight if background else None
         self._unread = None if check is None else (check, flight)
         self._assign(**planned.changes, launched=start if background else None)

@@ -58,6 +58,7 @@ class MPITransport(BackendTransport):
         PeerError: If the other ranks do not create theirs.
     """
 
+    backend = "MPI"
     _owns = False
 
     def __init__(
@@ -127,14 +128,11 @@ class MPITransport(BackendTransport):
         self.complete([self._comm.Ibcast([wire.numpy(), MPI.BYTE], source)])
         _copy_back(wire, data)
 
-    def gather(self, values: Tensor) -> Tensor:
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         check_thread()
-        own = values.detach().cpu().contiguous()
-        rows = own.new_empty((self.size, *own.shape))
-        send, receive = (t.view(torch.uint8).numpy() for t in (own, rows))
+        send, receive = ([t.view(torch.uint8).numpy(), MPI.BYTE] for t in (values, out))
         EXITS.count(self._world_ranks)
-        self.complete([self._comm.Iallgather([send, MPI.BYTE], [receive, MPI.BYTE])])
-        return rows
+        return _Messages(self, [self._comm.Iallgather(send, receive)], [None], [])
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
         """Wait for requests up to the timeout; MPI makes progress only while it is polled."""

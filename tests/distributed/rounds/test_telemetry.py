@@ -43,7 +43,7 @@ def test_a_record_of_hard_averaging_knows_that_the_distance_is_zero() -> None:
     assert (first.step, first.round, first.exchanges) == (3, 1, 1)
     assert (second.step, second.round) == (6, 2)
     assert (first.distance, first.distance_source, first.radius) == (0.0, "exact", None)
-    assert (first.pull, first.push, first.pushed) == (1.0, 0.0, True)
+    assert (first.pull, first.push, first.pushed) == (1.0, 0.0, False)
     assert first.bytes_sent == N * (2 * (N - 1) * 4 * WIDTH // N)
 
 
