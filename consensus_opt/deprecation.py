@@ -146,4 +146,4 @@ class _MovedModules:
         vars(module).update(contents, __getattr__=moved(module.__name__))
 
 
-sys.meta_path.append(_MovedModules())
+sys.meta_path.insert(0, _MovedModules())  # first: a clone may still have the old, empty folders

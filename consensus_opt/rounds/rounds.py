@@ -198,7 +198,6 @@ class Rounds(Worker):
     def _apply(self, flight: Flight, before_step: bool = False) -> None:
         """Let extensions correct the result of a committed round, and write the parameters."""
         context, self._backups = self.context, []
-        flight.wait()
         with self.workers.applying(flight.context.transport), flight.applying():
             for extension in self._extensions:
                 result = flight.write_back.x
@@ -228,6 +227,7 @@ class Rounds(Worker):
         flight.write_back.check_unchanged(flight.plan.clock)
         # An evaluation may call this in inference mode, and what is made here is written later.
         with torch.inference_mode(False), torch.no_grad(), self.context.guard.hold():
+            flight.wait()
             self._apply(flight, before_step)
         self.monitor.report(self.context, self.state, flight)
 

@@ -240,7 +240,8 @@ class MeanModel:
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
             differing = without_nan(context, self._differing(found, ranks), ranks)
-            warn_of_learning(context, differing)
+            if self._rounds.state.clock:
+                warn_of_learning(context, differing)
             of_worker_0 = without_mean(differing, ranks)
             self._mean([b for b in differing if id(b) not in of_worker_0], ranks)
             for level in ranks:

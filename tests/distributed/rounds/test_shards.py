@@ -422,7 +422,7 @@ def copies(rank: int) -> tuple[bool, str]:
 def test_copies_know_their_pieces_or_ask_for_them() -> None:
     for equal, text in run_ranks(4, copies):
         assert equal
-        assert "2 pieces" in text
+        assert "2 shards" in text
 
 
 def test_shards_without_a_transport_are_refused() -> None:

@@ -128,7 +128,7 @@ def test_a_replica_size_that_cannot_be_is_refused_with_what_to_write() -> None:
 
 
 def test_groups_that_are_no_grid_are_refused() -> None:
-    assert all("one and the same" in text for text in run_ranks(2, no_grid))
+    assert all("must have the same one" in text for text in run_ranks(2, no_grid))
 
 
 def no_grid(rank: int) -> str:
