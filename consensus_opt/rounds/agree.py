@@ -19,6 +19,7 @@ from consensus_opt.rounds import finite
 from consensus_opt.rounds.context import Context, Participants
 from consensus_opt.rounds.handshake import (
     CALLS,
+    FILE_CALLS,
     Agreement,
     Call,
     Difference,
@@ -210,7 +211,7 @@ class Check:
             timer = context.timer
             timer.of_workers = {m: each.step_time for m, each in headers.items() if each.step_time}
             context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
-        elif self._call is not Call.START:
+        elif self._call not in (Call.START, *FILE_CALLS):
             context.diagnostics.check_steps(self.own, headers)
 
 

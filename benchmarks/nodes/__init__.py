@@ -1,0 +1,1 @@
+"""Two nodes of two ranks under each launcher, with a node as one worker."""
