@@ -38,9 +38,8 @@ def other_buffers(context: Context) -> Named:
         and not name.endswith(_HAVE_A_MEAN)
     ]
     batch = context.transport.batch
-    return context.inventory.named(
-        b for b in found if has_mean(b) and b.shape[len(batch) :].numel() > 1
-    )
+    found = [b for b in found if has_mean(b) and b.shape[len(batch) :].numel() > 1]
+    return context.inventory.named(found) if found else {}
 
 
 def check(context: Context, before: Named) -> Named:
