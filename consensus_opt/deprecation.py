@@ -1,6 +1,6 @@
 """Names and module paths of earlier releases keep working, with a ``DeprecationWarning``.
 
-A module that has moved gets a row in :data:`MOVED`. A module that a name has left ends with
+A module that has moved gets a row in :data:`MOVED`. If a name moves, its old module ends with
 ``__getattr__ = moved(__name__, old="new.module.name")``. Both serve imports, pickles and the method
 names of DeepSpeed configurations. A replaced argument stays in the signature, from which
 DeepSpeed's keys are read, and its function calls :func:`warn_replaced`.

@@ -1,7 +1,7 @@
 """Errors between ranks, and checks of arguments.
 
-Bad arguments raise ``ValueError`` or ``TypeError`` where they are given. What a single process
-cannot know has errors of its own: that ranks disagree, and that a peer is gone.
+Bad arguments raise ``ValueError`` or ``TypeError`` where they are given. Distributed failures, such
+as ranks that disagree or a dead peer, have their own exception classes.
 
 Checks take any numeric type and return a plain ``int`` or ``float``: ranks compare
 configurations by their ``repr`` (contract C3), and NumPy writes its own numbers differently.
@@ -16,7 +16,7 @@ from datetime import timedelta
 from consensus_opt.deprecation import moved
 
 TIMEOUT = 600.0
-"""Seconds to wait for a peer where the job has no timeout: as long as torch waits with NCCL."""
+"""Seconds to wait for a peer if the job sets no timeout; torch's default for NCCL."""
 
 
 class EndOfDataError(RuntimeError):

@@ -5,29 +5,29 @@ do nothing without a ``"consensus"`` block in a DeepSpeed configuration:
 
 - ``deepspeed.initialize``, in every module that holds it, reads the block: frameworks call it where
   a script cannot change the import.
-- ``Accelerator._prepare_deepspeed`` and ``transformers.trainer.deepspeed_init`` give the object the
-  methods of our subclass, or it would evaluate and export one worker's model.
-- ``DeepSpeedEngine.__init__`` and ``Accelerator.__init__`` warn of a block that nobody has read.
+- ``Accelerator._prepare_deepspeed`` and ``transformers.trainer.deepspeed_init`` add our
+  subclass's methods to the object; otherwise it would evaluate and export one worker's model.
+- ``DeepSpeedEngine.__init__`` and ``Accelerator.__init__`` warn if the block was ignored.
 
 The import also adds finders to ``sys.meta_path``, for these hooks and for old module paths.
 
 Using an adapter or backend changes more:
 
-- Horovod: ``hvd.join`` answers rounds, also for scripts that import only our optimizer.
+- Horovod: ``hvd.join`` shadows rounds, also for scripts that import only our optimizer.
   ``HOROVOD_DYNAMIC_PROCESS_SETS`` is set, because ``replica_size`` adds process sets after
   ``hvd.init()``. ``TorchState`` gets handlers that know the mean model, through its registry.
 - MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
-- DeepSpeed: methods of the engine that we create (``_patches.py``), which takes one worker for the
+- DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the
   whole job. At ZeRO stage 3 ``GatheredParameters``, so that ``modifier_rank`` reaches all workers.
 
-For the time of one call (:func:`patched`):
+For the duration of one call (:func:`patched`):
 
 - torch's name and store for a new process group, so that only its members have to take part.
 - DeepSpeed's global ``mpu`` and expert groups, which differ between engines, and the tag from which
   it loads weights alone. Accelerate's ``ddp_handler``, for DDP's process group.
 - ``_DistWrapper.__init__`` of torch 2.6, whose checkpoints send to global rank 0.
 
-Four places look at a caller's frame, because the library tells nothing else:
+Four places inspect the call stack, because the library offers no other way to know:
 
 - ``optimizer/grad_scaler.py``: has the calling ``GradScaler`` unscaled the inner optimizer?
 - ``Engine.begin_step``: is this the step by which ``torch.distributed.checkpoint`` creates state?
@@ -47,7 +47,7 @@ from typing import Any
 
 @contextmanager
 def patched(target: Any, **attributes: Any) -> Iterator[None]:
-    """Set those of the attributes that the target has, for the time of the block."""
+    """Temporarily set the given attributes, skipping any that the target lacks."""
     before = {name: getattr(target, name) for name in attributes if hasattr(target, name)}
     for name in before:
         setattr(target, name, attributes[name])
@@ -84,10 +84,8 @@ class _Finder:
         if name != self._name:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            spec: Any = (
-                finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
-            )
-            if spec is not None:
+            spec: Any = hasattr(finder, "find_spec") and finder.find_spec(name, path, target)
+            if spec:
                 spec.loader = spec.loader and _Loader(spec.loader, self._callback)
                 found: ModuleSpec = spec
                 return found

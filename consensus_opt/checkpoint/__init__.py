@@ -1,4 +1,4 @@
-"""Files: one averaged model to ship, and one consistent state of all workers to resume from.
+"""Checkpoints: the mean model to deploy, and a consistent state of all workers to resume from.
 
 ::
 
@@ -6,9 +6,9 @@
     FOLDER/step-00001200/mean.pt             the state dict of the mean model
     FOLDER/step-00001200/complete.pt         the number of workers, written last
 
-Each file is written under a temporary name and then renamed, so that a process that dies leaves no
-half file; and what a state is without its ``complete.pt`` is not loaded. The folder may be on a
-disk that all workers share, or on each node's own.
+Each file is written under a temporary name and then renamed, so that a crash leaves no partial
+file. A checkpoint without its ``complete.pt`` is not loaded. The folder may be on a shared file
+system, or on each node's local disk.
 
 Frozen tensors that are identical on all workers are in ``mean.pt`` alone. A node that does not see
 that file has them in a ``frozen.pt``.
@@ -52,7 +52,7 @@ def save(
         model: The module that is trained.
         optimizer: Its optimizer. Parameters that it holds beside the model's, such as the weights
             of a loss, are saved too.
-        extra: What this worker needs beside them: tensors, NumPy values and plain types.
+        extra: Other state of this worker: tensors, NumPy values and plain types.
 
     Returns:
         The folder of this state.
@@ -68,12 +68,12 @@ def save(
 
 def _save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, extra: Any) -> Path:
     if optimizer.workers.is_left_out:
-        return _place(folder, optimizer.clock)
-    transport, others = _open(optimizer, Call.SAVE), _others(model, optimizer)
+        return _step_folder(folder, optimizer.clock)
+    transport, others = _handshake(optimizer, Call.SAVE), _extra_parameters(model, optimizer)
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
-    state, (number, files) = _place(folder, optimizer.clock), _file(model, optimizer)
+    state, (number, files) = _step_folder(folder, optimizer.clock), _file_index(model, optimizer)
     with optimizer.averaged():
         frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
         mean = copy.deepcopy(others.state_dict())
@@ -118,8 +118,8 @@ def load(
 def _load(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None
 ) -> Any:
-    transport = _open(optimizer, Call.LOAD)
-    state, (number, files) = _find(folder, step, transport), _file(model, optimizer)
+    transport = _handshake(optimizer, Call.LOAD)
+    state, (number, files) = _find(folder, step, transport), _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
         if optimizer.workers.is_elastic:  # ranks change, and a node's own disk has one file
@@ -135,7 +135,7 @@ def _load(
             )
         model_state.load_into(model, worker["model"] if same else read(state / _MEAN))
         others = worker["others" if same else "mean of others"]
-        _others(model, optimizer).load_state_dict(others)
+        _extra_parameters(model, optimizer).load_state_dict(others)
         optimizer.load_state_dict(worker["optimizer"])
     return worker["extra"]
 
@@ -175,7 +175,7 @@ def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer)
 
 
 def _save_mean(path: Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
-    transport = _open(optimizer, Call.SAVE_MEAN)
+    transport = _handshake(optimizer, Call.SAVE_MEAN)
     with optimizer.averaged():
         mean = optimizer.mean_model.state_dict_of(model)
         with raise_on_all_ranks(transport, f"write {path}"):
@@ -184,7 +184,7 @@ def _save_mean(path: Path, model: nn.Module, optimizer: ConsensusOptimizer) -> N
                 write(path, mean)
 
 
-def _open(optimizer: ConsensusOptimizer, call: Call) -> Transport:
+def _handshake(optimizer: ConsensusOptimizer, call: Call) -> Transport:
     """Check that all ranks are in this call, and return their transport."""
     optimizer.connect()
     optimizer.workers.handshake(call)
@@ -228,15 +228,15 @@ def _read_worker(state: Path, worker: int, workers: int) -> Any:
     return saved
 
 
-def _others(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.ParameterList:
+def _extra_parameters(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.ParameterList:
     """Return the optimizer's parameters that are not the model's."""
     own = {id(parameter) for parameter in model.parameters()}
     held = (parameter for group in optimizer.param_groups for parameter in group["params"])
     return nn.ParameterList(parameter for parameter in held if id(parameter) not in own)
 
 
-def _file(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, int]:
-    """Return the number of this rank's file, and of all files; a collective call.
+def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, int]:
+    """Return the index of this rank's file, and the number of files; a collective call.
 
     The ranks of a worker share one, unless they have tensors of their own.
     """
@@ -254,7 +254,7 @@ def _has_private(model: nn.Module, optimizer: ConsensusOptimizer) -> bool:
     return len(optimizer.workers.inventory.named(parameters)) < len(parameters)
 
 
-def _place(folder: str | Path, step: int) -> Path:
+def _step_folder(folder: str | Path, step: int) -> Path:
     return Path(folder, f"step-{step:08d}")
 
 
@@ -274,14 +274,14 @@ def _find(folder: str | Path, step: int | None, transport: Transport) -> Path:
     with raise_on_all_ranks(transport, f"read {folder}"):
         states = _states(folder)
     if step is not None:
-        return states.get(step, _place(folder, step))
+        return states.get(step, _step_folder(folder, step))
     steps = gather_numbers(transport, [max(states, default=-1)]).flatten().tolist()
     if (chosen := int(min(steps))) < 0:
         raise FileNotFoundError(
             f"rank {steps.index(chosen)} finds no complete state in {folder}; give the folder that "
             "was given to consensus_opt.checkpoint.save, on a disk that every rank sees"
         )
-    return states.get(chosen, _place(folder, chosen))
+    return states.get(chosen, _step_folder(folder, chosen))
 
 
 def worker_name(worker: int, workers: int) -> str:
@@ -303,7 +303,7 @@ def _check(optimizer: ConsensusOptimizer, call: str) -> None:
 
 
 def _check_readable(transport: Transport, **parts: Any) -> None:
-    """Raise on all ranks if one could not read its state back: there a ``TypeError``."""
+    """Raise on all ranks if one could not read its state back; ``TypeError`` on that rank."""
     try:
         with raise_on_all_ranks(transport, "save"):
             for name, part in parts.items():

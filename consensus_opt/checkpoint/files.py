@@ -51,7 +51,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
             os.fsync(file.fileno())
         temporary.replace(path)
     except RuntimeError as error:
-        if isinstance(error.__context__, OSError):  # torch speaks of a position in its file
+        if isinstance(error.__context__, OSError):  # torch's own error names only a file offset
             raise error.__context__ from None
         raise
     finally:

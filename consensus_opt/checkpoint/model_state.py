@@ -1,7 +1,7 @@
 """Prepares a model's state dict for a worker's file, and loads it back into a model.
 
-A tensor that does not train and is bitwise identical on all workers is not written by each:
-its fingerprint stands in its place. Everything else is written, whatever ``requires_grad`` says.
+A tensor that does not train and is bitwise identical on all workers is saved only once: in the
+workers' files its hash replaces it. Everything else is written, regardless of ``requires_grad``.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ class AllReduce:
     def matrices(
         self, size: int, first: int, exchanges: int = 1, nonnegative: bool = False
     ) -> None:
-        """Return None: all average with all."""
+        """Return None, which stands for one all-reduce."""
 
     def forecast(self, values: Matrix, first: int) -> Iterator[Matrix]:
         yield ((values - values.mean(0)) ** 2).mean(0)
@@ -92,7 +92,7 @@ class Gossip:
 
 
 class Weighted(AllReduce):
-    """A mean in which workers count differently, by what was measured since the last round.
+    """A mean that weights workers by a statistic measured since the last round.
 
     Attributes:
         by: What is measured: "loss", or "gradients", which stands for ``||g||^2``.

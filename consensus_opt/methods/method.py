@@ -1,8 +1,7 @@
 """A method: a value made of independent components.
 
-*When* a round is due (timing), *what* the workers form together (average), *how* they move with
-regard to it (force), and *how much* they exchange (control). A method has no code of its own: a new
-recipe is a new combination.
+They say when a round is due (timing), how x_C is computed (average), how workers move relative to
+it (force), and how many exchanges are made (control). A new recipe is a new combination of them.
 """
 
 from __future__ import annotations
@@ -10,13 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 
 from consensus_opt.errors import integer_field
-from consensus_opt.methods.averaging import (
-    AllReduce,
-    Average,
-    FlatMean,
-    Leader,
-    MovingCentre,
-)
+from consensus_opt.methods.averaging import AllReduce, Average, FlatMean, Leader, MovingCentre
 from consensus_opt.methods.control import Control, Fixed, GradientNorm, KeepBelow
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.outer import Outer
@@ -42,7 +35,7 @@ _RECIPES = {
 
 @dataclass(frozen=True)
 class Method:
-    """One point in the space of methods.
+    """The configuration of rounds; recipes such as ``streaming()`` return one.
 
     Attributes:
         timing: When a round is due.
@@ -66,8 +59,8 @@ class Method:
         outer: An optimizer that steps once a round, along the change of the average since the
             last one.
         parts: Let a round average one part of the parameters. Memory: two such parts.
-        translate: Fit the settings of Adam and AdamW, which were chosen for the batch of all
-            workers, to the batch of one; for the time of each update.
+        translate: Rescale the hyperparameters of Adam and AdamW from the global batch size to that
+            of one worker, for the duration of each update.
     """
 
     timing: Timing = Every(1)
@@ -120,7 +113,7 @@ class Method:
 
     @property
     def remembers_others(self) -> bool:
-        """Whether the state of one worker is of no use to another."""
+        """Whether the state is specific to a worker, and invalid on another one."""
         return self.compresses_over is not None or self.state == "control_variates"
 
     @property
@@ -140,7 +133,7 @@ class Method:
 
     @property
     def ignores_total_steps(self) -> bool:
-        """Whether results are the same with and without ``total_steps``, if it runs without."""
+        """Whether results are the same whether or not ``total_steps`` is set."""
         schedules = self.force.pull, self.force.push, self.force.radius or Constant(0.0)
         target = getattr(self.control, "target", 0.0)
         return (
@@ -175,7 +168,7 @@ class Method:
         graph, accelerated = self.compresses_over, getattr(self.average, "accelerated", False)
         if graph is not None and (accelerated or graph.cycle(size) != 1):
             raise ValueError(
-                "compress is 'int8', for which neighbours remember each other, and the weights of "
+                "compress is 'int8', whose error feedback needs a fixed graph, and the weights of "
                 f"{self.average} change; write gossip_sgd('ring', compress='int8'), or 'bf16'"
             )
 

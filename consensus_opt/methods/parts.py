@@ -1,4 +1,4 @@
-"""Which parameters a round averages: one part of them, each in its turn."""
+"""Which parameters a round averages: one part of them, in round-robin order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Parts:
     points away from where the others were, and so carries the worker back to them.
 
     Attributes:
-        number: Of parts, from 1 to 65,536.
+        number: The number of parts, from 1 to 65,536.
         pull: In (0, 2).
     """
 

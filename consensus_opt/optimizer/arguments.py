@@ -56,7 +56,7 @@ def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
     layers = (module for model in models for module in model.modules())
     if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
         warnings.warn(
-            "model has SyncBatchNorm layers, which talk to all ranks in each forward and backward "
+            "model has SyncBatchNorm layers, which synchronize ranks in each forward and backward "
             "pass, so that little is saved, and ranks with fewer batches are waited for; leave "
             "convert_sync_batchnorm (often an option --sync-bn) out: each worker then has "
             "statistics of its own, and averaged() those of the mean model",
@@ -65,7 +65,7 @@ def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
 
 
 def warn_of_tensor_parallelism(parameters: Iterable[Tensor]) -> None:
-    """Warn of tensor-parallel shards, where the transport was found and so spans all ranks."""
+    """Warn of tensor-parallel shards, if the default transport over all ranks is used."""
     if any(getattr(parameter, "tensor_model_parallel", False) for parameter in parameters):
         warnings.warn(
             "parameters are marked tensor_model_parallel, and rounds span all ranks: shards of a "
@@ -90,8 +90,8 @@ def one_number(value: Any, batch: tuple[int, ...]) -> Tensor:
     """Return a number, or one for each stacked worker, in float64 and of shape ``batch``.
 
     Raises:
-        TypeError: If it is none.
-        ValueError: If it is several.
+        TypeError: If the value is not numeric.
+        ValueError: If it has the wrong number of elements.
     """
     each = f", or {batch[0]}, one for each stacked worker" if batch else ""
     needed = f"mean_of() takes one number{each}; write optimizer.mean_of(loss.mean())"

@@ -1,4 +1,4 @@
-"""The calls of a ConsensusOptimizer that all ranks make together, beside ``step()``."""
+"""The collective calls of a ConsensusOptimizer, other than ``step()``."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ class Collectives(Wrapper):
 
     @abstractmethod
     def connect(self) -> Transport:
-        """Find the other workers, where they are not known."""
+        """Connect to the other workers, unless already connected."""
 
     @abstractmethod
     def expect_steps(self, steps: int) -> None:
-        """Tell how long training is expected to be."""
+        """Pass the expected number of training steps."""
 
     def steps(
         self, stop: int, *stateful: Any, by_time: bool | float = False, every: int | None = None
@@ -47,12 +47,12 @@ class Collectives(Wrapper):
         is set, the node starts or joins an elastic job here, and admits others between steps.
 
         Args:
-            stop: The clock at which training ends; consensus control takes it for ``total_steps``.
+            stop: The clock at which training ends; consensus control uses it as ``total_steps``.
             *stateful: Schedulers, a ``GradScaler``, and whatever else has a ``state_dict()`` that a
                 node needs when it joins.
             by_time: True ends a period when the fastest worker has taken its steps, and a number
                 after about so many seconds at the latest. A slower worker skips steps; its clock,
-                and the schedulers that the loop advances in each step, count them all the same.
+                and the schedulers that the loop advances in each step, still count them.
             every: With ``by_time``, no worker skips the step before or after a multiple of this
                 number, as none does around a round: evaluate and save there.
 
@@ -74,7 +74,7 @@ class Collectives(Wrapper):
         Args:
             buffers: What the mean model has for the buffers of ``models``: the "average" of the
                 floating-point ones, this worker's own ("local"), or the average with BatchNorm
-                statistics that ``Recompute(batches)`` takes anew from data.
+                statistics that ``Recompute(batches)`` recomputes from data.
 
         Raises:
             ValueError: If ``buffers`` is none of these, or there is no BatchNorm to recompute.
@@ -96,7 +96,7 @@ class Collectives(Wrapper):
         self.mean_model.eval(buffers)
 
     def train(self) -> None:
-        """Bring this worker's own model back after ``eval()``; harmless at any other time."""
+        """Restore this worker's own model after ``eval()``; harmless at any other time."""
         self.mean_model.train()
 
     def synchronize(self, buffers: Buffers = "average") -> None:
@@ -112,13 +112,13 @@ class Collectives(Wrapper):
         """Return the mean of a number over the workers, bitwise identical on all; collective.
 
         ``scheduler.step(optimizer.mean_of(loss))`` keeps ReduceLROnPlateau, and so the learning
-        rate, the same on all ranks; a decision to stop early is one too.
+        rate, the same on all ranks; use it for early stopping too.
         """
         self.connect()
         return self._rounds.workers.atomically(lambda: means.of_number(self._rounds, value))
 
     def ensemble(self, outputs: Tensor) -> Tensor:
-        """Return the mean over the workers of what their own models say; a collective call.
+        """Return the mean over the workers of their own models' outputs; a collective call.
 
         With a wide radius, DPPF's workers together beat their mean for a ViT, and not for a CNN
         (docs/valley.md). All workers evaluate the same inputs, outside of ``averaged()``::
@@ -157,7 +157,7 @@ class Collectives(Wrapper):
 
     @contextmanager
     def join(self, uneven: str = "continue") -> Iterator[None]:
-        """Hold around a loop (an epoch) in which workers may have different numbers of batches.
+        """Wrap a loop (an epoch) in which workers may have different numbers of batches.
 
         All ranks enter it, also one that has no batch at all. A rank that leaves the loop waits
         inside until the others have left theirs. They may call ``averaged()``, ``synchronize()``
@@ -165,8 +165,8 @@ class Collectives(Wrapper):
         none runs in the background; otherwise, with equally many batches, the result is
         bitwise identical to that without.
 
-        - "continue": the others go on. A worker without data answers their rounds with the model
-          that it has, as DistributedDataParallel answers with gradients of zero.
+        - "continue": the others continue. A worker without data shadows their rounds with its
+          current model, as DistributedDataParallel's ``join()`` does with zero gradients.
         - "stop": the others stop with it, before the first step that would end in a round: ``step``
           raises, which ends the loop, and the block swallows that. With ``period=1`` all have taken
           as many steps as the shortest; models stay as they are. Where ``scaler.unscale_`` was

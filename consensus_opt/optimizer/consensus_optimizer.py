@@ -1,8 +1,8 @@
 """ConsensusOptimizer: the optimizer that the user holds.
 
 It is a ``torch.optim.Optimizer`` in every respect (hooks, schedulers, checkpoints, AMP, pickle),
-and keeps nothing of its own that the inner optimizer has. What it adds is one thing: after the
-inner step it lets :class:`~consensus_opt.rounds.rounds.Rounds` count and, when due, communicate.
+and duplicates nothing that the inner optimizer has. Around the inner step it calls
+:class:`~consensus_opt.rounds.rounds.Rounds`, which counts steps and communicates when it is due.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from consensus_opt.transports.transport import Transport
 
 
 class ConsensusOptimizer(Collectives):
-    """Wraps an optimizer so that its worker takes local steps and now and then averages.
+    """Wraps an optimizer so that its worker takes local steps and averages periodically.
 
     ::
 
@@ -63,25 +63,25 @@ class ConsensusOptimizer(Collectives):
         method: What to do: ``streaming()``, or for example ``local_sgd(period=4)`` or ``dppf()``.
         model: The module. Ranks match parameters by its names. Its buffers (BatchNorm statistics)
             are local in training; ``averaged()`` and ``synchronize()`` average them.
-            Where it is in DistributedDataParallel over all ranks, that no longer averages
-            gradients, except among the ranks of one worker.
+            If it is wrapped in DistributedDataParallel over all ranks, DDP then averages gradients
+            only among the ranks of one worker.
         replica_size: Number of ranks that are one worker, or "node" for the ranks of a node.
             They average gradients among themselves, under torch.distributed through the
             DistributedDataParallel in ``model``, else through Horovod or MPI. 1 if not given.
             With NCCL set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
-        transport: How to reach the other workers; found from what is initialised if not given.
+        transport: How to reach the other workers; by default over the initialised backend.
         shards: How to reach the ranks that hold the other shards of this replica;
             ``transport`` then reaches the same shard of the other replicas.
         total_steps: Number of steps that training will take, for schedules over training. It may
             be set later, before the first step: ``optimizer.total_steps = epochs * len(loader)``.
         broadcast: Start all workers from rank 0's parameters and buffers; False keeps their own.
         telemetry: Called with a ``RoundRecord`` after each round; one callable or several.
-        timeout: Seconds to wait for a peer, for a transport that is found. By default the job's
+        timeout: Seconds to wait for a peer, if ``transport`` is not given. By default the job's
             own, as given to ``init_process_group``; 600 where it has none.
         engine: What holds the parameters, where it is not ``optimizer`` alone; for adapters.
 
     Attributes:
-        models: Modules that ``averaged()`` and ``synchronize()`` average too, beside what is
+        models: Modules that ``averaged()`` and ``synchronize()`` average in addition to what is
             trained: ``model``, and what you append, such as an exponential moving average of it
             (the mean of the workers' averages is the average of their mean). Append on all ranks:
             before the first step, ``broadcast`` gives the module rank 0's values.
@@ -118,7 +118,9 @@ class ConsensusOptimizer(Collectives):
         check_kinds(optimizer, method, model, transport, shards, replica_size)
         if method.state == "quasi_global":
             check_momentum(optimizer.param_groups)
-        self._hold(optimizer, method, [] if model is None else [model], engine or Engine(optimizer))
+        self._set_up(
+            optimizer, method, [] if model is None else [model], engine or Engine(optimizer)
+        )
         if total_steps is not None:
             self.total_steps = total_steps
         self._timeout = None if timeout is None else seconds(timeout)
@@ -140,7 +142,7 @@ class ConsensusOptimizer(Collectives):
         start = [*context.engine.start_values(), *self._untrained(self.models)]
         self._rounds.start(start if broadcast else [])
 
-    def _hold(
+    def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
         self._wrap(optimizer)
@@ -160,7 +162,7 @@ class ConsensusOptimizer(Collectives):
         return [t for t in found if id(t) not in held and can_be_averaged(t)]
 
     def _add_models(self, models: Sequence[nn.Module]) -> None:
-        """Start modules from rank 0's values; later in training they follow their own worker."""
+        """Broadcast new modules from rank 0, unless training has begun."""
         self._rounds.context.inventory.listen()
         if self._broadcast and self._last is None and self._rounds.context.transport.size > 1:
             tensors = self._untrained(models)
@@ -179,7 +181,7 @@ class ConsensusOptimizer(Collectives):
 
     @property
     def transport(self) -> Transport:
-        """What reaches the other workers."""
+        """The transport to the other workers."""
         if not self._is_connected:
             raise RuntimeError(
                 "this is a copy of an optimizer, and finds the other workers in its first step; "
@@ -190,13 +192,13 @@ class ConsensusOptimizer(Collectives):
     def connect(
         self, transport: Transport | None = None, shards: Transport | None = None
     ) -> Transport:
-        """Reach the other workers, and the other shards of this replica, through these.
+        """Set the transports to the other workers and to the other shards of this replica.
 
         Without arguments, it finds the workers if they are not known: in an unpickled copy, and
         after a restart of elastic training.
         """
         self._connect(transport, shards)
-        if self.transport.drain is not None:  # the caller's messages would meet those in flight
+        if self.transport.drain is not None:  # the caller's messages would mix with those in flight
             self._rounds.drain()
         return self.transport
 
@@ -238,7 +240,7 @@ class ConsensusOptimizer(Collectives):
         self._rounds.monitor.expected_steps = None
 
     def expect_steps(self, steps: int) -> None:
-        """Tell how long a scheduler or a framework expects training to be; on all ranks.
+        """Pass the number of steps that a scheduler or a framework expects; on all ranks.
 
         That becomes ``total_steps``, unless the user has set it or the method's schedules would
         change by it. In any case, a period that is too long gets a warning.
@@ -290,7 +292,7 @@ class ConsensusOptimizer(Collectives):
 
         The inner optimizer gets the arguments, usually a closure, and its result is returned. Under
         ``torch.amp.GradScaler`` an overflow skips the inner step on this rank only; the round
-        happens all the same, because the other ranks are in it.
+        still runs, because the other ranks are in it.
 
         Raises:
             RuntimeError: If called inside ``averaged()``, or between ``eval()`` and ``train()``.
@@ -326,22 +328,22 @@ class ConsensusOptimizer(Collectives):
             stop_with_others(self._rounds)
         self._overwritten.values.clear()
         vars(self)["_last"] = step = self._scaled or PlainStep(self._inner.step)
-        step.has_gradients &= not has_closure  # which makes them in the inner step
+        step.has_gradients &= not has_closure  # a closure computes them in the inner step
         self._rounds.before_update(step)
         return step
 
     def report_loss(self, loss: float | Tensor) -> None:
-        """Tell the training loss of this step to methods that ask for it, such as ``lsgd()``.
+        """Report the training loss of this step to methods that use it, such as ``lsgd()``.
 
-        Call it before ``step()``. A loss that ``step()`` gets from a closure is known. For stacked
-        workers: one for each.
+        Call it before ``step()``. A loss that a closure returns is reported automatically. Stacked
+        workers pass one loss each.
         """
         self._rounds.report_loss(loss)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group to the inner optimizer. Call it on all ranks.
 
-        In the next round all ranks get rank 0's values of it, which it starts from.
+        The next round broadcasts its parameters from rank 0.
         """
         if "_inner" in vars(self):
             known = {id(p) for p in self._rounds.context.engine.start_values()}
@@ -398,7 +400,7 @@ class ConsensusOptimizer(Collectives):
             post_hook(self)
 
     def reset_memory(self) -> None:
-        """Go on from weights that were loaded without this optimizer's state; on all ranks.
+        """Continue from weights that were loaded without this optimizer's state; on all ranks.
 
         The method drops its state of the earlier weights: the outer optimizer and its start, the
         centre, error feedback, control variates, and a round in flight.
@@ -418,7 +420,7 @@ class ConsensusOptimizer(Collectives):
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self._hold(*state["held"])
+        self._set_up(*state["held"])
         self._timeout, self._replica_size, self._broadcast = state["settings"]
         total_steps, self._shards = state["workers"]
         self._rounds.configure(total_steps=total_steps)

@@ -31,12 +31,12 @@ class ScaledStep:
     """What GradScaler has put on an optimizer for the duration of its ``step()``.
 
     GradScaler always calls ``step()`` of an optimizer that says ``_step_supports_amp_scaling``, and
-    hands over its factor and whether gradients overflowed. Gradients are unscaled here, before the
+    passes its loss scale and whether gradients overflowed. Gradients are unscaled here, before the
     user's step hooks see them, unless the inner optimizer does so itself (fused ones do).
 
     Attributes:
         found_inf: Not 0 after an overflow.
-        scale: The factor that is still in the gradients, or None.
+        scale: The loss scale that is still in the gradients, or None.
         has_gradients: Whether gradients are final before the inner step.
     """
 
@@ -52,11 +52,11 @@ class ScaledStep:
 
     @cached_property
     def is_applied(self) -> bool:
-        """Whether the step changes parameters. On a GPU the host waits to know it, once."""
+        """Whether the step changes parameters. On a GPU this costs one host sync."""
         return not self.found_inf  # None, a tensor, or 0 where no parameter had a gradient
 
     def _unscale(self, parameters: Iterable[Tensor]) -> None:
-        """Divide gradients by the factor, as GradScaler's ``unscale_`` does."""
+        """Divide gradients by the loss scale, as GradScaler's ``unscale_`` does."""
         if self.scale is None or self._unscales or not self.is_applied:
             return
         inverse = self.scale.double().reciprocal().float()
@@ -78,7 +78,7 @@ class ScaledStep:
 
 
 def forget(optimizer: Any) -> None:
-    """Delete what GradScaler, or a step here, has put on an optimizer: it would be used again."""
+    """Delete ``grad_scale`` and ``found_inf`` from an optimizer, or the next step reuses them."""
     for name in SCALER_ATTRIBUTES:
         vars(optimizer).pop(name, None)
 
@@ -92,11 +92,8 @@ def refuse_inner_steps(wrapper: Any, inner: Any) -> None:
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
     wrapper = found()
-    if (
-        wrapper is not None
-        and not wrapper._is_stepping
-        and _is_unscaled(id(wrapper), stepping=inner)
-    ):
+    is_bypassed = wrapper is not None and not wrapper._is_stepping
+    if is_bypassed and _is_unscaled(id(wrapper), stepping=inner):
         forget(inner)
         raise RuntimeError(
             "scaler.unscale_() was given the ConsensusOptimizer, and scaler.step() the optimizer "
@@ -108,11 +105,11 @@ def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
 def _is_unscaled(optimizer: int, stepping: Any = None) -> bool:
     """Tell whether the GradScaler that is calling ``step`` has unscaled an optimizer's gradients.
 
-    It knows an optimizer by its ``id``, so that after ``scaler.unscale_(wrapper.inner)`` it takes
-    those of the wrapper for scaled ones. Only the call stack tells which scaler is calling.
+    A scaler tracks optimizers by ``id``, so after ``scaler.unscale_(wrapper.inner)`` it assumes
+    that the wrapper's gradients are still scaled. Only the call stack shows the calling scaler.
 
     Args:
-        optimizer: The ``id``.
+        optimizer: The ``id`` of the optimizer.
         stepping: The optimizer that the scaler is calling; any if not given.
     """
     frame = find_caller(lambda frame: frame.f_code is GradScaler.step.__code__)

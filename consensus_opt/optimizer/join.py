@@ -1,7 +1,7 @@
 """Workers with different numbers of batches: ``optimizer.join()``.
 
-A rank that has run out of data answers the calls of the others with the model that it has, until
-none has data. Torch's DistributedDataParallel does the same with gradients of zero.
+A rank that has run out of data shadows the others' collective calls with its current model, until
+no rank has data. DistributedDataParallel's ``join()`` does the same with zero gradients.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _OPEN = threading.local()
 
 @contextmanager
 def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
-    """Hold around a loop, and what answers others after it. See ``ConsensusOptimizer.join``."""
+    """Set the join policy for the duration of the block. See ``ConsensusOptimizer.join``."""
     if uneven not in MODES:
         raise ValueError(
             f"uneven is {uneven!r}; it must be one of {MODES}; write optimizer.join('continue')"
@@ -47,7 +47,7 @@ def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
 
 
 def answer_others(rounds: Rounds, mean: MeanModel) -> None:
-    """Answer the calls of workers with more data until none has any."""
+    """Shadow the collective calls of workers with more data, until all have finished."""
     call = None
     while rounds.context.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
         call = rounds.answer()

@@ -1,6 +1,6 @@
-"""Notices weights that a script loads into the model without the optimizer's state.
+"""Detects weights that a script loads into the model without the optimizer's state.
 
-The method's state of the earlier weights would pull the loaded ones away, so it is reset. That
+Method state from the old weights would corrupt the loaded ones, so it is reset. That
 is decided at the next step: a script may load other weights to evaluate them, and then load its own
 again, which must change nothing.
 """
@@ -19,7 +19,7 @@ from consensus_opt.transports.tensors import checksum
 
 
 class Loads:
-    """Follows ``load_state_dict`` of a model and its modules from one step to the next.
+    """Tracks ``load_state_dict`` calls on a model and its modules from one step to the next.
 
     Args:
         optimizer: The ``ConsensusOptimizer``, whose hooks keep this object alive.
@@ -42,7 +42,7 @@ class Loads:
             self._weights = self._checksums()
 
     def clear(self) -> None:
-        """Take the present weights for those that the method's state belongs to."""
+        """Treat the current weights as those that the method's state belongs to."""
         self._weights, self._has_state = None, False
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
@@ -50,7 +50,7 @@ class Loads:
             return
         if self._changed() and not self._has_state:
             clock = optimizer.clock
-            # A loop that clips its weights by loading them would leave a part without rounds.
+            # Clipping by load_state_dict in every step must not keep a part from being averaged.
             is_repeated = self._loaded_at >= 0 and clock <= self._loaded_at + optimizer.method.cycle
             if not (is_repeated and optimizer.workers.write_back.allows_writes):
                 optimizer.reset_memory()

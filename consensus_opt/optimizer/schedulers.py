@@ -1,4 +1,4 @@
-"""What a learning-rate scheduler knows of the length of training."""
+"""Reads the length of training from a learning-rate scheduler."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def in_own_order(state: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
         return state
     ordered = [dict(group) for group in groups]
     for group, old, new in zip(ordered, before, now, strict=True):
-        # torch.distributed.checkpoint has put names in place of numbers, and in today's order.
+        # torch.distributed.checkpoint has put names in place of numbers, in the current order.
         is_numbered = all(isinstance(each, int) for each in group["params"])
         for key in group.keys() & {"params", "param_names"} if is_numbered else ():
             by_name = dict(zip(old, group[key], strict=True))
@@ -56,9 +56,8 @@ def reassign(carried: dict[str, Any], rounds: Rounds) -> None:
     if before != now and sorted(before) == sorted(now):
         inner = rounds.context.engine.optimizer
         held = [p for group in inner.param_groups for p in group["params"]]
-        loaded = {
-            n: inner.state.pop(p) for n, p in zip(before, held, strict=True) if p in inner.state
-        }
+        saved = zip(before, held, strict=True)
+        loaded = {name: inner.state.pop(p) for name, p in saved if p in inner.state}
         inner.state.update({p: loaded[n] for n, p in zip(now, held, strict=True) if n in loaded})
 
 

@@ -1,7 +1,7 @@
 """The loop of ``optimizer.steps()``, in which a slow worker may skip steps.
 
-Rounds by time keep the common clock: every worker reaches each round at the same step, and a slow
-one gets there by leaving steps out. So methods, schedules and checkpoints need to know nothing.
+With ``by_time`` all workers still reach each round at the same clock: a straggler gets there by
+skipping steps. So methods, schedules and checkpoints need no special handling.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from consensus_opt.errors import integer, positive
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
-_EQUAL = 0.9
-"""Share of the steps from which a worker takes all: equal nodes differ by that much."""
+_NO_SKIP_SHARE = 0.9
+"""A worker with time for this share of the steps skips none: identical nodes vary that much."""
 
 
 def steps(
@@ -54,7 +54,7 @@ def steps(
 
 def _epoch(scheduler: Any) -> Any:
     """Return how often a scheduler has stepped; None for other objects."""
-    if isinstance(scheduler, ChainedScheduler):  # the one of torch's that does not count
+    if isinstance(scheduler, ChainedScheduler):  # it has no last_epoch of its own
         return _epoch(scheduler._schedulers[0])
     return getattr(scheduler, "last_epoch", None)
 
@@ -83,12 +83,12 @@ class _ByTime:
                 if clock in self._skipped:
                     self._skip()
                 else:
-                    yield from self._take(clock)
+                    yield from self._timed_step(clock)
                     timer.given = median(self._durations or [0.0])
         finally:
             timer.given = None
 
-    def _take(self, clock: int) -> Iterator[int]:
+    def _timed_step(self, clock: int) -> Iterator[int]:
         before, begun = self._rounds.state, time.perf_counter()
         epochs = {each: _epoch(each) for each in self._schedulers}
         yield clock
@@ -107,7 +107,7 @@ class _ByTime:
                 scheduler.step()
 
     def _plan(self, clock: int) -> None:
-        """Choose the steps to skip before the next round, evenly among those that others skip."""
+        """Choose the steps to skip before the next round, spread evenly over the skippable ones."""
         context, period = self._rounds.context, self._rounds.state.period
         method, every = context.method, self._every
         due = method.timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
@@ -123,4 +123,6 @@ class _ByTime:
         step_times, share = context.timer.of_workers, 1.0
         if steps > 0 and (own := step_times.get(context.transport.rank)):
             share = (self._seconds / steps if self._seconds else min(step_times.values())) / own
-        return float(gather_numbers(context.shards, [share if share < _EQUAL else 1.0]).min())
+        return float(
+            gather_numbers(context.shards, [share if share < _NO_SKIP_SHARE else 1.0]).min()
+        )

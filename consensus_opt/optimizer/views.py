@@ -1,4 +1,4 @@
-"""What ``optimizer.models`` and ``optimizer.workers`` are."""
+"""The classes of ``optimizer.models`` and ``optimizer.workers``."""
 
 from __future__ import annotations
 

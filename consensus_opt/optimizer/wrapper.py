@@ -24,7 +24,7 @@ _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
 
 
 class Wrapper(torch.optim.Optimizer):
-    """Shows the settings of an inner optimizer, and steps under ``GradScaler``."""
+    """Forwards the attributes of an inner optimizer, and steps under ``GradScaler``."""
 
     _step_supports_amp_scaling = True
 
@@ -99,7 +99,7 @@ class Wrapper(torch.optim.Optimizer):
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Set what only the inner optimizer has on that one."""
+        """Forward the assignment if only the inner optimizer has the attribute."""
         own = _is_own(name) or name in vars(self) or hasattr(type(self), name)
         if not own and hasattr(vars(self).get("_inner"), name):
             setattr(self._inner, name, value)

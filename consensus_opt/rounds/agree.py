@@ -1,6 +1,6 @@
 """The consistency check between ranks before each collective call (contract C3).
 
-A check sends messages in ``start``, ``wait`` and ``end``, and gives its verdict in ``result``. In a
+A check sends messages in ``start``, ``wait`` and ``end``, and returns or raises in ``result``. In a
 streamed round the first three run in the background with the payload; see ``ahead.py``.
 """
 
@@ -41,7 +41,7 @@ _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
 
 
 class Check:
-    """Compares this rank with all others. It assigns no state.
+    """Compares this rank's header with those of all others, without changing any state.
 
     Args:
         context: Of this worker.
@@ -55,7 +55,7 @@ class Check:
 
     Attributes:
         own: The header of this rank.
-        period: That of the state.
+        period: The period before the call, which a discarded round restores.
         headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
     """
 
@@ -122,7 +122,7 @@ class Check:
             self._rows = across.gather(own)
 
     def wait(self) -> None:
-        """Complete that, and gather what the other ranks of this worker have received."""
+        """Complete the gather, then gather the results among the ranks of this worker."""
         if self.headers:
             return
         self._pending.wait()
@@ -157,7 +157,7 @@ class Check:
         return False
 
     def result(self) -> Agreement:
-        """Return what all ranks go on with; it sends no message.
+        """Return the agreement of all ranks; this sends no message.
 
         Raises:
             RankMismatchError: On all ranks, if they differ.
@@ -175,7 +175,7 @@ class Check:
         return agreed
 
     def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
-        """Check with the neighbours alone, in place of all the methods above.
+        """Compare headers with the neighbours only, instead of ``start`` ... ``result``.
 
         Raises:
             RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
@@ -216,7 +216,7 @@ class Check:
 
 
 def neighbourhood(context: Context, state: State) -> MixingMatrix | None:
-    """Return the round's graph, if a rank needs to know nothing of ranks beyond its neighbours."""
+    """Return the round's graph, if it is enough to compare headers with the neighbours."""
     method, transport = context.method, context.transport
     if method.topology is None or context.join is not None or context.shards.size > 1:
         return None

@@ -1,9 +1,9 @@
 """Streamed rounds send their payload ahead of the check between ranks, so that no step waits.
 
-A rank goes ahead only with the layout that all ranks agreed on in the last round. A rank that has
-changed anything, or is in another call, waits for the headers. If they show that others went ahead
-with a round that cannot count, it sends a filler of the agreed layout. So every message finds its
-match, and the result is discarded. Then all ranks raise the check's error, or repeat the round.
+This is speculative: a rank sends early only with the layout that all ranks agreed on in the last
+round. A rank whose layout has changed, or that is in another call, waits for the headers. If they
+show that others sent an invalid round, it sends a dummy payload of the agreed layout, so that every
+message is matched. All ranks discard the result, and raise the check's error or repeat the round.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from consensus_opt.transports.compressors import Compressor
 
 
 class Layout(NamedTuple):
-    """All that decides the messages of streamed rounds; it is kept in ``Transport.agreed``."""
+    """What determines the message sizes of streamed rounds; it is kept in ``Transport.agreed``."""
 
     method: Method
     x: Buckets
@@ -32,8 +32,8 @@ class Layout(NamedTuple):
 
 
 def note_layout(context: Context, state: State, x: Buckets) -> None:
-    """Remember what a round was launched with, if it is of a kind that may go ahead."""
-    if context.write_back.adds_differences:  # only such a round is discarded without a trace
+    """Record the layout of a streamed round, so that the next one can be sent ahead."""
+    if context.write_back.adds_differences:  # only these can be discarded without side effects
         context.transport.agreed = Layout(context.method, x, state.compressors)
 
 
@@ -48,7 +48,7 @@ def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
 
 
 def send_filler(context: Context, headers: Sequence[Header]) -> None:
-    """Match the messages of the ranks that went ahead."""
+    """Send a dummy payload that matches the messages of the ranks that sent ahead."""
     method, x, compressors = context.transport.agreed
     turn = next(int(header.exchanges) for header in headers if header.is_ahead)
     context = replace(context, method=method)

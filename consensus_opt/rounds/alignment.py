@@ -51,7 +51,7 @@ def find_replicated_parameters(context: Context) -> list[str]:
 
 
 def check_order(context: Context) -> None:
-    """Raise where ranks hold the same nameless parameters in different orders."""
+    """Raise if ranks hold the same unnamed parameters in different orders."""
     checksums = [str(sample([row])) for row in _flattened(context.inventory.shared()).values()]
     levels = context.transport.levels()
     have_same_values = common(levels, [" ".join(sorted(checksums))])

@@ -11,7 +11,7 @@ from torch import Tensor
 from consensus_opt.transports.buckets import Buckets
 
 Values: TypeAlias = dict[int, Any]
-"""What belongs to parameters, by their ``id``."""
+"""Per-parameter values, by the ``id`` of the parameter."""
 
 
 class Flat(NamedTuple):
@@ -57,7 +57,7 @@ class BufferStore:
         """Return scratch space that all calls with this name share.
 
         Args:
-            name: Of the space.
+            name: The key of the scratch space.
             groups: Each gets one view, as large as its tensors together, with their batch shape.
             cast: The dtype of the space; by default that of each group.
             multiple: Each buffer is padded to a multiple of so many elements.
@@ -74,9 +74,7 @@ class BufferStore:
             buffers.append(self._flat[key][:length])
             splits[device, dtype] = iter(torch.split(self._flat[key][: sum(each)], each))
         firsts = (group[0] for group in groups)
-        views = [
-            next(splits[first.device, first.dtype]).view(*first.shape[:-1], -1) for first in firsts
-        ]
+        views = [next(splits[t.device, t.dtype]).view(*t.shape[:-1], -1) for t in firsts]
         return Flat(buffers, views)
 
     def values(self) -> dict[str, Values]:

@@ -1,4 +1,4 @@
-"""What rounds work with and no checkpoint holds: the method, the tensors and the transports."""
+"""The configuration of rounds, which is not checkpointed: method, tensors and transports."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Participants(NamedTuple):
         x: Their buckets.
         names: Their names.
         is_ordered: Whether the ranks have agreed on the position of each.
-        text: What ranks compare.
+        text: The description whose hash ranks compare.
         probes: The views to search for NaN.
     """
 
@@ -54,10 +54,10 @@ class Context:
         transport: Reaches the other workers.
         shards: Reaches the other shards of this replica (contract C7).
         guard: Lets one collective call run at a time.
-        diagnostics: Watches and warns; no result depends on it.
+        diagnostics: Warns of misconfiguration; no result depends on it.
         timer: Measures the time of a step.
         total_steps: Number of steps that training will take, if it is known.
-        join: What to do once a worker runs out of data, "continue" or "stop"; None: none may.
+        join: The policy for uneven inputs, "continue" or "stop"; None outside join().
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
         is_elastic: Whether workers come and go; a single one then has rounds too.
@@ -80,7 +80,7 @@ class Context:
 
     @cached_property
     def takes_plain_mean(self) -> bool:
-        """That of the method, which is not compared anew in each round."""
+        """``method.takes_plain_mean``, cached because each round reads it."""
         return self.method.takes_plain_mean
 
     @cached_property
@@ -176,7 +176,7 @@ class Context:
         return {i for i, tensor in enumerate(tensors) if id(tensor) in replicated}
 
     def refresh(self, before_step: bool = False) -> None:
-        """Drop what the engine and torch have computed from parameters that were just written."""
+        """Invalidate the engine's and torch's caches after the parameters were written."""
         if before_step:
             self.engine.refresh_before_step()
         else:
@@ -190,11 +190,11 @@ class Context:
         return sent + more, waited + longer
 
     def own(self, rows: Tensor) -> Tensor:
-        """Select this process's rows from gathered ones, of which each worker has one."""
+        """Select this process's rows from an all-gather with one row per worker."""
         return rows if self.transport.batch else rows[self.transport.rank]
 
     def check_outside_join(self, what: str) -> None:
-        """Raise ``RuntimeError`` where workers without data could not follow."""
+        """Raise ``RuntimeError`` inside ``join()``, where joined ranks cannot shadow the call."""
         if self.join is not None:
             raise RuntimeError(
                 f"{what} was called inside 'with optimizer.join():', where a worker that has run "

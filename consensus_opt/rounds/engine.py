@@ -1,8 +1,7 @@
 """The interface between rounds and whatever holds the parameters.
 
-A round asks where the tensors are, and for the learning rate and the norm of the gradients of the
-step. It says when it has changed parameters. An adapter derives from :class:`Engine` and answers
-for its engine.
+An :class:`Engine` provides the tensors, the learning rate and the gradient norm, and is notified
+when a round has changed the parameters. An adapter subclasses it for its framework.
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ class Engine:
     frameworks and ``load_state_dict`` replace it.
 
     Attributes:
-        optimizer: Any optimizer, or what has its attributes.
+        optimizer: Any optimizer, or an object with the same attributes.
     """
 
-    _read: tuple[list[tuple[int, int]], float] = [], 0.0
+    _lr_cache: tuple[list[tuple[int, int]], float] = [], 0.0
     """The versions of learning rates on a GPU, and their maximum."""
 
     def __init__(self, optimizer: Any) -> None:
@@ -54,7 +53,7 @@ class Engine:
         return {id(p): name for each in pairs for p, name in each}
 
     def is_private(self, tensor: Tensor) -> bool:
-        """Tell whether a tensor is this rank's own, by the attributes that DDP and MoE set."""
+        """Tell whether a tensor is rank-local, by the attributes that DDP and MoE set."""
         flags = ("_ddp_ignored", "expert", "skip_allreduce")
         is_flagged = any(getattr(tensor, flag, False) for flag in flags)
         return is_flagged or not getattr(tensor, "allreduce", True)
@@ -68,17 +67,15 @@ class Engine:
         return []
 
     def lr(self) -> float:
-        """Return the largest learning rate; some optimizers find it by themselves and have None."""
+        """Return the largest learning rate; None (learning-rate-free optimizers) counts as 0."""
         rates = [group.get("lr") for group in self.optimizer.param_groups]
         on_gpu = [rate for rate in rates if getattr(rate, "is_cuda", False)]
         versions = [(id(rate), rate._version) for rate in on_gpu]
-        if on_gpu and versions != self._read[0]:  # reading makes the host wait: once a step
-            self._read = (
-                versions,
-                float(torch.stack([r.reshape(()).to(on_gpu[0]) for r in on_gpu]).max()),
-            )
+        if on_gpu and versions != self._lr_cache[0]:  # a host sync, so once a step
+            stacked = torch.stack([rate.reshape(()).to(on_gpu[0]) for rate in on_gpu])
+            self._lr_cache = versions, float(stacked.max())
         others = [float(rate or 0.0) for rate in rates if not getattr(rate, "is_cuda", False)]
-        return max([*others, self._read[1]] if on_gpu else others)
+        return max([*others, self._lr_cache[1]] if on_gpu else others)
 
     def spell(self, name: str, value: object) -> str:
         """Return how the user sets an option here; warnings give their advice in this form."""
@@ -89,12 +86,12 @@ class Engine:
         return None
 
     def begin_step(self) -> bool:
-        """Take note that ``step()`` is called; return False where it does not count (contract C4).
+        """Start a step; return False if it must not advance the clock (contract C4).
 
-        ``torch.distributed.checkpoint`` calls it on any rank whose optimizer has no state yet, so
-        that there is some to save or to load, at learning rate 0 with gradients of 0.
+        ``torch.distributed.checkpoint`` calls ``step()`` with zero gradients and a learning rate of
+        0 on each rank whose optimizer has no state yet, to create state that it can save or load.
         """
-        self._read = Engine._read  # a CUDA graph or ``.data`` changes no version
+        self._lr_cache = Engine._lr_cache  # a CUDA graph or ``.data`` changes no version
         module = sys.modules.get("torch.distributed.checkpoint.state_dict")
         if module is None or self.state:
             return True
@@ -104,7 +101,7 @@ class Engine:
     def around_update(
         self, change: Callable[[Any], AbstractContextManager[None]]
     ) -> AbstractContextManager[None]:
-        """Return a block in which the optimizer that has the settings steps in ``change(it)``.
+        """Return a context manager that applies ``change`` to the base optimizer for its step.
 
         An engine whose step also runs a scheduler must keep the scheduler outside of ``change``.
         """
@@ -118,5 +115,5 @@ class Engine:
         """Rebuild or drop what the engine derives from its parameters: they have changed."""
 
     def refresh_before_step(self) -> None:
-        """The same just before the inner update, which may do it anyway."""
+        """Like :meth:`refresh`, just before an inner update that may refresh anyway."""
         self.refresh()

@@ -25,18 +25,18 @@ from consensus_opt.transports.pipeline import Pipeline, Preamble, mixed, transfe
 from consensus_opt.transports.transport import Pending, Transport
 
 _NO_PUSH = torch.zeros((), dtype=torch.float64, device="cpu")
-_ALIGNED = 8
-"""Elements of half precision in 16 bytes: NCCL is slow with messages that begin elsewhere."""
+_ALIGNMENT = 8
+"""Half-precision elements in 16 bytes: NCCL is slow with messages that are not 16-byte aligned."""
 
 
 class Flight:
     """One round: ``launch``, ``wait`` for its messages, then ``applying``.
 
     Args:
-        context: Of this worker.
+        context: The context of this worker.
         start: The state from which the round begins.
-        plan: What it does.
-        write_back: Holds its values.
+        plan: The decisions of the round.
+        write_back: Holds the values to send, and applies the result.
 
     Attributes:
         gives_average: Whether each worker ends exactly at the average.
@@ -57,11 +57,9 @@ class Flight:
         # NCCL starts kernels in the order of their calls, so the model's own collectives would wait
         # for all buckets but the last. There a round is one message, and is gathered when applied.
         transport = context.transport
-        is_queued = (
-            write_back.in_background and transport.waits_on_device and x.device.type == "cuda"
-        )
-        is_flat = is_queued and is_hard and not compressor.is_stateful
-        multiple = _ALIGNED * context.ranks_per_node if is_flat else 0
+        on_nccl = transport.waits_on_device and x.device.type == "cuda"
+        is_flat = on_nccl and write_back.in_background and is_hard and not compressor.is_stateful
+        multiple = _ALIGNMENT * context.ranks_per_node if is_flat else 0
         write_back.stage(Staging(plan.part, compressor.dtype, multiple, self._only_sends))
         self._compressors_before: Sequence[Compressor] = ()
         if write_back.in_background and not self._holds_result:  # copy what the messages change
@@ -96,7 +94,7 @@ class Flight:
         self.bytes_sent += self.context.traffic()[0]
 
     def _buckets(self) -> Iterator[Iterator[Pending]]:
-        """Yield a generator for each message; once exhausted, nothing here refers to this round."""
+        """Yield a generator for each bucket; once exhausted, it holds no reference to the round."""
         transport, compressors = self.context.transport, self.plan.compressors
         if self.start.has_arrived:  # a resumed run reads the result that the checkpoint holds
             compressors = [each.received() for each in compressors]
@@ -183,7 +181,7 @@ class Flight:
         parameters.store()
 
     def _finish(self) -> None:
-        """Do what a background round has left for the training thread."""
+        """Finish a background round on the training thread: all-gather, decode, update buffers."""
         for _, result in self.write_back.flat:
             self.context.transport.put_together(result)
         if self._only_sends:

@@ -1,8 +1,8 @@
-"""One collective call at a time, and none after one that broke off.
+"""Allows one collective call at a time, and none after an interrupted one.
 
-Messages between ranks match by their order alone. A call that was left in the middle (Ctrl-C, a
-dead peer, out of memory) leaves messages in flight that a later call would take for its own, and so
-do two threads or a signal's handler that send over the same connections.
+Messages between ranks are matched only by their order. An interrupted call (Ctrl-C, a dead peer,
+out of memory) leaves messages in flight that a later call would receive as its own. So does a call
+from a second thread or a signal handler.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.transport import Transport
 
-_IN_ORDER = (RankMismatchError, EndOfDataError, NotFiniteError, TypeError, ValueError)
+_RECOVERABLE = (RankMismatchError, EndOfDataError, NotFiniteError, TypeError, ValueError)
 """Errors that are raised where no message is in flight."""
 
 
@@ -33,13 +33,13 @@ class Guard:
         """Hold around a collective call; messages in flight complete first.
 
         Raises:
-            RuntimeError: In the middle of such a call.
-            PeerError: After a call that broke off.
+            RuntimeError: If another collective call is running.
+            PeerError: After an interrupted call.
         """
         if self._busy:
             raise RuntimeError(
                 f"the optimizer was called while rank {self._rank} is in step(), averaged(), "
-                "synchronize() or consensus_distance(), from another thread or a signal's handler; "
+                "synchronize() or consensus_distance(), from another thread or a signal handler; "
                 "make one call at a time, in the same order on all ranks. A handler may only set a "
                 "flag: after optimizer.step() write 'if optimizer.mean_of(flag):' on all ranks, "
                 "and there what they do together, like checkpoint.save()"
@@ -52,18 +52,18 @@ class Guard:
                 self._transport.drain()
                 self._transport.drain = None
             yield
-        except _IN_ORDER:
+        except _RECOVERABLE:
             raise
         except BaseException as error:
             if self._transports:
-                self._broken = self._refusal(error)
+                self._broken = self._interrupted_error(error)
             for transport in self._transports:
                 transport.abandon()
             raise
         finally:
             self._busy = False
 
-    def _refusal(self, error: BaseException) -> PeerError:
+    def _interrupted_error(self, error: BaseException) -> PeerError:
         cause = f"{type(error).__name__} {error}".strip().split("\n")[0]
         kind = type(error) if isinstance(error, PeerError) else PeerError  # engines catch their own
         return kind(

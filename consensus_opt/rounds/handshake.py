@@ -40,9 +40,9 @@ class Call(Enum):
 
 CALLS = list(Call)
 FILE_CALLS = (Call.SAVE, Call.SAVE_MEAN, Call.LOAD)
-"""For these the ranks only have to be in the same call: a load may cure their differences."""
+"""For these only the call has to match: loading may remove the other differences."""
 _NEED_DATA = (Call.MEAN_OF, Call.ENSEMBLE, *FILE_CALLS)
-"""Calls that a rank cannot answer after it has run out of data."""
+"""Calls that a rank cannot shadow in ``join()`` after it has run out of data."""
 
 
 class Header(NamedTuple):
@@ -76,17 +76,16 @@ class Header(NamedTuple):
 
 
 class Agreement(NamedTuple):
-    """What all ranks go on with.
+    """The values that all ranks continue with after a handshake.
 
     Attributes:
         call: What they are about to do; ``ENDED`` where no rank has more data.
-        clock: That of the worker that is furthest, so that one which restarted from an older state
-            catches up.
-        exchanges: Of that worker.
+        clock: The largest clock, so that a worker that restarted from an older state catches up.
+        exchanges: The exchange count of the worker with that clock.
         lr: Learning rate of the first worker that has data.
-        clocks_match: Whether all workers with data were equally far.
+        clocks_match: Whether all workers with data had the same clock and exchange count.
         ended: The workers without more data.
-        extras_match: Whether all workers send the same beside the parameters.
+        extras_match: Whether all workers send the same extra tensors with the parameters.
         is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
     """
 
@@ -101,7 +100,7 @@ class Agreement(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A field of the header in which some ranks differ, who are those of one worker or not."""
+    """A header field in which ``ranks`` differ, either inside one worker or across workers."""
 
     field: str
     ranks: range
@@ -135,7 +134,7 @@ def common(transports: Iterable[Transport], texts: Iterable[str]) -> list[str]:
 
 
 def agreement(workers: Sequence[Header]) -> Agreement:
-    """Return what follows from one header of each worker."""
+    """Compute the agreement from one header of each worker."""
     calls = [CALLS[int(header.call)] for header in workers]
     ended = tuple(m for m, call in enumerate(calls) if call is Call.ENDED)
     busy = [header for m, header in enumerate(workers) if m not in ended]

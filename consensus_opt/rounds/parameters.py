@@ -1,12 +1,12 @@
-"""Which tensor is which on every rank, and whose it is (contract C10).
+"""Matches tensors across ranks, and tracks which optimizer owns each (contract C10).
 
 A tensor is known by its name in the model, whatever the order of the optimizer. It is *shared*
-(rounds average it), *private* (this rank's own, never sent), *foreign* (another ConsensusOptimizer
+(rounds average it), *private* (rank-local, never sent), *foreign* (another ConsensusOptimizer
 averages it), or *untrained* (only the mean model averages it).
 
 An optimizer *announces* its parameters to all others when it is made or loaded, and in its next
-step after another one was made. So one that is no longer used claims nothing, whether Python has
-freed it or not.
+step after another one was made. So a discarded optimizer owns no parameters, whether or not it has
+been garbage-collected.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Inventory:
     Attributes:
         has_private: Whether flags of DDP or of MoE layers make a tensor private.
         foreign: By ``id``, the parameters of the models that other optimizers have announced.
-        positions: Of each shared parameter in the optimizer, by its name.
+        positions: The index of each shared parameter in the optimizer, by its name.
         is_named: Whether the names are the model's or the engine's, and not mere positions.
         is_announced: Whether all other inventories know which parameters this one holds.
     """
@@ -80,15 +80,11 @@ class Inventory:
         return self.named(buffer for model in self.models for buffer in model.buffers())
 
     def named(self, tensors: Iterable[Tensor], private: bool = False) -> Named:
-        """Return tensors by name, ``private`` ones only if asked; the nameless are numbered."""
+        """Return tensors by name, ``private`` ones only if asked; unnamed ones get numbers."""
         names, ignored = self._names(), self._private()
-        found, nameless = Named(), 0
+        found, nameless, omits_private = Named(), 0, self.has_private and not private
         for key, tensor in {id(tensor): tensor for tensor in tensors}.items():
-            if (
-                self.has_private
-                and not private
-                and (key in ignored or self.engine.is_private(tensor))
-            ):
+            if omits_private and (key in ignored or self.engine.is_private(tensor)):
                 continue
             name = _PREFIXES.sub("", names.get(key, str(nameless)))
             nameless += key not in names
@@ -108,13 +104,8 @@ class Inventory:
     def _private(self) -> set[int]:
         """Return the models' private tensors: a copy, such as an EMA, has lost the flags."""
         ignored = set(self._ignored_by_ddp())
-        found = [
-            [
-                (_PREFIXES.sub("", n), t)
-                for n, t in (*model.named_parameters(), *model.named_buffers())
-            ]
-            for model in self.models
-        ]
+        tensors = ((*model.named_parameters(), *model.named_buffers()) for model in self.models)
+        found = [[(_PREFIXES.sub("", name), t) for name, t in each] for each in tensors]
         flagged = {n for n, t in chain(*found[:1]) if id(t) in ignored or self.engine.is_private(t)}
         return ignored | {id(tensor) for name, tensor in chain(*found[1:]) if name in flagged}
 

@@ -1,4 +1,4 @@
-"""Plan: whether a round is due, and every decision of it. It assigns nothing.
+"""Decides whether a round is due, and what it does. Nothing here assigns state.
 
 Each decision is a function of the clock, the method and numbers that are bitwise identical on all
 ranks (contract C3); planning may gather such numbers.
@@ -50,14 +50,14 @@ class Plan(NamedTuple):
         lr: The learning rate on which ranks have agreed.
         changes: What ``Rounds`` assigns when it launches the round.
         part: Which elements it sends.
-        compressors: How, one for each bucket of that part.
+        compressors: One for each bucket of that part.
         forgets_frozen: Whether parameters that have stopped training leave the rounds after it.
         pull: alpha.
         push: lambda.
         outcome: The control's decision: the number of exchanges.
         matrices: One for each exchange; None for the mean over all workers.
         weight: Of this worker in x_C, 1 on average; None for equal weights.
-        spread: Their distances from x_C; None for methods that do not push.
+        spread: The workers' distances from x_C; None for methods that do not push.
     """
 
     clock: int
@@ -83,7 +83,7 @@ def is_due(context: Context, state: State) -> bool:
 
 
 def plan(context: Context, state: State, x: Buckets) -> Plan:
-    """Decide on the round that begins from ``state``, whose period begins with it."""
+    """Plan the round that starts from ``state``, after ``begin_period`` was called for it."""
     parts, lr = context.method.parts, state.period.agreed_lr
     changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_averaged": True}
     part = Part(state.exchanges % parts.number, parts.number, parts.pull) if parts else Part()
@@ -96,7 +96,7 @@ def plan(context: Context, state: State, x: Buckets) -> Plan:
 def _compressors(
     context: Context, state: State, x: Buckets, part: Part, changes: Changes
 ) -> Sequence[Compressor]:
-    """Return the compressor of each bucket; error feedback begins anew for other parameters."""
+    """Return the compressor of each bucket; error feedback is reset if the parameters change."""
     make = partial(compressor, context.method.compress, context.write_back.adds_differences)
     if not (stateless := make()).is_stateful:
         return [stateless] * len(part.of(x))
@@ -116,7 +116,7 @@ def _decide(context: Context, state: State, x: Buckets, planned: Plan) -> Plan:
     changes["control"] = control = dict(state.control)
     measure = partial(_forecast, context, state, x, changes)
     outcome = method.control.decide(state.clock, context.total_steps, measure, control)
-    if outcome.distance is not None:  # it has measured: rank 0's decision is everybody's
+    if outcome.distance is not None:  # based on a measurement: all ranks use rank 0's decision
         every = gather_numbers(context.transport, [outcome.exchanges])
         outcome = replace(outcome, exchanges=int(context.shards.gather(every[0])[0]))
     matrices = method.average.matrices(context.transport.size, state.exchanges, outcome.exchanges)
@@ -140,11 +140,11 @@ def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[
     return pull, pull * force.radius.at(*at) * state.drift.largest
 
 
-def _take(context: Context, state: State, what: str, changes: Changes) -> Tensor:
-    """Return the sum of "gradients" or "loss" with its number of steps; the next sum begins."""
+def _pop_accumulator(context: Context, state: State, what: str, changes: Changes) -> Tensor:
+    """Return the accumulated "gradients" or "loss" with its step count, and reset both."""
     taken: Tensor = getattr(state, what).clone()
     changes[what] = torch.zeros_like(taken)
-    if what == "gradients":  # the shards of a replica share them, and their sum counts
+    if what == "gradients":  # summed over the shards later, so each counts a fraction of a step
         taken[..., 1] /= context.shards.size
     return taken.expand(*context.transport.batch, 2)
 
@@ -152,11 +152,11 @@ def _take(context: Context, state: State, what: str, changes: Changes) -> Tensor
 def _forecast(
     context: Context, state: State, x: Buckets, changes: Changes, meter: Sketch
 ) -> Forecast:
-    """Measure how far apart the workers are, and tell how far they will be."""
+    """Estimate the consensus distance now, and after 1, 2, ... exchanges."""
     method = context.method
     with record_function("consensus_opt::measure"):
         wanted, sample = method.control.uses_gradients, [*x.sample().values()]
-        norms = _take(context, state, "gradients", changes) if wanted else None
+        norms = _pop_accumulator(context, state, "gradients", changes) if wanted else None
         rows, extra = meter.gather(sample, context.transport, state.clock, norms, context.shards)
     return (of_squares(each, extra) for each in method.average.forecast(rows, state.exchanges))
 
@@ -164,7 +164,8 @@ def _forecast(
 def _weight(context: Context, state: State, changes: Changes) -> Tensor:
     """Return this worker's weight in x_C."""
     transport, average = context.transport, cast(Weighted, context.method.average)
-    own = transport.of_worker(total(_take(context, state, average.by, changes), context.shards))
+    accumulated = _pop_accumulator(context, state, average.by, changes)
+    own = transport.of_worker(total(accumulated, context.shards))
     sums, steps = transport.gather(own).numpy().T
     if not steps.any() and average.by == "loss":
         raise ValueError(
@@ -180,7 +181,7 @@ def _weight(context: Context, state: State, changes: Changes) -> Tensor:
 def _spread(
     context: Context, x: Buckets, matrices: Sequence[MixingMatrix] | None, pull: float, push: float
 ) -> Spread:
-    """Find by sketches how far each worker is from x_C, before a bucket is sent."""
+    """Estimate each worker's distance from x_C with sketches, before a bucket is sent."""
     with record_function("consensus_opt::measure"):
         rows, rounding = sketches(context, x)
     centres = rows.mean(0, keepdims=True) if matrices is None else rows
@@ -195,7 +196,7 @@ def _spread(
 def sketches(context: Context, x: Buckets) -> tuple[Matrix, float]:
     """Return a sketch of each worker, with the same signs in all rounds; a collective call.
 
-    Beside it is the largest squared distance that rounding alone can make, the mean over the
+    Also return the largest squared distance that rounding error can explain: the mean over the
     workers of ``sum (8 eps ||x||)^2``, with the machine epsilon of each dtype.
     """
     sample, transport = x.sample(), context.transport

@@ -1,7 +1,7 @@
 """``Rounds`` counts steps, launches a round when one is due, and applies its result.
 
-``self.state`` is always the present. ``at`` and ``start`` are copies with the clock of one round,
-which is a step ahead with ``overlap``, and behind where a resumed run repeats a round.
+``self.state`` is the current state. ``at`` and ``start`` are copies with the clock of one round:
+one step ahead with ``overlap``, and behind when a resumed run relaunches a round.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ from consensus_opt.rounds.agree import Check
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.handshake import (
-    Call,
-)
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan
@@ -43,8 +41,8 @@ class Rounds(Worker):
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
         self.monitor, self._scratch = Monitor(), BufferStore()
-        self._backups: list[tuple[Buckets, Buckets]] = []  # what a round overwrites, and its copy
-        self._measures = False  # whether the gradients of this step are still to be measured
+        self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
+        self._needs_gradient_norm = False  # this step's gradients are yet to be measured
 
     # ------------------------------------------------------------------ a step
 
@@ -57,12 +55,13 @@ class Rounds(Worker):
         for extension in self._extensions:
             extension.before_step(self.context, self.state, step)
         if self._flight is None and self.state.launched is not None:
-            self._repeat(self.state.launched)
-        self._measures = method.uses_gradients and self.context.has_rounds
-        if self._measures and step.has_gradients:
+            self._relaunch(self.state.launched)
+        self._needs_gradient_norm = method.uses_gradients and self.context.has_rounds
+        if self._needs_gradient_norm and step.has_gradients:
             self._measure_gradients()
         flight = self._flight
-        if self._unread or (flight and self.state.clock + 1 >= flight.plan.clock + method.delay):
+        has_ended = flight is not None and self.state.clock + 1 >= flight.plan.clock + method.delay
+        if self._deferred_check or has_ended:
             self.apply_flight(before_step=True)
         if method.mix_first:
             self._mark_moved()
@@ -76,7 +75,7 @@ class Rounds(Worker):
         context = self.context
         for extension in self._extensions:
             extension.after_update(context, self.state, step)
-        if self._measures:
+        if self._needs_gradient_norm:
             self._measure_gradients()
         self._mark_moved()
         if not context.method.mix_first:
@@ -100,7 +99,7 @@ class Rounds(Worker):
         self.monitor.log.count_step(self.state.clock)
 
     def _first_step(self) -> None:
-        """Keep the values that the workers start from: until now a model may have been loaded."""
+        """Copy the initial parameters only now: the script may load weights before this step."""
         context, method = self.context, self.context.method
         method.control.validate(context.total_steps)
         self._has_stepped = True
@@ -122,11 +121,11 @@ class Rounds(Worker):
     def _measure_gradients(self) -> None:
         if (squared := statistics.gradients_of_step(self.context)) is not None:
             self._assign(gradients=statistics.with_step(self.state.gradients, squared))
-            self._measures = False
+            self._needs_gradient_norm = False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def report_loss(self, loss: Any) -> None:
-        """Add the loss of a step to the sum, where the method asks for it."""
+        """Accumulate the loss of a step, if the method weights workers by their loss."""
         if self.context.method.weighs_by == "loss":
             own = statistics.loss_of_step(self.context, loss)
             self._assign(loss=statistics.with_step(self.state.loss, own))
@@ -189,14 +188,14 @@ class Rounds(Worker):
         flight = Flight(context, start, planned, write_back)
         flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches
         self._flight = flight if background else None
-        self._unread = None if check is None else (check, flight)
+        self._deferred_check = None if check is None else (check, flight)
         self._assign(**planned.changes, launched=start if background else None)
         ahead.note_layout(context, self.state, x)
         flight.launch(sends, check)
         return flight
 
     def _apply(self, flight: Flight, before_step: bool = False) -> None:
-        """Let extensions correct the result of a committed round, and write the parameters."""
+        """Run the ``after_round`` hooks on a committed round, and write back its result."""
         context, self._backups = self.context, []
         with self.workers.applying(flight.context.transport), flight.applying():
             for extension in self._extensions:
@@ -225,27 +224,27 @@ class Rounds(Worker):
             return
         self._assign(launched=None)
         flight.write_back.check_unchanged(flight.plan.clock)
-        # An evaluation may call this in inference mode, and what is made here is written later.
+        # An evaluation may call this in inference mode, and later steps write the new tensors.
         with torch.inference_mode(False), torch.no_grad(), self.context.guard.hold():
             flight.wait()
             self._apply(flight, before_step)
         self.monitor.report(self.context, self.state, flight)
 
-    def _repeat(self, launched: State) -> None:
-        """Launch the round again that was in flight when the loaded state was saved."""
+    def _relaunch(self, launched: State) -> None:
+        """Relaunch the round that was in flight when the checkpoint was saved."""
         if self.context.is_elastic:  # the other workers have not loaded it
             self.drop_flight()
             return
         with torch.no_grad(), self.context.guard.hold():
             names = "period", "moved", "gradients", "loss", "has_arrived"
-            then = {name: getattr(launched, name) for name in names}
-            at = self.state._replace(**then, clock=launched.clock)
+            at_launch = {name: getattr(launched, name) for name in names}
+            at = self.state._replace(**at_launch, clock=launched.clock)
             agreed, x, sends, _ = self._agree(Call.STEP, at, lr=launched.period.agreed_lr)
-            now, then["period"] = self.state, launched.period._replace(agreed_lr=agreed.lr)
-            start = now._replace(**then, clock=agreed.clock, launched=None)
+            now, at_launch["period"] = self.state, launched.period._replace(agreed_lr=agreed.lr)
+            start = now._replace(**at_launch, clock=agreed.clock, launched=None)
             snapshot = now.buffers.get("snapshot", x) if self.context.method.delay > 1 else None
             self._launch(start, x, sends, True, snapshot)
-            self._assign(gradients=now.gradients, loss=now.loss)  # those of later steps
+            self._assign(gradients=now.gradients, loss=now.loss)  # keep the sums since the launch
 
     def accept_writes(self) -> None:
         """Tell the background round that ``averaged()`` has restored the parameters."""
@@ -253,7 +252,7 @@ class Rounds(Worker):
             self._flight.write_back.accept_writes()
 
     def answer(self) -> Call:
-        """Without data, answer the others' next handshake and round; return what they called."""
+        """In ``join()``, shadow the other ranks' next handshake and round; return their call."""
         if not self._has_stepped:
             self._first_step()
         call = self._run(self.state.clock, background=False, call=Call.ENDED)
@@ -264,14 +263,14 @@ class Rounds(Worker):
     # ------------------------------------------------------------------ for elastic jobs
 
     def savepoint(self) -> Callable[[], None]:
-        """Return ``rollback()``, which takes back the round that begins next."""
-        state, order, added = self.state, self.context.order, self._added
+        """Return ``rollback()``, which undoes the next round."""
+        state, order, added = self.state, self.context.order, self._to_broadcast
 
         def rollback() -> None:
             for values, copy in self._backups:
                 values.copy_(copy)
-            self.state, self._added, self._backups = state, added, []
-            self._flight = self._unread = None
+            self.state, self._to_broadcast, self._backups = state, added, []
+            self._flight = self._deferred_check = None
             self.configure(order=order)
 
         return rollback
@@ -283,6 +282,6 @@ class Rounds(Worker):
         self._backups = [(each, self._scratch.copy_of(n, each)) for n, each in written.items()]
 
     def free_scratch(self) -> None:
-        """Free the copies that rounds reuse, unless one is in flight."""
+        """Free the scratch buffers of rounds, unless a round is in flight."""
         if self._flight is None:
             self._scratch = BufferStore()

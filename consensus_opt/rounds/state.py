@@ -1,8 +1,7 @@
-"""The state of rounds: all that a checkpoint holds of them.
+"""The checkpointed state of rounds.
 
-It is immutable. ``Rounds`` and its base ``Worker`` replace it; other code returns what should
-change. Only tensors as large as the model (``buffers``, ``compressors``, ``outer``) change in
-place.
+It is immutable. ``Rounds`` and its base ``Worker`` replace it; other code returns ``Changes``.
+Only model-sized tensors (``buffers``, ``compressors``, ``outer``) change in place.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from consensus_opt.transports.compressors import Compressor
 Changes: TypeAlias = dict[str, Any]
 """New values for fields of the state."""
 NO_STEPS = torch.zeros(2, dtype=torch.float64, device="cpu")
-"""A sum over no steps, and their number."""
+"""An empty accumulator: (sum, number of steps)."""
 
 
 class Period(NamedTuple):
@@ -31,12 +30,11 @@ class Period(NamedTuple):
     own_lr: float = 0.0
 
     def at(self, lr: float) -> Period:
-        """Follow a rate that rises in a warm-up, by the same factor on all ranks."""
+        """Scale the agreed rate by the factor by which this rank's has risen in a warm-up."""
         if lr <= self.own_lr:
             return self
-        return Period(
-            self.last_round, lr * (self.agreed_lr / self.own_lr if self.own_lr else 1), lr
-        )
+        ratio = self.agreed_lr / self.own_lr if self.own_lr else 1
+        return Period(self.last_round, lr * ratio, lr)
 
 
 class State(NamedTuple):
@@ -47,21 +45,21 @@ class State(NamedTuple):
         clock: Calls of ``step()`` so far; all timing counts in it.
         rounds: Rounds that were applied.
         exchanges: Exchanges so far: the phase of a time-varying topology.
-        period: What the timing needs to tell the next round.
+        period: What the timing needs to schedule the next round.
         peak_lr: The largest learning rate of any round, for schedules.
         workers: Number of workers.
-        worker: This worker among them.
+        worker: The rank of this worker.
         has_averaged: Whether these workers have made a round together since the last reset.
         control: The state of the control.
         moved: Positions in the optimizer of the parameters that trained since the last round.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
-        loss: The same of the reported loss.
+        loss: The same for the reported loss.
         drift: How far local steps move a worker.
         outer: The outer optimizer's "kind", parameter "group", and "values" by parameter.
         compressors: Those with error feedback, one for each bucket of all parts.
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
-        has_arrived: Of a saved ``launched``: whether ``compressors`` hold the round's result.
+        has_arrived: In a saved ``launched``, whether ``compressors`` hold the round's result.
     """
 
     buffers: BufferStore

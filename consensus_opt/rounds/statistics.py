@@ -30,7 +30,7 @@ def gradients_of_step(context: Context) -> Tensor | None:
 
 
 def loss_of_step(context: Context, loss: Any) -> Tensor:
-    """Return a reported loss as one finite number for each worker; a NaN never leads."""
+    """Return a reported loss as one finite number for each worker; NaN ranks as the worst."""
     own, shape = torch.as_tensor(loss).detach().double(), context.transport.batch
     if own.numel() != math.prod(shape):
         raise ValueError(
@@ -59,9 +59,9 @@ def squared_gradients(parameters: Sequence[Tensor], stacked: bool = False) -> Te
 
 
 def with_step(sums: Tensor, value: Tensor) -> Tensor:
-    """Add the value of a step to a sum and a number of steps, ``batch + (2,)``, if it is finite.
+    """Add a step's value to an accumulator (sum, count), ``batch + (2,)``, if it is finite.
 
-    That is decided on the device: reading the value would make the host wait.
+    That is decided on the device: reading the value would cause a host sync.
     """
     one = torch.stack([value, torch.ones_like(value)], dim=-1)
     return sums.to(one.device) + torch.where(value.isfinite().unsqueeze(-1), one, 0.0)

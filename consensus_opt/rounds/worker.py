@@ -1,4 +1,4 @@
-"""``Worker`` owns context and state, and changes them when ranks agree, load or reconnect."""
+"""``Worker`` holds context and state, and updates them on handshakes, loads and reconnects."""
 
 from __future__ import annotations
 
@@ -19,14 +19,7 @@ from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.handshake import (
-    FILE_CALLS,
-    Agreement,
-    Call,
-    Description,
-    agreement,
-    describe,
-)
+from consensus_opt.rounds.handshake import FILE_CALLS, Agreement, Call, agreement, describe
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.state import NO_STEPS, Period, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
@@ -43,7 +36,7 @@ class Worker:
     Attributes:
         context: Method, tensors and transports.
         state: All that a checkpoint holds.
-        workers: Run each collective call; an elastic job replaces them.
+        workers: Runs each collective call; an elastic job substitutes its own implementation.
     """
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
@@ -52,8 +45,8 @@ class Worker:
         self._extensions = extensions_of(method)
         self.state, self.workers = State(BufferStore()), FixedWorkers()
         self._flight: Flight | None = None
-        self._unread: tuple[Check, Flight] | None = None  # a check that went with its round
-        self._added: list[Tensor] = []  # get rank 0's values in the next round
+        self._deferred_check: tuple[Check, Flight] | None = None  # sent with the round in flight
+        self._to_broadcast: list[Tensor] = []  # the next round sends rank 0's values
         self._knows_replicated = False  # whether shards were compared after some training
         self._has_stepped = False  # since the start or the last load
         self._has_agreed = False  # whether this rank's clock is known to equal the others'
@@ -62,7 +55,7 @@ class Worker:
         self.state = self.state._replace(**changes)
 
     def begin_period(self, clock: int, lr: float | None = None) -> None:
-        """Time the next round from this step, at the agreed learning rate or this rank's."""
+        """Start a new period at this step; ``lr`` is the agreed rate, by default this rank's."""
         own = self.context.engine.lr()
         self._assign(period=Period(clock, own if lr is None else lr, own))
 
@@ -72,7 +65,7 @@ class Worker:
         self,
         call: Call,
         at: State,
-        extra: Description | None = None,
+        extra: Mapping[str, object] | None = None,
         lr: float | None = None,
         may_go_ahead: bool = False,
     ) -> tuple[Agreement, Buckets, list[Tensor], Check | None]:
@@ -80,14 +73,15 @@ class Worker:
 
         Returns:
             The agreement; the parameters and the extensions' tensors that a round would send; and
-            the check, if it is still to be sent with that round. The agreement is then a guess.
+            the check, if it is deferred to that round. The agreement is then provisional.
         """
         context, parameters = self.context, self.context.participants(at.moved)
         sends = self._sends(at) if extra is None else []
         sizes = [at.has_arrived, *map(len, [at.compressors, *sends])]
         text = str(sizes) if extra is None else describe(extra)
         is_routine = call is Call.STEP and self._has_agreed
-        is_ahead = may_go_ahead and is_routine and not self._added and not self._compares_shards
+        needs_setup = self._to_broadcast or self._must_find_replicated
+        is_ahead = may_go_ahead and is_routine and not needs_setup
         is_ahead = is_ahead and ahead.can_go_ahead(context, at, parameters.x)
         lr = context.engine.lr() if lr is None else lr
         check = Check(context, at, call, parameters, text, sends, lr, is_ahead)
@@ -98,7 +92,7 @@ class Worker:
         agreed = self._check_all(check) if mixing is None else check.among_neighbours(mixing)
         if call in FILE_CALLS:
             return agreed, parameters.x, [], None
-        self._follow(agreed, at.clock)
+        self._apply_agreement(agreed, at.clock)
         self._has_agreed = not agreed.is_void
         if agreed.is_void and not may_go_ahead:  # the others repeat the round in their next step
             self.workers.commit(lambda: None, background=False)
@@ -106,7 +100,7 @@ class Worker:
             return self._agree(call, at._replace(compressors=(), has_arrived=False), extra, lr)
         if call is Call.START or not parameters.is_ordered:
             self.context = alignment.with_common_order(self.context, parameters.names)
-        if self._compares_shards:
+        if self._must_find_replicated:
             self.configure(replicated=alignment.find_replicated_parameters(self.context))
             self._knows_replicated = self.state.clock > 0
         if self.context is not context:
@@ -114,14 +108,14 @@ class Worker:
             sends = self._sends(at) if sends else []
         if sends and not agreed.extras_match:
             sends = alignment.sent_by_all(context, sends)
-        if agreed.call is Call.STEP and self._added:
-            self._broadcast(context.inventory.named(self._added))
-            self._added = []
+        if agreed.call is Call.STEP and self._to_broadcast:
+            self._broadcast(context.inventory.named(self._to_broadcast))
+            self._to_broadcast = []
         parameters.x.load()
         return agreed, parameters.x, list(chain(*sends)), None
 
     @property
-    def _compares_shards(self) -> bool:
+    def _must_find_replicated(self) -> bool:
         return self.context.shards.size > 1 and not self._knows_replicated
 
     def _sends(self, at: State) -> list[list[Tensor]]:
@@ -131,42 +125,43 @@ class Worker:
         check.start()
         check.wait()
         if check.is_void():
-            self._void()
+            self._discard_round()
             ahead.send_filler(self.context, check.headers)
         check.end()
         return check.result()
 
-    def _read_check(self) -> None:
-        """Act on the check that went with the last round; the caller holds the guard."""
-        if self._unread is None:
+    def _resolve_deferred_check(self) -> None:
+        """Evaluate the check that was sent with the last round; the caller holds the guard."""
+        if self._deferred_check is None:
             return
-        (check, flight), self._unread = self._unread, None
+        (check, flight), self._deferred_check = self._deferred_check, None
         flight.wait()
         if check.is_void():
-            self._void()
+            self._discard_round()
             self._assign(period=check.period)  # so the round is due again
         agreed = check.result()
-        self._follow(agreed, check.own.clock)
+        self._apply_agreement(agreed, check.own.clock)
         if not agreed.is_void:
             period = self.state.period._replace(last_round=agreed.clock, agreed_lr=agreed.lr)
             self._assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
 
-    def _void(self) -> None:
+    def _discard_round(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""
         self.drop_flight()
         self._assign(compressors=())
 
-    def _follow(self, agreed: Agreement, clock: int) -> None:
-        """Take over the clock of the furthest worker: only here do the others change the state."""
+    def _apply_agreement(self, agreed: Agreement, clock: int) -> None:
+        """Adopt the largest clock of all workers, and reset state on which they disagree."""
         self._assign(clock=self.state.clock + agreed.clock - clock, exchanges=agreed.exchanges)
         if not agreed.clocks_match:
-            self._reset("ranks have loaded different steps, or the state of another worker")
+            why = "ranks have loaded different steps, or the state of another worker"
+            self._reset_shared_state(why)
         if not agreed.extras_match:
             self._assign(compressors=())
 
-    def handshake(self, call: Call, extra: Description | None = None) -> Agreement:
-        """Open a collective call that is no round; the caller holds the guard."""
-        self._read_check()
+    def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
+        """Compare the ranks before a call other than a round; the caller holds the guard."""
+        self._resolve_deferred_check()
         return self._agree(call, self.state, extra or {})[0]
 
     def drain(self) -> None:
@@ -175,12 +170,12 @@ class Worker:
 
     def _wait(self) -> None:
         with self.context.guard.hold():
-            self._read_check()
+            self._resolve_deferred_check()
 
     def drop_flight(self) -> None:
         """Drop the background round and the last sketches: parameters were replaced."""
         self._flight = None
-        self._has_agreed &= not self.context.write_back.adds_differences  # its turn is lost
+        self._has_agreed &= not self.context.write_back.adds_differences  # a part is skipped
         self._assign(launched=None, drift=self.state.drift._replace(rows=None))
 
     @torch.no_grad()
@@ -203,7 +198,7 @@ class Worker:
 
     def broadcast_later(self, tensors: Iterable[Tensor]) -> None:
         """Give all ranks rank 0's values of new parameters in the next round."""
-        self._added = [*self._added, *tensors]
+        self._to_broadcast = [*self._to_broadcast, *tensors]
 
     def _broadcast(self, named: Named) -> None:
         tensors = distinct(named[name] for name in sorted(named))
@@ -218,7 +213,7 @@ class Worker:
     def connect(
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
     ) -> None:
-        """Use this transport from now on, and the same ``shards`` as before if none are given."""
+        """Switch to this transport; ``shards`` stays unchanged if None."""
         method, shards = self.context.method, shards or self.context.shards
         self.workers.check(transport)
         method.validate(transport.size)
@@ -227,7 +222,7 @@ class Worker:
         if restarted:
             self._reset_workers("the workers were restarted")
             self._assign(period=Period())
-        self._adopt(transport.size, transport.rank)
+        self._set_rank(transport.size, transport.rank)
 
     def save(self) -> dict[str, Any]:
         """Return the state for a checkpoint; other ranks need not call it."""
@@ -237,24 +232,24 @@ class Worker:
         return to_dict(self.context, self.state._replace(launched=launched))
 
     def load(self, state: dict[str, Any]) -> None:
-        """Go on from what :meth:`save` returned, in this release or an earlier one."""
+        """Resume from what :meth:`save` returned, in this release or an earlier one."""
         before, self.state = self.state, from_dict(self.context, state)
-        self._flight, self._unread, self._has_stepped = None, None, False
+        self._flight, self._deferred_check, self._has_stepped = None, None, False
         self.context.inventory.announce()
         if self.state.clock != before.clock:
             self.context.diagnostics.watch(None)
         if before.workers is not None:
-            self._adopt(before.workers, before.worker)
+            self._set_rank(before.workers, before.worker)
 
     def reset_memory(self) -> None:
-        """Drop all state that belongs to the earlier weights: others were loaded without theirs."""
+        """Drop the state tied to the old weights, after new ones were loaded without any state."""
         self.drop_flight()
         self._assign(buffers=BufferStore(), outer=None, compressors=())
         control_variates.reset(self.context.engine.state)
         self._has_stepped = False
 
-    def _adopt(self, workers: int, worker: int | None) -> None:
-        """Make the state that of this worker among so many."""
+    def _set_rank(self, workers: int, worker: int | None) -> None:
+        """Set world size and rank in the state; reset what another size or rank invalidates."""
         if self.state.workers not in (None, workers):
             self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
         elif self.state.worker != worker and self.context.method.remembers_others:
@@ -263,13 +258,13 @@ class Worker:
         self._has_agreed = False
 
     def _reset_workers(self, why: str) -> None:
-        self._reset(why, self.state.launched is not None)
+        self._reset_shared_state(why, self.state.launched is not None)
         self.drop_flight()
-        self._unread = None
+        self._deferred_check = None
         self._assign(exchanges=0, gradients=NO_STEPS, loss=NO_STEPS)
         control_variates.reset(self.context.engine.state)
 
-    def _reset(self, why: str, drops_flight: bool = False) -> None:
+    def _reset_shared_state(self, why: str, drops_flight: bool = False) -> None:
         """Reset state that is invalid after the workers change, and warn."""
         state, has_variates = self.state, self.context.method.state == "control_variates"
         lost = {
@@ -284,15 +279,15 @@ class Worker:
         self.state = state.reset()
 
     def change_workers(self, transport: Transport) -> None:
-        """Go on among other workers. A committed round stays in flight, but is not saved."""
+        """Continue after a membership change. A committed round stays in flight, unsaved."""
         self._assign(workers=transport.size, worker=transport.rank)
         self.connect(transport)
-        self.state, self._unread = self.state.reset()._replace(launched=None), None
+        self.state, self._deferred_check = self.state.reset()._replace(launched=None), None
         self.context.timer.of_workers = {}
         control_variates.reset(self.context.engine.state)
 
     def after_handover(self, order: Mapping[str, int], exchanges: int) -> None:
-        """Go on after worker 0 has sent its parameters and state to all newcomers."""
-        self._added = []
+        """Continue after worker 0 has sent its parameters and state to all new workers."""
+        self._to_broadcast = []
         self.configure(order=order)
         self._assign(exchanges=exchanges)

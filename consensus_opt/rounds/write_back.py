@@ -1,7 +1,7 @@
 """Where a round reads its values, and how its result reaches the parameters.
 
-``AddChange`` and ``AddDifference`` round differently, and so stay apart: resumed runs have to be
-bitwise identical.
+``AddChange`` and ``AddDifference`` have different rounding errors, and cannot be merged: resumed
+runs have to be bitwise identical.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from consensus_opt.transports.buckets import Buckets
 
 
 class Part(NamedTuple):
-    """Which elements a round sends: one of ``total`` equal parts, and how hard they are pulled.
+    """Which elements a round sends: one of ``total`` equal parts, and their pull strength.
 
     The whole model is part 0 of 1.
     """
@@ -38,7 +38,7 @@ class Staging(NamedTuple):
 
     Attributes:
         part: Which elements.
-        dtype: To which they are cast; None for their own.
+        dtype: The dtype to cast them to; None keeps theirs.
         multiple: If not 0, they lie in one flat buffer for each dtype, padded to a multiple of it.
         is_read_only: Whether they stay unchanged until the round is applied.
     """
@@ -53,7 +53,7 @@ class WriteBack:
     """Averages the parameters in place, in the foreground; subclasses work on copies.
 
     Args:
-        parameters: Of the round.
+        parameters: The parameters of the round.
         snapshot: Their values when the round began, for :class:`AddChange`.
         scratch: Holds the copies from round to round.
 
@@ -89,14 +89,14 @@ class WriteBack:
         return self.x.rows
 
     def accept_writes(self) -> None:
-        """Take the parameters for unchanged: ``averaged()`` has restored their values."""
+        """Treat the parameters as unchanged: ``averaged()`` has restored their values."""
 
     def check_unchanged(self, clock: int) -> None:
         """Raise ``RuntimeError`` if the result would overwrite what the script has written."""
 
     @contextmanager
     def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
-        """Let ``finish`` complete ``x``, and the block correct it; then update ``parameters``."""
+        """Call ``finish``, run the block, which may change ``x``, then update ``parameters``."""
         finish()
         yield
 
@@ -163,9 +163,8 @@ class AddDifference(WriteBack):
     def stage(self, staging: Staging) -> None:
         self._part, multiple = staging.part, staging.multiple or 1
         buckets = staging.part.of(self.parameters).views
-        self._values = self._differences = self.scratch.flat(
-            "values", buckets, staging.dtype, multiple
-        )
+        self._values = self.scratch.flat("values", buckets, staging.dtype, multiple)
+        self._differences = self._values
         if staging.dtype is None:  # a compressor with a dtype of its own works in place
             self._differences = self.scratch.flat("differences", buckets, None, multiple)
         if staging.multiple:

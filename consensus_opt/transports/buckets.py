@@ -36,13 +36,13 @@ class Buckets:
 
     Attributes:
         tensors: The tensors.
-        owners: The tensors for which these hold values: themselves, if not made by :meth:`like`.
+        owners: The parameters that the values belong to; ``tensors`` unless made by :meth:`like`.
         batch: As given.
         rows: The same memory as vectors of reals, shape ``batch + (k,)``, in memory
             order. A tensor that is not dense has a copy; see :meth:`load`.
         device: The first GPU among the tensors, or else the CPU.
-        nbytes: Of all tensors.
-        numel: Of all rows.
+        nbytes: Total bytes of the tensors.
+        numel: Total elements of the rows.
         cuts: What is in each bucket: indices of tensors, each with a start and an end.
         views: For each bucket those slices of ``rows``.
     """
@@ -60,10 +60,8 @@ class Buckets:
         rows = [tensor.reshape(*batch, -1) for tensor in found]
         self.rows = [r if r.shape[-1] < 2 or r.stride(-1) == 1 else r.contiguous() for r in rows]
         self.device = next((r.device for r in self.rows if not r.is_cpu), torch.device("cpu"))
-        self.nbytes, self.numel = (
-            sum(r.nbytes for r in self.rows),
-            sum(map(Tensor.numel, self.rows)),
-        )
+        self.nbytes = sum(row.nbytes for row in self.rows)
+        self.numel = sum(map(Tensor.numel, self.rows))
         self._pointers = [tensor.data_ptr() for tensor in found]
         pairs = zip(found, self.rows, strict=True)
         self._copies = [(t, row) for t, row in pairs if row.data_ptr() != t.data_ptr()]
@@ -93,7 +91,7 @@ class Buckets:
         return made
 
     def parts(self, number: int) -> list[Buckets]:
-        """Return views of so many consecutive parts of equal size."""
+        """Return views of ``number`` consecutive parts of equal size."""
         if number == 1:
             return [self]
         if len(self._parts) != number:
@@ -107,10 +105,10 @@ class Buckets:
         return self._parts
 
     def sample(self) -> dict[tuple[torch.device, torch.dtype], Tensor]:
-        """Return values of each device and dtype, scaled to have about the norm of all.
+        """Return a strided sample for each device and dtype, scaled to preserve the norm.
 
-        That is all values up to a quarter of a million, and else every k-th of them. k shares
-        no factor with the sizes of most tensors, so that all rows and columns get their turn.
+        Up to 2^18 values all are taken, beyond that every k-th. k is coprime with the sizes of most
+        tensors, so that all rows and columns are sampled.
         """
         kinds: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for i, row in enumerate(self.rows):
@@ -130,7 +128,7 @@ class Buckets:
             overwrite(tensor, row.view(tensor.shape))
 
     def read(self, number: int) -> Tensor:
-        """Return a bucket's values, shape ``batch + (k,)``: in place if they are of one tensor."""
+        """Return a bucket's values, shape ``batch + (k,)``: a view if it holds only one tensor."""
         views = self.views[number]
         return views[0] if len(views) == 1 else torch.cat(views, dim=-1)
 
@@ -150,9 +148,8 @@ class Buckets:
                 yield from ([(i, a, min(a + most, width))] for a in range(0, width, most))
             elif width:
                 bucket = small.setdefault((row.device, row.dtype), [])
-                if sum(end for _, _, end in bucket) + width > min(
-                    most, GATHERED_BYTES // row.itemsize
-                ):
+                capacity = min(most, GATHERED_BYTES // row.itemsize)
+                if sum(end for _, _, end in bucket) + width > capacity:
                     yield bucket
                     bucket = small[row.device, row.dtype] = []
                 bucket.append((i, 0, width))
@@ -160,14 +157,16 @@ class Buckets:
 
 
 def _sample(rows: Sequence[Tensor], every: int) -> Tensor:
-    steps, roots = _steps(tuple(row.shape[-1] for row in rows), every, rows[0].device)
+    steps, roots = _sample_strides(tuple(row.shape[-1] for row in rows), every, rows[0].device)
     parts = [row[..., ::step] for row, step in zip(rows, steps, strict=True)]
     return torch.cat(parts, dim=-1) * roots
 
 
-@lru_cache(maxsize=16)  # to send them to a GPU makes the host wait
-def _steps(widths: tuple[int, ...], every: int, device: torch.device) -> tuple[list[int], Tensor]:
-    """Return k for each row, and the root of how many values each one of the sample stands for."""
+@lru_cache(maxsize=16)  # copying them to a GPU causes a host sync
+def _sample_strides(
+    widths: tuple[int, ...], every: int, device: torch.device
+) -> tuple[list[int], Tensor]:
+    """Return the stride k of each row, and the scale of each sampled value: about ``sqrt(k)``."""
     steps = [
         next(k for k in count(min(every, width >> 6)) if math.gcd(k, 210 * width) == 1)
         for width in widths

@@ -1,4 +1,4 @@
-"""A node as one worker: all its network cards carry load, and each byte crosses the network once.
+"""A node as one worker: all its NICs are used, and each byte crosses the network once.
 
 Inside a node the ranks average gradients in every step, and so stay identical. Between nodes each
 of the g ranks exchanges one g-th of the vector with the ranks of the same local rank, and an

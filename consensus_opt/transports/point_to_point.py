@@ -25,7 +25,7 @@ from consensus_opt.transports.transport import (
     terms,
 )
 
-_CACHED = 1 << 18
+_CHUNK_ELEMENTS = 1 << 18
 """Elements of a chunk that stays in the cache while it is mixed."""
 
 Message = tuple[int, Tensor]
@@ -80,7 +80,7 @@ def mix(own: Tensor, terms: Terms, received: Sequence[Tensor], out: Tensor) -> N
     Half precision is mixed in fp32 and rounded once at the end. What was received, in the order of
     ``terms.peers``, is overwritten; ``out`` may be ``own``.
     """
-    length = _CACHED if own.device.type == "cpu" else max(1, own.numel())
+    length = _CHUNK_ELEMENTS if own.device.type == "cpu" else max(1, own.numel())
     for start in range(0, own.numel(), length):
         part = slice(start, start + length)
         _mix_part(own[part], terms, [each[part] for each in received], out[part])

@@ -10,21 +10,16 @@ import torch
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.transport import Transport
 
-_KINDS: tuple[type[RuntimeError], ...] = (
-    RuntimeError,
-    PeerError,
-    RankMismatchError,
-    NotFiniteError,
-)
+_ERRORS = (RuntimeError, PeerError, RankMismatchError, NotFiniteError)
 
 
 @contextmanager
 def raise_on_all_ranks(transport: Transport, what: str) -> Iterator[None]:
-    """Leave when all ranks have run the block, which sends no message over this transport.
+    """Run the block, then wait for all ranks; the block must not use this transport.
 
     Raises:
-        RuntimeError: On every rank, if one could not: names it and its error, chained to its own
-            error there. The package's own errors keep their class.
+        RuntimeError: On every rank, if the block failed on one. It names that rank and its error,
+            and is chained to the error there. The package's own errors keep their class.
     """
     with ExitStack() as stack:
         for level in reversed(transport.levels()):
@@ -39,15 +34,15 @@ def _raise_on_level(transport: Transport, what: str) -> Iterator[None]:
         yield
     except Exception as own:
         error = own
-    kinds: list[float] = [error is not None, *(isinstance(error, kind) for kind in _KINDS[1:])]
+    kinds: list[float] = [error is not None, *(isinstance(error, kind) for kind in _ERRORS[1:])]
     rows = gather_numbers(transport, kinds)
     if not rows.any():
         return
     texts = gather_texts(transport, str(error or ""))
-    if isinstance(error, _KINDS[1:]):
+    if isinstance(error, _ERRORS[1:]):
         raise error
     ranks = rows[:, 0].nonzero().flatten().tolist()
-    kind = _KINDS[int(rows[ranks[0]].nonzero().max())]
+    kind = _ERRORS[int(rows[ranks[0]].nonzero().max())]
     raise kind(f"ranks {ranks} could not {what}: {texts[ranks[0]]}") from error
 
 

@@ -48,7 +48,7 @@ def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
 
 
 def overwrite(tensor: Tensor, values: Tensor) -> None:
-    """Copy values to a tensor of any strides; of an expanded one, one element stands for all."""
+    """Copy values to a tensor of any strides; an expanded axis is written only once."""
     for axis, stride in enumerate(tensor.stride()):
         if stride == 0 and tensor.shape[axis] > 1:
             tensor, values = tensor.narrow(axis, 0, 1), values.narrow(axis, 0, 1)
@@ -65,7 +65,7 @@ def can_be_averaged(tensor: Tensor) -> bool:
 
 
 def has_mean(tensor: Tensor) -> bool:
-    """Tell whether the mean of such tensors is one too: integers are counters and tables."""
+    """Tell whether averaging is meaningful: integer tensors are counters and index tables."""
     return can_be_averaged(tensor) and (tensor.is_floating_point() or tensor.is_complex())
 
 
@@ -83,8 +83,8 @@ def layout(tensor: Tensor, batch: tuple[int, ...] = ()) -> str:
 def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return the views to search for NaN: all values, except in a large model on the CPU.
 
-    There a pass over memory takes a tenth of a round, and a matrix shows only its first row and
-    column. A gradient is an outer product, so that a NaN in a batch fills whole rows or columns.
+    There a pass over memory takes a tenth of a round, so only a matrix's first row and column are
+    read. A gradient is an outer product, so a NaN in a batch fills whole rows or columns.
     """
     found = [local(tensor).detach() for tensor in tensors]
     is_large = sum(tensor.nbytes for tensor in found if tensor.is_cpu) > _SEARCHED_BYTES

@@ -62,12 +62,12 @@ class Transport(ABC):
             count.
         wait_seconds: Time that this process has spent waiting for others.
         takes_threads: Whether another thread may wait for a started operation.
-        waits_on_device: Whether ``wait()`` only lets a GPU's current stream wait, as with NCCL.
-        bucket_bytes: Size of a communication bucket: the largest message that is asked for.
+        waits_on_device: Whether ``wait()`` blocks only the current CUDA stream, as with NCCL.
+        bucket_bytes: Size of a communication bucket: the largest message, in bytes.
         window: Number of buckets in flight at the same time.
         drain: Waits for the buckets in flight, of whichever optimizer; None if there are none.
-        backend: What carries the messages, for the log; by default the class's name is shown.
-        agreed: What rounds have last agreed to send over this transport; they alone read it.
+        backend: The backend's name for the log; by default the class name is shown.
+        agreed: The layout of the last streamed round; only ``rounds/`` uses it.
     """
 
     rank: int
@@ -150,10 +150,10 @@ class Transport(ABC):
         """All-gather the shards of :meth:`share` among the ranks of this worker."""
 
     def attach(self, optimizer: object) -> None:  # noqa: B027 - most transports need no hooks
-        """Take note that an optimizer uses this transport from now on."""
+        """Hook that is called when an optimizer starts to use this transport."""
 
     def give_up(self, reason: str) -> NoReturn:
-        """Leave a round that others are in: raise, and make them raise soon too."""
+        """Abort a round: raise here, and make the other ranks raise soon too."""
         raise RankMismatchError(reason)
 
     def abandon(self) -> None:  # noqa: B027 - most backends have nothing to close

@@ -42,10 +42,10 @@ class MeanModel:
     """Collective calls that form the mean model: ``ConsensusOptimizer`` describes them.
 
     Attributes:
-        models: Modules that are averaged beside what is trained.
-        in_place: The ``buffers`` of the mean model while the parameters are its own, else None.
-        around: Returns a block around each use of the mean; it is told whether the mean stays. An
-            engine with master weights brings them up to date there.
+        models: Modules that are averaged in addition to the trained parameters.
+        in_place: The ``buffers`` policy while the mean model is swapped in, else None.
+        around: Returns a context manager for each use of the mean model, given whether the swap is
+            permanent. An engine with master weights updates them there.
     """
 
     def __init__(self, inner: Any, rounds: Rounds) -> None:
@@ -57,7 +57,7 @@ class MeanModel:
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
 
     def check_absent(self, what: str) -> None:
-        """Raise ``RuntimeError`` where the parameters are not this worker's own."""
+        """Raise ``RuntimeError`` while the mean model is swapped in."""
         if self.in_place is not None:
             raise RuntimeError(
                 f"{what} was called inside 'with optimizer.averaged():' or after optimizer.eval(), "
@@ -78,16 +78,16 @@ class MeanModel:
     def put_in_place(self, buffers: Buffers, stack: ExitStack, warns: bool = True) -> None:
         """Put the mean model in place until the stack ends, which restores all values exactly.
 
-        With ``warns``, the user hears of writes that are undone then.
+        With ``warns``, writes that this undoes cause a warning.
         """
         if buffers == "average" == self.in_place:
-            return  # another mean would round anew
+            return  # averaging again would add rounding error
         entered = ExitStack()
         entered.enter_context(self.around(False))
         own = entered.enter_context(ExitStack())
 
         def put() -> None:
-            self._open(Call.AVERAGED, buffers)
+            self._handshake(Call.AVERAGED, buffers)
             self._enter(buffers, own, warns)
 
         with entered:
@@ -120,13 +120,13 @@ class MeanModel:
         self.check_absent("synchronize()")
 
         def replace() -> None:
-            self._open(Call.SYNCHRONIZE, buffers)
+            self._handshake(Call.SYNCHRONIZE, buffers)
             self._replace(buffers)
 
         with self.around(True):
-            self._rounds.workers.atomically(replace, self._keep_own)
+            self._rounds.workers.atomically(replace, self._savepoint)
 
-    def _keep_own(self) -> Callable[[], None]:
+    def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
         if self._rounds.context.method.delay:
             self._rounds.apply_flight()
@@ -136,11 +136,11 @@ class MeanModel:
         """Return the exact consensus distance of each parameter, by its ``id``."""
         self.check_absent("consensus_distance()")
         with self.around(False):
-            self._open(Call.DISTANCE)
+            self._handshake(Call.DISTANCE)
             return self._measure()
 
     def answer(self, call: Call) -> None:
-        """Take part, without data, in a call of the others, after their handshake."""
+        """In ``join()``, shadow a call of the other ranks, after its handshake."""
         if call is Call.AVERAGED:
             with ExitStack() as stack:
                 self._enter("average", stack, warns=False)
@@ -149,8 +149,8 @@ class MeanModel:
         elif call is Call.DISTANCE:
             self._measure()
 
-    def _open(self, call: Call, buffers: Buffers = "average") -> None:
-        """Apply the round of a step that was taken already, and compare the ranks."""
+    def _handshake(self, call: Call, buffers: Buffers = "average") -> None:
+        """Apply a delayed round that is still in flight, and compare the ranks."""
         rounds, context = self._rounds, self._rounds.context
         if buffers != "average":
             context.check_outside_join(f"buffers={buffers!r}")
@@ -194,12 +194,12 @@ class MeanModel:
     def _frozen(self) -> Named:
         """Return the optimizer's parameters that rounds leave out."""
         context, trained = self._rounds.context, set(map(id, self._trained()))
-        context.engine.refresh()  # modules may hold what was made from them, in their place
+        context.engine.refresh()  # modules may hold copies derived from the parameters
         found = context.inventory.shared().items()
         return {name: p for name, p in found if id(p) not in trained and has_mean(p)}
 
     def _untrained(self) -> Named:
-        """Return all that is averaged like parameters, and is in no round."""
+        """Return the tensors that the mean model averages like parameters, and rounds do not."""
         context, found = self._rounds.context, self._frozen()
         if self._has_modes:  # what it evaluates is made from parameters and state
             state = chain(*averaged_state(context.engine.state, self._trained()))
@@ -260,7 +260,7 @@ class MeanModel:
 
     @torch.no_grad()
     def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
-        """Return the state dict of the mean in place, with that of other optimizers' parameters."""
+        """Return the swapped-in mean's state dict; average other optimizers' parameters in it."""
         context, state = self._rounds.context, model.state_dict()
         levels, held = context.transport.levels(), model.state_dict(keep_vars=True)
         names = [name for name, tensor in held.items() if id(tensor) in context.inventory.foreign]

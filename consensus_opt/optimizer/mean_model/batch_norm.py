@@ -92,7 +92,7 @@ def batch_norms(model: nn.Module) -> list[Any]:
 def _average(
     layers: list[Any], seen: list[Tensor], counts: list[float], transport: Transport
 ) -> None:
-    """Weigh what each worker has seen by its number of batches."""
+    """Average the statistics, weighting each worker by its number of batches."""
     totals = gather_numbers(transport, counts).sum(0).tolist()
     if not any(totals):
         raise ValueError(

@@ -18,7 +18,7 @@ from consensus_opt.transports.tensors import has_mean, layout, local
 from consensus_opt.transports.transport import Transport
 
 _POWER_ITERATIONS = 15
-"""As many as torch makes for a new layer."""
+"""As many as torch runs when it initializes a layer."""
 
 
 def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]:
@@ -67,7 +67,7 @@ def without_nan(
 def without_mean(buffers: Sequence[Tensor], ranks: Sequence[Transport]) -> dict[int, Tensor]:
     """Return by ``id`` the buffers that are masks or unit vectors on all ranks; collective.
 
-    Their mean is neither. The mean model takes worker 0's, as DistributedDataParallel would.
+    Their mean would be invalid. The mean model takes worker 0's, as DDP would.
     """
     rows = [list(buffer) if ranks[0].batch else [local(buffer)] for buffer in buffers]
     own = [str(i) for i, each in enumerate(rows) if all(_is_mask(b) or _is_unit(b) for b in each)]
@@ -81,10 +81,8 @@ def _is_mask(buffer: Tensor) -> bool:
 
 def _is_unit(buffer: Tensor) -> bool:
     """Tell whether all vectors along some axis have length 1: a direction, a queue of keys."""
-    axes, squares = (
-        [a for a, size in enumerate(buffer.shape) if size > 1],
-        buffer.abs().double() ** 2,
-    )
+    axes = [axis for axis, size in enumerate(buffer.shape) if size > 1]
+    squares = buffer.abs().double() ** 2
     tolerance = max(1e-5, 2 * torch.finfo(buffer.dtype).eps)
     return any(((squares.sum(axis) - 1).abs() < tolerance).all() for axis in axes)
 

@@ -1,7 +1,7 @@
 """Modules whose ``train()`` and ``eval()`` write weights or caches, such as merged LoRA layers.
 
-What such a module did with one set of weights, it cannot undo with another. So weights are only
-exchanged in training mode, and the module then returns to its mode (contract C11).
+A merge that such a module made with one set of weights cannot be undone with another. So weights
+are swapped in training mode only, and the module's mode is then restored (contract C11).
 """
 
 from __future__ import annotations
@@ -30,16 +30,14 @@ class Modes:
         own = [m for m in found if {type(m).train, type(m).eval} - _PLAIN]
         self.modules = list(nn.ModuleList(own).modules())[1:]
         self.written = [p for m in own for p in m.parameters(_is_layer(m)) if has_mean(p)]
-        self._first = self._now()
+        self._original = self._current()
         layers = (vars(m) for m in own if _is_layer(m) and not m.training)
-        self._flags = [
-            (each, {k: v for k, v in each.items() if type(v) is bool}) for each in layers
-        ]
+        self._flags = [(d, {k: v for k, v in d.items() if type(v) is bool}) for d in layers]
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """Hold the modules in training mode for a while."""
-        before = self._now()
+        """Put the modules in training mode for the duration of the block."""
+        before = self._current()
         self._set([True] * len(before))
         try:
             yield
@@ -47,15 +45,15 @@ class Modes:
             self._set(before)
 
     def restore(self, in_training: Callable[[], None], at_first: Callable[[], None]) -> None:
-        """Restore what was copied in training mode, then what was copied in the first modes."""
+        """Restore what was copied in training mode, then what was copied in the original modes."""
         with self.training():
             in_training()
-            self._set(self._first)
+            self._set(self._original)
             at_first()
             for attributes, flags in self._flags:  # such as "merged", which goes with those values
                 attributes.update(flags)
 
-    def _now(self) -> list[bool]:
+    def _current(self) -> list[bool]:
         return [module.training for module in self.modules]
 
     def _set(self, modes: Sequence[bool]) -> None:

@@ -59,9 +59,8 @@ class Snapshot:
         for _, view, copy in self.values.values():
             overwrite(view, copy)
         for module, buffers in self._buffers:
-            module._buffers.update(
-                {n: b for n, b in buffers.items() if not _is_cache(module, n, b)}
-            )
+            kept = {name: b for name, b in buffers.items() if not _is_cache(module, name, b)}
+            module._buffers.update(kept)
         for tensor, own in self._storages.values():
             if _storage_of(tensor) != _storage_of(own):
                 tensor.data = own
@@ -83,14 +82,14 @@ class Snapshot:
 
 
 class Overwritten:
-    """What a broadcast replaced in an appended model: a resumed run may have loaded it before."""
+    """Values of an appended model that a broadcast replaced; restored if the run is a resume."""
 
     def __init__(self) -> None:
         self.values: list[tuple[Tensor, Tensor, Tensor]] = []
 
     @contextmanager
     def keeping(self, tensors: Sequence[Tensor]) -> Iterator[None]:
-        """Keep on the CPU those of the tensors that the block changes."""
+        """Keep a CPU copy of each tensor that the block changes."""
         before = [(t, in_memory_order(t).to("cpu", copy=True), checksum(t)) for t in tensors]
         yield
         self.values += [(t, own, now) for t, own, old in before if (now := checksum(t)) != old]

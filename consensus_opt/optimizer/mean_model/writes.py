@@ -1,4 +1,4 @@
-"""Notices what the user writes to the mean model, so that nothing is undone silently (C11)."""
+"""Detects the user's writes to the mean model, so that nothing is undone silently (C11)."""
 
 from __future__ import annotations
 
@@ -74,9 +74,7 @@ class Writes:
             (name, t.dtype): _norm(local(t)) if id(t) in rounded else checksum(t)
             for name, t in self._inventory.named(self._watched(), private=True).items()
         }
-        return {
-            key: value.item() for key, value in found.items()
-        }  # all are queued before one waits
+        return {key: value.item() for key, value in found.items()}  # sync after all are queued
 
 
 def _norm(tensor: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""What methods add to steps and rounds: a file for each, and here which method has which."""
+"""Hooks that methods add to steps and rounds, one extension per file."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from consensus_opt.rounds.extensions.outer_step import OuterStep
 from consensus_opt.rounds.extensions.quasi_global_momentum import QuasiGlobalMomentum
 from consensus_opt.rounds.extensions.translation import Translation
 
-_OF_STATE: dict[str, type[Extension]] = {
+_BY_STATE_POLICY: dict[str, type[Extension]] = {
     "average": OptimizerState,
     "control_variates": ControlVariates,
     "quasi_global": QuasiGlobalMomentum,
@@ -20,7 +20,7 @@ _OF_STATE: dict[str, type[Extension]] = {
 
 def extensions_of(method: Method) -> list[Extension]:
     """Return a method's extensions in the order in which they run: the drift is measured last."""
-    found = [_OF_STATE[method.state]()] if method.state in _OF_STATE else []
+    found = [_BY_STATE_POLICY[method.state]()] if method.state in _BY_STATE_POLICY else []
     if method.translate:
         found.append(Translation())
     if method.outer is not None:

@@ -1,7 +1,7 @@
 """Control variates for workers with non-IID data: each adds ``c - c_m`` to its gradients.
 
 c_m is the mean gradient of worker m since the last round, and c the mean of these over the workers,
-which is sent in the exchanges of the round. Local steps then go where the steps of all would go. It
+which is sent in the exchanges of the round. Local steps then follow the global gradient. It
 works with every method and every optimizer that reads ``p.grad``.
 
 Source: Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", ICML
@@ -55,7 +55,7 @@ class ControlVariates(Extension):
             torch._foreach_lerp_(means, gradients, 1 / steps)
 
     def after_update(self, context: Context, state: State, step: Step) -> None:
-        """Store first gradients only now: an optimizer fills a state that it finds empty."""
+        """Store first gradients only now: an optimizer initializes only an empty state."""
         for parameter, gradient in self._first.items():
             prepare(parameter, held := context.engine.state[parameter])
             held[MEAN], held[STEPS] = gradient, 1
@@ -69,7 +69,7 @@ class ControlVariates(Extension):
 
         A worker sends ``c_m + (c - c_m)`` with the variates of the last round, so that gossip comes
         closer to c from round to round. Without a gradient since that round, c_m is 0. After a
-        reset the old variates have no mean of 0, and c_m alone is sent.
+        reset the old variates do not sum to 0, and c_m alone is sent.
         """
         found = [context.engine.state.get(p, {}) for p in context.trained(state.moved)]
         self._sent = sent = [held for held in found if MEAN in held]
@@ -93,14 +93,14 @@ class ControlVariates(Extension):
 
 
 def prepare(parameter: Tensor, held: dict[str, Any]) -> None:
-    """Make the state of one parameter, where there is none."""
+    """Initialize the missing state of one parameter."""
     for name in (VARIATE, MEAN):
         held.setdefault(name, torch.zeros_like(parameter))
     held.setdefault(STEPS, 0)
 
 
 def reset(state: Mapping[Any, Any]) -> None:
-    """Delete the variates from an optimizer's state: those of other workers have no mean of 0."""
+    """Delete the variates from an optimizer's state: with other workers they do not sum to 0."""
     for held in state.values():
         for name in (VARIATE, MEAN, STEPS) if isinstance(held, dict) else ():
             held.pop(name, None)

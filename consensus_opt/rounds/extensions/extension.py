@@ -17,7 +17,7 @@ class Step(Protocol):
     """One call of ``step()``."""
 
     has_gradients: bool
-    """Whether gradients are final before the update: no closure, no scale left in them."""
+    """Whether gradients are final before the update: no closure, no loss scale in them."""
     update: Callable[..., Any]
     """The inner optimizer's ``step``; ``before_update`` may wrap it."""
 
@@ -27,7 +27,7 @@ class Step(Protocol):
 
 
 class Extension:
-    """Hooks around a step, the inner optimizer's update in it, and a round; all empty here."""
+    """Hooks around a step, its inner update, and a round; no-ops by default."""
 
     def before_step(self, context: Context, state: State, step: Step) -> None:
         """Run before anything else of a step."""

@@ -2,8 +2,8 @@
 
 Averaging parameters alone lets momentum and Adam's moments drift apart; that ruined generalization
 of decentralized Adam in Kong et al., ICML 2021. With ``state="average"`` they are sent in the same
-exchanges as the parameters, by the topology's own weights: the root of squared moments is taken,
-and negative weights could bring them below 0.
+exchanges as the parameters, by the topology's own weights: the negative weights of accelerated
+gossip could make second moments negative, and Adam takes their square root.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from consensus_opt.rounds.state import State
 from consensus_opt.transports.tensors import has_mean
 
 _COUNTERS = ("step", "mu_product")
-"""State that counts steps, and has the shape of a parameter without axes."""
+"""Step counters, which would match the shape of a scalar parameter."""
 
 
 class OptimizerState(Extension):

@@ -1,4 +1,4 @@
-"""The outer step of DiLoCo and SlowMo: the change since the last round is taken for a gradient."""
+"""The outer step of DiLoCo and SlowMo: the change since the last round is the pseudo-gradient."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class OuterStep(Extension):
         self._saved: dict[str, Any] = {}
 
     def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
-        """Move the workers from their mean ``x`` to where the outer optimizer goes."""
+        """Replace the workers' mean ``x`` by the result of the outer optimizer's step."""
         start = state.buffers.get("start", x)
         if not x.rows:
             return {}
@@ -54,7 +54,7 @@ class OuterStep(Extension):
         torch._foreach_add_(x.rows, start.rows)
         if self._outer.follows_lr:
             initial = group.setdefault("initial_lr", group["lr"])
-            lr = lr or group["lr"] / initial  # a schedule that has ended does not undo the period
+            lr = lr or group["lr"] / initial  # once the schedule reaches 0, use its last rate
             group["lr"] = lr * initial
             torch._foreach_div_(x.rows, lr)
         for before, change in zip(start.tensors, x.rows, strict=True):

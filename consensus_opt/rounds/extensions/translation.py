@@ -28,16 +28,16 @@ from consensus_opt.rounds.extensions.extension import Extension, Step
 from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.rounds.state import State
 
-_KNOWN = {"torch": ("Adam", "AdamW"), "deepspeed": ("FusedAdam", "DeepSpeedCPUAdam")}
+_ADAM_CLASSES = {"torch": ("Adam", "AdamW"), "deepspeed": ("FusedAdam", "DeepSpeedCPUAdam")}
 """By package. A subclass may mean something else by its settings."""
-_LONGEST = 0.995
-"""No beta2 is raised beyond this: the second moment still has to follow the gradients."""
+_MAX_BETA2 = 0.995
+"""Upper bound of a translated beta2: the second moment still has to follow the gradients."""
 
 
 class Translation(Extension):
     """Wraps the inner optimizer's update."""
 
-    _has_told = False
+    _has_logged = False
 
     def before_update(self, context: Context, state: State, step: Step) -> None:
         workers, lr = context.transport.size, context.engine.lr()
@@ -49,26 +49,23 @@ class Translation(Extension):
     @contextmanager
     def _translated(self, context: Context, gain: float, optimizer: Any) -> Iterator[None]:
         kind, workers = type(optimizer), context.transport.size
-        is_known = kind.__name__ in _KNOWN.get(kind.__module__.partition(".")[0], ())
+        is_known = kind.__name__ in _ADAM_CLASSES.get(kind.__module__.partition(".")[0], ())
         groups = list(optimizer.param_groups) if is_known else []
         new = [_settings(optimizer, group, workers, gain) for group in groups]
         old = [{key: g[key] for key in each} for g, each in zip(groups, new, strict=True)]
-        if groups and not self._has_told:
-            self._has_told = True
+        if groups and not self._has_logged:
+            self._has_logged = True
             if context.is_rank_0:
                 off = context.engine.spell("translate", False)
-                LOG.info(
-                    "%s; the method's %s uses them as they are",
-                    _report(kind, workers, old, new),
-                    off,
-                )
+                report = _report(kind, workers, old, new)
+                LOG.info("%s; the method's %s uses them as they are", report, off)
         try:
             for group, settings in zip(groups, new, strict=True):
                 group.update(settings)
             yield
         finally:
             for group, was, now in zip(groups, old, new, strict=True):
-                # What a closure or a hook has set meanwhile is the user's.
+                # Keep values that a closure or a hook has set during the update.
                 group.update({key: was[key] for key in was if group[key] is now[key]})
 
 
@@ -80,10 +77,10 @@ def _inside(block: Any, update: Callable[..., Any], /, *arguments: Any, **keywor
 def _settings(optimizer: Any, group: dict[str, Any], workers: int, gain: float) -> dict[str, Any]:
     """Return a group's translated settings; numbers that are tensors stay tensors."""
     beta1, beta2 = group["betas"]
-    if isinstance(beta2, Tensor):  # a comparison would make the host wait
-        beta2 = beta2.pow(1 / workers).clamp(max=_LONGEST).maximum(beta2)
+    if isinstance(beta2, Tensor):  # a comparison would cause a host sync
+        beta2 = beta2.pow(1 / workers).clamp(max=_MAX_BETA2).maximum(beta2)
     else:
-        beta2 = max(beta2, min(beta2 ** (1 / workers), _LONGEST))
+        beta2 = max(beta2, min(beta2 ** (1 / workers), _MAX_BETA2))
     is_decoupled = group.get("decoupled_weight_decay", type(optimizer).__name__ == "AdamW")
     is_decoupled = getattr(optimizer, "adam_w_mode", is_decoupled)  # DeepSpeed's name for it
     return {

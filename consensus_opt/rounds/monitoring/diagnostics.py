@@ -16,17 +16,17 @@ from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
 SLOW = 1.3
-"""Times the median, beyond which a rank is named."""
+"""A rank is a straggler if its step time exceeds the median by this factor."""
 PATIENCE = 10
-"""Rounds that it has to stay there."""
+"""Consecutive slow rounds before the warning."""
 NOISE = 0.005
-"""Seconds by which steps differ on any node."""
-_LARGE = 0.2
+"""Seconds of jitter that are ignored."""
+_MAX_RADIUS = 0.2
 """Share of the parameters' norm beyond which a radius ruins many networks."""
 _PLATEAU = 5
 """Rounds at the peak learning rate after which it counts as constant."""
 
-_STEPS_ELSEWHERE = (
+_WRAPPER_BYPASSED = (
     "ranks have different parameters, and step() of the ConsensusOptimizer was not called yet: the "
     "loop steps the optimizer inside it, and no round comes. Give the ConsensusOptimizer to all "
     "that calls step(), such as a trainer or GradScaler. SAM with first_step() and second_step() "
@@ -35,10 +35,10 @@ _STEPS_ELSEWHERE = (
 
 
 class Diagnostics:
-    """Compares the headers of rounds, and the force with the network.
+    """Checks the headers of rounds, and the force's settings against the model.
 
     Attributes:
-        watched: A :func:`sample` of the parameters, for as long as all ranks have the same ones.
+        watched: A :func:`sample` of the parameters while they are identical on all ranks.
     """
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class Diagnostics:
     def check_schedules(
         self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]
     ) -> None:
-        """Look for schedules that stand still, because the length of training is not known."""
+        """Warn of schedules that stay constant because the length of training is unknown."""
         is_flat, self._last_lr = lr == peak == self._last_lr, lr
         self._rounds_at_peak = self._rounds_at_peak + 1 if is_flat else 0
         for name in ("radius", "push", "pull"):
@@ -96,12 +96,12 @@ class Diagnostics:
     def check_steps(self, own: Header, headers: Mapping[int, Header]) -> None:
         """Look for parameters that have diverged before the first step was counted."""
         if own.clock == 0 and {header.sample for header in headers.values()} - {own.sample}:
-            self.warn_once("steps", _STEPS_ELSEWHERE)
+            self.warn_once("steps", _WRAPPER_BYPASSED)
 
     def check_radius(self, force: Force, norm: float) -> None:
         """Compare the radius that a push leads to with the norm of x_C."""
         pull, push = force.pull.bounds[1], force.push.bounds[1]
-        if push / pull > _LARGE * norm:
+        if push / pull > _MAX_RADIUS * norm:
             self.warn_once("large radius", _large_radius(pull, push, norm))
 
     def warn_once(self, what: str, text: str) -> None:
@@ -144,7 +144,7 @@ def sample(rows: Sequence[Tensor]) -> int:
 
 def _same_parameters(rank: int, own: Header, peers: list[int]) -> str:
     return (
-        f"ranks {sorted([rank, *peers])} have the same parameters, bit for bit, after {own.clock} "
+        f"ranks {sorted([rank, *peers])} have bitwise identical parameters after {own.clock} "
         "steps of their own: there is nothing to average. Either their gradients are averaged "
         "already, by DistributedDataParallel, all_reduce or another optimizer: remove that, or "
         "write consensus_opt.integrations.ddp.local_gradients(ddp_model). Or they read the same "
@@ -181,5 +181,5 @@ def _large_radius(pull: float, push: float, norm: float) -> str:
         f"workers are pushed to a radius of lam / alpha = {push:g} / {pull:g} = {push / pull:g} "
         f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a fifth of it, "
         "the mean of many networks is a poor model. Leave lam out, and the radius fits yours; "
-        f"or choose a lam below {_LARGE * norm * pull:.2g}"
+        f"or choose a lam below {_MAX_RADIUS * norm * pull:.2g}"
     )

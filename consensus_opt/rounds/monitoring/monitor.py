@@ -1,4 +1,4 @@
-"""``Monitor``: what ``Rounds`` tells after each step and round, and who hears of it."""
+"""``Monitor`` passes the events of ``Rounds`` on to telemetry, the log and warnings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Monitor:
     Attributes:
         sinks: Called with a record after each round.
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
-        expected_steps: The length of training by a scheduler, which may not set ``total_steps``.
+        expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
     """
 
@@ -32,14 +32,14 @@ class Monitor:
         weakref.finalize(self, self.log.finish)
 
     def start(self, context: Context, state: State) -> None:
-        """Look at the settings in the first step, and in the first one after a load."""
+        """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context)
         self.log.start(context, state)
         idle_settings.check_workers(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
-        """Tell of the round that has led to ``state``."""
+        """Record the round that has led to ``state``."""
         record = _record(flight, state, self.waited + flight.waited)
         self.log.add(record, context, flight.write_back.parameters)
         for sink in self.sinks:

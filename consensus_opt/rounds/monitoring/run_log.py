@@ -1,4 +1,4 @@
-"""The lines in which a run says what it does: on rank 0, from figures that are at hand anyway."""
+"""The start line and the summaries that rank 0 logs; they need no communication."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
 
 LOG = logging.getLogger("consensus_opt")
-_PAUSE = 60.0
-"""Least number of seconds between two summaries, except before the last."""
+_INTERVAL = 60.0
+"""Minimum seconds between two summaries; the final one is always printed."""
 
 
 class _Stderr(logging.Handler):
@@ -45,13 +45,13 @@ class RunLog:
         self._waited = self._began = self._last_step = 0.0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
-        self._printed_at, self._finished_at = -_PAUSE, 0
+        self._printed_at, self._finished_at = -_INTERVAL, 0
         self._is_rank_0 = self._has_mean = self._awaits_push = False
         self._advice, self._pid = "", os.getpid()
 
     def start(self, context: Context, state: State) -> None:
         """Print the start line, once."""
-        self._follow(context, context.participants(state.moved).x)
+        self._update_sizes(context, context.participants(state.moved).x)
         if self._began:
             return
         self._began, self._awaits_push = time.monotonic(), context.method.pushes
@@ -64,13 +64,12 @@ class RunLog:
             f"backend {across.backend or type(across).__name__}, method {context.method}",
         )
 
-    def _follow(self, context: Context, x: Buckets) -> None:
-        """Take note of who the workers are, and of what an all-reduce of gradients would send."""
+    def _update_sizes(self, context: Context, x: Buckets) -> None:
+        """Update the number of workers, and the bytes that DDP would send in a step."""
         n = context.transport.size
         self._workers, self._is_rank_0 = n, context.is_rank_0
-        self._ddp_step_bytes = (
-            2 * (n - 1) * context.gradient_bytes(x) // (n * context.ranks_per_node)
-        )
+        ranks = n * context.ranks_per_node
+        self._ddp_step_bytes = 2 * (n - 1) * context.gradient_bytes(x) // ranks
 
     def count_step(self, clock: int) -> None:
         """Count a step, and the bytes that DDP would have sent in it."""
@@ -79,7 +78,7 @@ class RunLog:
 
     def add(self, record: RoundRecord, context: Context, x: Buckets) -> None:
         """Count a round."""
-        self._follow(context, x)
+        self._update_sizes(context, x)
         self._rounds, self._exchanges = self._rounds + 1, self._exchanges + record.exchanges
         self.bytes_sent += record.bytes_sent
         on_gpu = x.device.type == "cuda"  # there the host may wait while the device computes
@@ -106,40 +105,38 @@ class RunLog:
     def note_mean_model(self) -> None:
         """Print a summary for an evaluation, unless there was one in the last minute."""
         self._has_mean |= self._steps > 0
-        if self._steps and time.monotonic() - self._printed_at >= _PAUSE:
+        if self._steps and time.monotonic() - self._printed_at >= _INTERVAL:
             self._printed_at = time.monotonic()
             self._print(logging.INFO, f"step {self._clock}: {self._summary()}")
 
     def finish(self) -> None:
-        """Print the summary at the end, and what the training has failed to do."""
+        """Print the final summary; warn if there was no round, no push or no mean model."""
         if self._steps == self._finished_at or os.getpid() != self._pid:
             return
         self._finished_at = self._steps
         self._print(logging.INFO, f"ended at step {self._clock}: {self._summary()}")
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         if self._workers > 1 and not has_crashed:
-            for text in self._omissions():
+            for text in self._final_warnings():
                 self._print(logging.WARNING, text)
 
     def _summary(self) -> str:
         found = self.figures()
-        sent, ddp = (
-            Quantity(found[name], "B").render(prec=2) for name in ("bytes_sent", "ddp_bytes")
-        )
+        sent = Quantity(found["bytes_sent"], "B").render(prec=2)
+        ddp = Quantity(found["ddp_bytes"], "B").render(prec=2)
         texts = [f"{self._rounds} rounds"]
         if "target" in found or self._exchanges != self._rounds:
             texts[0] += f" with {self._exchanges} exchanges"
         share = f" ({self.bytes_sent / self._ddp_bytes:.1%})" if self._ddp_bytes else ""
         texts += [f"sent {sent} against DDP's {ddp}{share}"]
         texts += [f"waited {found['wait_share']:.1%} of the time"]
-        texts += [
-            f"{name} {found[name]:.3g}" for name in ("distance", "target", "push") if name in found
-        ]
+        optional = "distance", "target", "push"
+        texts += [f"{name} {found[name]:.3g}" for name in optional if name in found]
         if self._measured is not None and self._measured is not self._last:
             texts[-1] += f" (last measured at step {self._measured.step})"
         return ", ".join(texts)
 
-    def _omissions(self) -> list[str]:
+    def _final_warnings(self) -> list[str]:
         last, texts = self._last, []
         if last is None:
             texts.append(

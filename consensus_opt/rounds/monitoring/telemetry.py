@@ -1,7 +1,7 @@
 """What each round did, and where that is written.
 
 A record is plain data; a sink is any callable that takes one. Records are made on every rank, from
-numbers that the round had at hand anyway: telemetry sends no message, so ranks may choose their
+numbers that the round has already computed: telemetry sends no message, so ranks may choose their
 sinks freely (usually rank 0 writes).
 """
 
@@ -26,8 +26,8 @@ class RoundRecord:
         exchanges: Exchanges that the round made.
         distance: Consensus distance Xi after the last exchange and before the force; 0 after hard
             all-reduce averaging. None where nothing measured it.
-        distance_source: "exact", or "sketch", which errs by 3 %.
-        target: What the control kept the distance below; None where it was not on.
+        distance_source: "exact", or "sketch", an estimate with an error of about 3 %.
+        target: The control's upper bound for the distance; None if it was inactive.
         radius: ``||x_m - x_C||`` before a push (x_C is the mean, or stands for it under gossip), by
             a sketch; None where there is no push.
         pull: alpha of this round.
@@ -39,8 +39,8 @@ class RoundRecord:
             computed while the round was in flight.
         fastest_step: Seconds that a step took the fastest rank since the last round, without
             waiting, of the ranks that a round compares; None where it compares none.
-        slowest_step: The same of the slowest rank.
-        slowest_rank: That rank, for which the others wait.
+        slowest_step: The same for the slowest rank.
+        slowest_rank: The straggler, for which the others wait.
         due_step: The step to which the round belongs; before ``step`` only with ``delay``.
     """
 
@@ -111,7 +111,7 @@ class TensorBoard:
 
 
 def tell(sink: Sink, record: RoundRecord) -> None:
-    """Hand a record to a sink; one that fails (a full disk) gets a warning."""
+    """Pass a record to a sink; turn its errors (a full disk) into warnings."""
     try:
         sink(record)
     except Exception as error:  # the other ranks wait for this one

@@ -11,12 +11,12 @@ from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.tensors import has_mean, local
 
 _HAVE_A_MEAN = ("running_mean", "running_var", "_u", "_v")
-"""Endings of buffers that the mean model gets right: norm statistics, and spectral norm's."""
+"""Name suffixes of buffers that the mean model handles: norm statistics, spectral norm vectors."""
 
 
 @torch.no_grad()
 def norms(context: Context) -> Named:
-    """Return the norm of each such tensor of the model, without waiting for a GPU."""
+    """Return the norm of each tensor that may learn outside of rounds, without a host sync."""
     own = {id(p) for model in context.inventory.models[:1] for p in model.parameters()}
     untrained = context.inventory.untrained().items()
     found = {name: p for name, p in untrained if p.requires_grad and id(p) in own and has_mean(p)}
@@ -43,7 +43,7 @@ def other_buffers(context: Context) -> Named:
 
 
 def check(context: Context, before: Named) -> Named:
-    """Warn of such tensors whose norm has changed; return the norms for the next check."""
+    """Warn of unaveraged tensors whose norm has changed; return the norms for the next check."""
     now = norms(context)
     if not (names := [name for name in now if name in before]):
         return now
@@ -51,9 +51,8 @@ def check(context: Context, before: Named) -> Named:
     new, old = (
         torch.stack([each[n].to(device, torch.float64) for n in names]) for each in (now, before)
     )
-    changed = [
-        n for n, differs in zip(names, (new - old).abs().gt(0).tolist(), strict=True) if differs
-    ]
+    differ = (new - old).abs().gt(0).tolist()
+    changed = [name for name, differs in zip(names, differ, strict=True) if differs]
     buffers = other_buffers(context) if changed else {}
     warn_of_buffers(context, [name for name in changed if name in buffers])
     if parameters := [name for name in changed if name not in buffers]:
@@ -68,7 +67,7 @@ def check(context: Context, before: Named) -> Named:
 
 
 def warn_of_buffers(context: Context, names: Sequence[str]) -> None:
-    """Warn that these buffers learn on each worker by themselves."""
+    """Warn that these buffers are updated independently on each worker."""
     if names and context.transport.size > 1:
         context.diagnostics.warn_once(
             "learning buffers",

@@ -1,4 +1,4 @@
-"""The state as tensors and plain types, and back (contract C8).
+"""Serializes the state to tensors and plain types, and loads it back (contract C8).
 
 Saved state is used wherever it is still valid; what is left out gets a warning.
 """
@@ -74,7 +74,7 @@ def _sums(state: State) -> Saved:
 
 
 def without_tensors(saved: Saved) -> Saved:
-    """Return a saved state as JSON can hold it."""
+    """Return the part of a saved state that is JSON-serializable."""
     drift = saved["history"]["drift"] | {"rows": None}
     empty: Saved = {"kept": {}, "outer": None, "compressed": [], "drift": drift}
     return saved | {"history": saved["history"] | empty}
@@ -108,7 +108,7 @@ def from_dict(context: Context, saved: Saved) -> State:
 
 
 def warn_of_loss(what: str, why: str) -> None:
-    """Say that some of the method's state is not used."""
+    """Warn that some of the method's state is discarded."""
     warnings.warn(f"training goes on without {what}: {why}", stacklevel=2)
 
 
@@ -132,7 +132,7 @@ def _buffers(method: Method, saved: Saved, keys: Keys) -> BufferStore:
 
 
 def _outer(method: Method, saved: Saved, keys: Keys) -> Saved | None:
-    """Return the outer optimizer's state, unless its class or an option that both know differs."""
+    """Return the outer optimizer's state, or None if its class or an option has changed."""
     now = _options(kind(method.outer.optimizer([torch.zeros(1)])) if method.outer else "None")
     before = _options(saved["kind"])
     if differ := [name for name in now if before.get(name, now[name]) != now[name]]:

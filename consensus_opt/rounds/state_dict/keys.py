@@ -36,13 +36,11 @@ class Keys:
 
     def save(self, values: Values) -> dict[str, Any]:
         """Return values by the keys of their parameters."""
-        return {
-            f"{i} {tuple(local(p).shape)} {local(p).stride()}{self._names.get(i, '')}": values[
-                id(p)
-            ]
-            for i, p in self._held.items()
-            if id(p) in values
-        }
+        return {self._key(i, p): values[id(p)] for i, p in self._held.items() if id(p) in values}
+
+    def _key(self, position: int, parameter: Tensor) -> str:
+        shard = local(parameter)
+        return f"{position} {tuple(shard.shape)} {shard.stride()}{self._names.get(position, '')}"
 
     def load(self, saved: Mapping[str, Any]) -> Values:
         """Return copies of saved values by parameter, in the memory format that it has now."""
@@ -68,9 +66,8 @@ def _reordered(value: Any, strides: Sequence[int], parameter: Tensor) -> Any:
     if not isinstance(value, Tensor):
         return value
     axes = range(parameter.dim())
-    before, now = (
-        sorted(axes, key=s.__getitem__, reverse=True) for s in (strides, parameter.stride())
-    )
+    before = sorted(axes, key=strides.__getitem__, reverse=True)
+    now = sorted(axes, key=parameter.stride().__getitem__, reverse=True)
     if before == now or not 0 < parameter.numel() <= value.numel():
         return value.clone()
     shaped = value.reshape(*(parameter.shape[axis] for axis in before), -1)

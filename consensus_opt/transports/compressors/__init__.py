@@ -16,7 +16,7 @@ from consensus_opt.transports.transport import Transport
 __all__ = ["KINDS", "Compressor", "check_transport", "compressor"]
 
 KINDS = (*HALF, "int8")
-"""The values of ``compress=``, beside None."""
+"""The values of ``compress=``, other than None."""
 
 
 def compressor(kind: str | None, for_differences: bool) -> Compressor:

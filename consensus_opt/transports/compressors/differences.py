@@ -1,8 +1,8 @@
 """Half-precision differences ``x_A - x_m``, without error feedback.
 
 A mean that is rounded to half precision loses the small steps of training. So each worker averages
-one shard of the rounded values in fp32, and returns to every other worker that one's difference
-from the mean. These are small and add up to 0: rounding leaves the workers slightly apart, and
+one shard of the rounded values in fp32, and sends each worker its own difference from the mean.
+The differences are small and add up to 0: rounding leaves the workers slightly apart, and
 hardly moves their mean. The bytes are those of an all-reduce in half precision.
 """
 
@@ -41,7 +41,7 @@ def _all_to_all(transport: Transport, values: Tensor) -> Iterator[Pending]:
         transport.bytes_sent += 2 * (n - 1) * values[0].nbytes
         _subtract_from_mean(values)
         return
-    width = -(-len(values) // (8 * n)) * 8  # NCCL is slow unless messages begin at 16 bytes
+    width = -(-len(values) // (8 * n)) * 8  # NCCL is slow without 16-byte alignment
     # Two workers swap all values: the same bytes, in one message each.
     shards = [values if n == 2 else values[m * width : (m + 1) * width] for m in range(n)]
     own, peers = shards[rank], [m for m in range(n) if m != rank]

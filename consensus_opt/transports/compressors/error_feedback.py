@@ -85,21 +85,17 @@ class ErrorFeedback(Compressor):
             yield from self._mean(transport, values)
         else:
             yield transport.start_mean(values, mean := torch.empty_like(values))
-            self.buffers = [
-                mean.to(arithmetic_dtype(mean.dtype)),
-                mean.new_zeros(0),
-                mean.new_zeros(0),
-            ]
+            reference = mean.to(arithmetic_dtype(mean.dtype))
+            self.buffers = [reference, mean.new_zeros(0), mean.new_zeros(0)]  # no residuals yet
 
     def _mean(self, transport: Transport, values: Tensor) -> Iterator[Pending]:
         n, width, kind = transport.size, values.shape[-1], self.kind
-        row = 4 * BLOCK  # so that each message begins at 16 bytes; otherwise NCCL is slow
+        row = 4 * BLOCK  # aligns each message to 16 bytes; otherwise NCCL is slow
         shard = -(-width // (n * row)) * row
         if not self.buffers[1].numel():
             self.buffers[0] = self.buffers[0].float()
-            self.buffers[1] = values.new_zeros(
-                *transport.batch, n, shard, dtype=arithmetic_dtype(values.dtype)
-            )
+            dtype = arithmetic_dtype(values.dtype)
+            self.buffers[1] = values.new_zeros(*transport.batch, n, shard, dtype=dtype)
             self.buffers[2] = self.buffers[0].new_zeros(*transport.batch, shard)
         reference, residual, shard_residual = self.buffers
         with (
@@ -131,13 +127,10 @@ class ErrorFeedback(Compressor):
         self, transport: Transport, values: Tensor, mixing: MixingMatrix
     ) -> Iterator[Pending]:
         kind = self.kind if self.buffers else "fp32"
-        self.buffers = self.buffers or [
-            torch.zeros_like(values, dtype=torch.float32) for _ in range(2)
-        ]
-        (reference, correction), peers = (
-            self.buffers,
-            () if transport.batch else mixing.receives(transport.rank),
-        )
+        if not self.buffers:
+            self.buffers = [torch.zeros_like(values, dtype=torch.float32) for _ in range(2)]
+        reference, correction = self.buffers
+        peers = () if transport.batch else mixing.receives(transport.rank)
         with ExitStack() as stack:
             message = stack.enter_context(_message_buffer(transport, values, kind))
             received = {
@@ -153,11 +146,8 @@ class ErrorFeedback(Compressor):
                 centred = own - own.mean(0)  # small: its rounding hardly moves the mean
                 correction += own.new_tensor(mixing.weights) @ centred - centred
             else:
-                yield post(
-                    transport,
-                    [(m, message) for m in mixing.sends(transport.rank)],
-                    [*received.items()],
-                )
+                sends = [(m, message) for m in mixing.sends(transport.rank)]
+                yield post(transport, sends, [*received.items()])
             for at, sent in chunks(values, kind):
                 own = decode(message[..., sent], kind)[..., : at.stop - at.start]
                 for peer, weight in peers:

@@ -22,7 +22,7 @@ class Compressor:
     Its methods are generators: they start an operation, yield it, and resume when it is complete.
 
     Attributes:
-        dtype: In which ``difference`` takes and returns values; None for their own.
+        dtype: The dtype that ``difference`` takes and returns; None for that of the parameters.
         is_stateful: Whether ``buffers`` carry state from round to round. That state is bound to one
             bucket, and is saved in checkpoints.
         buffers: That state.
@@ -43,7 +43,7 @@ class Compressor:
     def difference(
         self, transport: Transport, values: Tensor, matrices: Matrices, out: Tensor
     ) -> Iterator[Pending]:
-        """Write ``average - values`` to ``out``; 0 where that is not finite, as in a mask."""
+        """Write ``average - values`` to ``out``; 0 where it is not finite (masks with -inf)."""
         yield from self.average(transport, values, matrices, out)
         out.sub_(values).nan_to_num_(0.0, 0.0, 0.0)
 

@@ -78,7 +78,7 @@ def test_replicas_that_never_part_are_told_once_and_what_to_write(how: str) -> N
     for outcome in run_ranks(3, train_each_method, how):
         for name, texts in outcome.items():
             assert len(texts) == 1, name
-            assert "have the same parameters, bit for bit, after" in texts[0]
+            assert "have bitwise identical parameters after" in texts[0]
             assert "consensus_opt.integrations.ddp.local_gradients(ddp_model)" in texts[0]
             assert "DistributedSampler" in texts[0]
 

@@ -229,4 +229,4 @@ def watch_a_loaded_optimizer(rank: int) -> list[str]:
 
 def test_equal_batches_are_told_of_also_after_accelerate_has_prepared_the_optimizer() -> None:
     for texts in run_ranks(2, watch_a_loaded_optimizer):
-        assert any("have the same parameters, bit for bit" in text for text in texts)
+        assert any("have bitwise identical parameters" in text for text in texts)
