@@ -37,7 +37,7 @@ MOVED = {
     "integrations.elastic": "elastic",
     "integrations.elastic.handover": "elastic.handover",
     "integrations.elastic.job": "elastic.job",
-    "integrations.elastic.machine": "elastic.machine",
+    "integrations.elastic.machine": "elastic.node",
     "integrations.elastic.membership": "elastic.membership",
     "integrations.elastic.roster": "elastic.roster",
     "integrations.elastic.rounds": "elastic.workers",

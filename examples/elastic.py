@@ -1,4 +1,4 @@
-"""A training that machines may leave and join at any time; docs/elastic.md explains it.
+"""A training that nodes may leave and join at any time; docs/elastic.md explains it.
 
 pip install scikit-learn    # for the images
 consensus-opt store         # once; then in each of as many shells as you like:
@@ -24,7 +24,7 @@ from consensus_opt import ConsensusOptimizer, local_sgd
 parser = argparse.ArgumentParser(description="Train on images of digits.")
 parser.add_argument("--steps", type=int, default=3000)
 parser.add_argument("--pause", type=float, default=0.1, help="seconds a step, to leave you time")
-parser.add_argument("--by-time", action="store_true", help="slower machines skip steps")
+parser.add_argument("--by-time", action="store_true", help="slower nodes skip steps")
 args = parser.parse_args()
 dist.init_process_group("gloo")
 

@@ -1,1 +1,1 @@
-"""Machines that come and go, and machines that differ: `python -m benchmarks.elastic`."""
+"""Nodes that come and go, and nodes that differ: `python -m benchmarks.elastic`."""

@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks import network
 from benchmarks.common.measuring import command_line, write_json
 from benchmarks.elastic import cost, deaths, faults, unequal
-from benchmarks.elastic.machines import FORKS, Site
+from benchmarks.elastic.nodes import FORKS, Site
 from benchmarks.elastic.training import BANDWIDTH, PERIOD, undisturbed_loss
 from consensus_opt import local_sgd, streaming
 
@@ -26,7 +26,7 @@ def with_faults(namespaces: list[str]) -> dict[str, Any]:
     """Train with 200 faults, and then undisturbed on as many samples, the lost ones included."""
     with Site(namespaces) as site:
         found = faults.run(site, 200, 3600, seed=0, method=local_sgd(4))
-    steps = round(found["steps of all machines"] / 3)
+    steps = round(found["steps of all nodes"] / 3)
     return found | {"undisturbed loss": undisturbed_loss(namespaces, steps, local_sgd(4))}
 
 

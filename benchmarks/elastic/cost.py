@@ -1,4 +1,4 @@
-"""What an elastic job costs while nothing fails: time and memory, on two machines."""
+"""What an elastic job costs while nothing fails: time and memory, on two nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.elastic.faults import resources
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from benchmarks.elastic.training import PERIOD, Training, init_process_group
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.elastic.store import Settings
@@ -39,12 +39,12 @@ def seconds(namespaces: list[str], method: Method) -> dict[str, Any]:
     }
 
 
-def _take_turns(machine: Machine, method: Method) -> None:
+def _take_turns(node: Node, method: Method) -> None:
     steps = _TURNS * PERIOD
-    elastic = Training(steps, machine.number, method, _BATCH)
+    elastic = Training(steps, node.number, method, _BATCH)
     del os.environ[STORE]
-    init_process_group(machine, 2)
-    both = elastic, Training(steps, machine.number, method, _BATCH)
+    init_process_group(node, 2)
+    both = elastic, Training(steps, node.number, method, _BATCH)
     loops = {each: each.optimizer.steps(steps, each.scheduler) for each in both}
     for turn in range(_TURNS):
         found = {}
@@ -55,7 +55,7 @@ def _take_turns(machine: Machine, method: Method) -> None:
                 training.step()
             training.optimizer.connect()  # waits for a round in the background
             found[training] = time.perf_counter() - begun
-        machine.say("turn", seconds=[found[each] for each in both])
+        node.say("turn", seconds=[found[each] for each in both])
     dist.barrier()
 
 
@@ -73,14 +73,14 @@ def copies(namespaces: list[str], method: Method) -> float:
     return (peaks[0] - peaks[1]) / (_LAYERS * _WIDTH**2 * 4 / 2**20)
 
 
-def _fill_memory(machine: Machine, method: Method) -> None:
+def _fill_memory(node: Node, method: Method) -> None:
     if STORE not in os.environ:
-        init_process_group(machine, 2)
+        init_process_group(node, 2)
     model = nn.ParameterList(torch.zeros(_WIDTH, _WIDTH) for _ in range(_LAYERS))
     for parameter in model:
-        parameter.grad = torch.full_like(parameter, machine.number)
+        parameter.grad = torch.full_like(parameter, node.number)
     optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), method, model=model)
     for _ in optimizer.steps(2 * PERIOD):
         optimizer.step()
     optimizer.mean_of(0)
-    machine.say("end", **resources())
+    node.say("end", **resources())

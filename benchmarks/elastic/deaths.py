@@ -15,7 +15,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from benchmarks.common.launchers import ROOT
-from benchmarks.elastic.machines import Machine, Site, enter
+from benchmarks.elastic.nodes import Node, Site, enter
 from benchmarks.elastic.training import PERIOD, Training
 from consensus_opt import checkpoint
 from consensus_opt.elastic.store import Settings
@@ -65,7 +65,7 @@ def restarts(namespaces: list[str]) -> list[float]:
 
 
 def _reached(site: Site, step: int) -> float:
-    """Return when a machine first began this step."""
+    """Return when a node first began this step."""
     return site.wait(lambda: [e["time"] for e in site.events("step") if e["step"] == step], 300)[0]
 
 
@@ -74,14 +74,14 @@ def _lost(site: Site, step: int) -> float:
     return (after - kill) - (kill - before)
 
 
-def _train(machine: Machine) -> None:
-    training, saves = Training(STEPS, machine.number), machine.folder / "saves"
+def _train(node: Node) -> None:
+    training, saves = Training(STEPS, node.number), node.folder / "saves"
     model, optimizer, scheduler = training.model, training.optimizer, training.scheduler
     if checkpoint.latest(saves):
         scheduler.load_state_dict(checkpoint.load(saves, model, optimizer))
-    machine.say("start", pid=os.getpid())
+    node.say("start", pid=os.getpid())
     for step in optimizer.steps(STEPS, scheduler):
-        machine.say("step", step=step)
+        node.say("step", step=step)
         training.step(STEP)
         if optimizer.clock % MINUTE == 0:
             checkpoint.save(saves, model, optimizer, scheduler.state_dict())
@@ -92,7 +92,7 @@ def _be_a_rank(folder: str, *namespaces: str) -> None:
     enter(namespaces[rank])
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     dist.init_process_group("gloo", f"file://{folder}/group{attempt}", rank=rank, world_size=3)
-    _train(Machine(rank, Path(folder)))
+    _train(Node(rank, Path(folder)))
 
 
 if __name__ == "__main__":

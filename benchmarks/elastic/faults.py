@@ -1,4 +1,4 @@
-"""One training with seeded faults, on two to four machines. Machine 0 is never killed."""
+"""One training with seeded faults, on two to four nodes. Node 0 is never killed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from benchmarks.elastic.training import BATCH, PERIOD, Training
 from consensus_opt import Method, PeerError, RoundRecord
 
@@ -24,10 +24,10 @@ _RESOURCES = ("megabytes", "threads", "descriptors")
 
 
 class Faults:
-    """Does one thing after the other to the machines of a site.
+    """Does one thing after the other to the nodes of a site.
 
     Attributes:
-        places: The number of the machine in each namespace that has one.
+        places: The number of the node in each namespace that has one.
     """
 
     def __init__(self, site: Site, seed: int, start: Callable[[int], int]) -> None:
@@ -35,7 +35,7 @@ class Faults:
         self.places = {place: start(place) for place in range(3)}
 
     def next(self, is_alone: bool) -> str:
-        """Make a fault. Unless it is alone, a machine is just joining, and the store stays."""
+        """Make a fault. Unless it is alone, a node is just joining, and the store stays."""
         kinds: list[Callable[[], None]] = [self.stop]
         kinds += [self.link_down] * bool(self._site.namespaces) + [self.restart_store] * is_alone
         kinds += [self.kill] * 2 * (len(self.places) > 2)
@@ -45,24 +45,24 @@ class Faults:
         return fault.__name__
 
     def kill(self) -> None:
-        """Kill a machine."""
+        """Kill a node."""
         place = self._chance.choice(sorted(self.places)[1:])
         self._site.processes[self.places.pop(place)].kill()
 
     def join(self) -> None:
-        """Start a machine."""
+        """Start a node."""
         place = min(set(range(PLACES)) - set(self.places))
         self.places[place] = self._start(place)
 
     def stop(self) -> None:
-        """Stop a machine's process, for less or more than the others wait."""
+        """Stop a node's process, for less or more than the others wait."""
         pid = self._site.processes[self._chance.choice(sorted(self.places.values()))].pid
         os.kill(pid, signal.SIGSTOP)
         self._pause()
         os.kill(pid, signal.SIGCONT)
 
     def link_down(self) -> None:
-        """Cut off a machine, or the store."""
+        """Cut off a node, or the store."""
         namespace = self._site.namespaces[self._chance.choice([*sorted(self.places), -1])]
         link = ["ip", "-n", namespace, "link", "set", "eth0"]
         subprocess.run([*link, "down"], check=True)
@@ -77,12 +77,12 @@ class Faults:
         self._site.start_store(3, SILENCE)
 
     def wait_for_all(self, step: int) -> None:
-        """Wait until all machines meet again, at this step or later."""
+        """Wait until all nodes meet again, at this step or later."""
         now, size = time.monotonic(), len(self.places)
 
         def have_met() -> bool:
             rounds = self._site.events("round", now) + self._site.events("wait", now)
-            met = {e["machine"] for e in rounds if e["size"] == size and e["step"] >= step}
+            met = {e["node"] for e in rounds if e["size"] == size and e["step"] >= step}
             return met >= set(self.places.values())
 
         self._site.wait(have_met)
@@ -114,38 +114,38 @@ def _findings(site: Site) -> dict[str, Any]:
     bits = defaultdict(set)
     for event in site.events("round"):
         bits[event["step"]].add(event["bits"])
-    first = [event for event in site.events("round") if event["machine"] == 0]
+    first = [event for event in site.events("round") if event["node"] == 0]
     quarters = [first[len(first) * k // 4 : len(first) * (k + 1) // 4] for k in range(4)]
     logs = "".join(map(site.log, range(len(site.processes))))
     return {
         "rounds": len(bits),
         "rounds with equal bits": sum(len(each) == 1 for each in bits.values()),
-        "left out": logs.count("gone on without this machine"),
-        "steps of all machines": len(site.events("step")),
+        "left out": logs.count("gone on without this node"),
+        "steps of all nodes": len(site.events("step")),
         "loss": site.events("loss")[0]["loss"],
         **{name: [median(e[name] for e in each) for each in quarters] for name in _RESOURCES},
     }
 
 
-def _train(machine: Machine, steps: int, method: Method | None, batch: int) -> None:
+def _train(node: Node, steps: int, method: Method | None, batch: int) -> None:
     def tell(record: RoundRecord) -> None:
         size = training.optimizer.transport.size
-        machine.say("round", step=record.step, size=size, bits=training.bits(), **resources())
+        node.say("round", step=record.step, size=size, bits=training.bits(), **resources())
 
-    training = Training(steps, machine.number, method, batch, timeout=TIMEOUT, telemetry=tell)
+    training = Training(steps, node.number, method, batch, timeout=TIMEOUT, telemetry=tell)
     optimizer = training.optimizer
     try:
         for step in optimizer.steps(steps, training.scheduler):
-            ahead = step - int((machine.folder / "due").read_text() or 0)
+            ahead = step - int((node.folder / "due").read_text() or 0)
             if step == steps - 1 and optimizer.mean_of(ahead >= 0):  # the faults are not over
-                machine.say("wait", step=step, size=optimizer.transport.size)
+                node.say("wait", step=step, size=optimizer.transport.size)
                 time.sleep(0.1)
                 continue
             training.step(max(0, ahead - PERIOD) / 1000)  # or few faults would meet a round
-            machine.say("step")
-        training.report_loss(machine)
+            node.say("step")
+        training.report_loss(node)
     except PeerError as error:
-        if "ended" not in str(error):  # a busy host may get a machine left out of the last round
+        if "ended" not in str(error):  # a busy host may get a node left out of the last round
             raise
 
 

@@ -1,4 +1,4 @@
-"""The script of each machine: the language model with local SGD, in an elastic or ordinary job."""
+"""The script of each node: the language model with local SGD, in an elastic or ordinary job."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.nn.utils import parameters_to_vector
 
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import ConsensusOptimizer, Method, local_sgd
 
 PERIOD, BATCH = 12, 8
@@ -21,7 +21,7 @@ BANDWIDTH = 1e9 / 8
 
 
 class Training:
-    """Model, optimizer and schedule of one machine, which draws batches with its own seed."""
+    """Model, optimizer and schedule of one node, which draws batches with its own seed."""
 
     def __init__(
         self,
@@ -54,22 +54,22 @@ class Training:
         values = parameters_to_vector(self.model.parameters()).detach().numpy()
         return f"{hashlib.sha1(values).hexdigest()} {self.optimizer.param_groups[0]['lr']}"
 
-    def report_loss(self, machine: Machine) -> None:
-        """Let one machine evaluate the mean model."""
+    def report_loss(self, node: Node) -> None:
+        """Let one node evaluate the mean model."""
         with self.optimizer.averaged():
             if self.optimizer.transport.rank == 0:
-                machine.say("loss", loss=self.task.held_out_loss(self.model))
+                node.say("loss", loss=self.task.held_out_loss(self.model))
 
 
-def init_process_group(machine: Machine, size: int) -> None:
-    """Connect the machines of an ordinary job."""
+def init_process_group(node: Node, size: int) -> None:
+    """Connect the nodes of an ordinary job."""
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-    file = f"file://{machine.folder}/group"
-    dist.init_process_group("gloo", init_method=file, rank=machine.number, world_size=size)
+    file = f"file://{node.folder}/group"
+    dist.init_process_group("gloo", init_method=file, rank=node.number, world_size=size)
 
 
 def undisturbed_loss(namespaces: list[str], steps: int, method: Method) -> float:
-    """Return the held-out loss of an ordinary job on three machines."""
+    """Return the held-out loss of an ordinary job on three nodes."""
     with Site(namespaces) as site:
         for place in range(3):
             site.start(_train, steps, method, place=place)
@@ -77,10 +77,10 @@ def undisturbed_loss(namespaces: list[str], steps: int, method: Method) -> float
         return site.events("loss")[0]["loss"]
 
 
-def _train(machine: Machine, steps: int, method: Method) -> None:
-    init_process_group(machine, 3)
-    training = Training(steps, machine.number, method)
+def _train(node: Node, steps: int, method: Method) -> None:
+    init_process_group(node, 3)
+    training = Training(steps, node.number, method)
     for _ in range(steps):
         training.step()
-    training.report_loss(machine)
+    training.report_loss(node)
     dist.barrier()

@@ -1,9 +1,9 @@
-"""Jobs whose machines come and go: what runs where ``CONSENSUS_OPT_STORE`` is set (contract C16).
+"""Jobs whose nodes come and go: what runs where ``CONSENSUS_OPT_STORE`` is set (contract C16).
 
 Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the top down:
 
 - ``workers``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
-- ``machine``: what a machine must be, and must have in common with the others.
+- ``node``: what a node must be, and must have in common with the others.
 - ``handover``: sends the state of training to newcomers.
 - ``job``: the vote that ends each collective call, and the meeting after a failure.
 - ``transport``: process groups over the members, which another thread can close.

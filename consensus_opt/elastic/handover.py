@@ -55,12 +55,12 @@ def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
 
 @torch.no_grad()
 def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -> None:
-    """Go on from what :func:`state_of` returned on another machine."""
+    """Go on from what :func:`state_of` returned on another node."""
     tensors = _tensors(optimizer.workers.inventory)
     for names in state["groups"][len(optimizer.param_groups) :]:
         if unknown := [name for name in names if name not in tensors]:
             raise RankMismatchError(
-                f"the running job has added the parameters {unknown}, which this machine's model "
+                f"the running job has added the parameters {unknown}, which this node's model "
                 "lacks; build the whole model before the loop, and give it as model="
             )
         optimizer.inner.add_param_group({"params": [tensors[name] for name in names]})
@@ -83,7 +83,7 @@ def _tensors(inventory: Inventory) -> Named:
 def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
     """Return worker 0's state, on the CPU, where it is wanted; a collective call.
 
-    A state that cannot be sent arrives as ``{"error": why}``, and ends no machine that trains.
+    A state that cannot be sent arrives as ``{"error": why}``, and ends no node that trains.
     """
     tensors: list[Tensor] = []
     try:
@@ -123,7 +123,7 @@ def encode(value: Any, tensors: list[Tensor]) -> Any:
             items: Any = value.items() if isinstance(value, dict) else value
             return [name, [encode(each, tensors) for each in items]]
     raise TypeError(
-        f"a state_dict() holds a {type(value).__name__}, which cannot be sent to a machine that "
+        f"a state_dict() holds a {type(value).__name__}, which cannot be sent to a node that "
         "joins; take an optimizer, and give steps() objects, whose state is tensors, arrays, "
         "numbers, strings, and lists and dicts of them"
     )

@@ -4,7 +4,7 @@ A member votes when it has the result of a call. Whoever receives all votes *com
 not asks for a new roster, and so does every other member at its next call. The roster says whether
 anybody has committed: then all have the result, and keep it. Otherwise all undo the call.
 
-The first rank of a machine votes and asks for all its ranks, so that they never part ways.
+The first rank of a node votes and asks for all its ranks, so that they never part ways.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_t
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 _ATTEMPTS = 5
-"""Failures in a row among the same living machines, after which the network is to blame."""
-_SAVE = "This machine's state is whole: catch PeerError, and checkpoint.save() writes it"
+"""Failures in a row among the same living nodes, after which the network is to blame."""
+_SAVE = "This node's state is whole: catch PeerError, and checkpoint.save() writes it"
 
 
 class Job:
-    """This machine's part in an elastic job; it is outside until ``meet("join")``.
+    """This node's part in an elastic job; it is outside until ``meet("join")``.
 
     Args:
         address: Of the store.
-        local: Reaches the ranks of this machine, whatever happens to other machines.
+        local: Reaches the ranks of this node, whatever happens to other nodes.
         timeout: Seconds to wait for the store, or for a member that is alive.
 
     Attributes:
-        roster: The members; None while this machine is outside.
-        transport: Reaches the members, or this machine alone while it is outside.
-        error: Why this machine is outside for good; callers raise it when their state is whole.
+        roster: The members; None while this node is outside.
+        transport: Reaches the members, or this node alone while it is outside.
+        error: Why this node is outside for good; callers raise it when their state is whole.
     """
 
     def __init__(self, address: Address, local: Transport, timeout: float) -> None:
@@ -82,7 +82,7 @@ class Job:
     # ------------------------------------------------------------------ a collective call
 
     def attempt(self, call: Callable[[], object]) -> bool:
-        """Run a collective call; tell whether it has completed on all ranks of this machine."""
+        """Run a collective call; tell whether it has completed on all ranks of this node."""
         try:
             call()
         except Interrupted:
@@ -90,7 +90,7 @@ class Job:
         return self.is_complete(True)
 
     def is_complete(self, here: bool) -> bool:
-        """Compare among the ranks of this machine whether a call has completed."""
+        """Compare among the ranks of this node whether a call has completed."""
         if not here:
             _abandon(self._levels)  # the other ranks may still wait for this one
         return here if self.local.size == 1 else bool(gather_numbers(self.local, [here]).all())
@@ -117,7 +117,7 @@ class Job:
         return None
 
     def _share(self, value: Any) -> Any:
-        """Return the value of this machine's first rank."""
+        """Return the value of this node's first rank."""
         if self.local.size == 1:
             return value
         return json.loads(gather_texts(self.local, json.dumps(value))[0])
@@ -138,7 +138,7 @@ class Job:
             self._log_changes(before, roster)
             self._connect(roster)
         elif kind == "left out":
-            self._log("the others have gone on without this machine")
+            self._log("the others have gone on without this node")
         else:
             self.give_up((RankMismatchError if kind == "mismatch" else PeerError)(content))
         return self.roster
@@ -179,7 +179,7 @@ class Job:
         if self._failures < _ATTEMPTS:
             return None
         return "error", (
-            f"the machines reach the store at {self.address} and not each other "
+            f"the nodes reach the store at {self.address} and not each other "
             f"({self._levels[-1].failure}); give all the same address of the store, open the "
             f"firewall between them, or name their network in GLOO_SOCKET_IFNAME. {_SAVE}"
         )
@@ -190,12 +190,10 @@ class Job:
             return f"there was no answer from {store}; start consensus-opt store {self.address}"
         if self.membership.view or self._run:
             return (
-                f"too few machines that have the job's state came to {store}; start the store and "
-                "all machines again from the last checkpoint"
+                f"too few nodes that have the job's state came to {store}; start the store and "
+                "all nodes again from the last checkpoint"
             )
-        return (
-            f"fewer than {self.membership.settings.machines} machines came to {store}; start more"
-        )
+        return f"fewer than {self.membership.settings.nodes} nodes came to {store}; start more"
 
     def _connect(self, roster: Roster) -> None:
         """Make the transport of a roster. If that fails, the next call fails and repairs it."""
@@ -217,9 +215,9 @@ class Job:
             _abandon(self._levels)
 
     def _log_changes(self, before: Roster | None, roster: Roster) -> None:
-        now = f"machines now: {len(roster.members)}"
+        now = f"nodes now: {len(roster.members)}"
         if before is None:
-            self._log(f"this machine joins as {self.name}; {now}")
+            self._log(f"this node joins as {self.name}; {now}")
             return
         for name in before.members.keys() - roster.members.keys():
             self._log(f"{name} left; {now}")
@@ -228,7 +226,7 @@ class Job:
 
     def _log(self, text: str) -> None:
         if self.local.rank == 0:
-            LOG.warning("consensus-opt: %s", text)
+            LOG.warning("consensus_opt: %s", text)
 
     def _leave(self, pid: int) -> None:
         if os.getpid() == pid:
@@ -245,7 +243,7 @@ def _abandon(levels: list[MemberTransport]) -> None:
 def _mismatch(where: str, own: dict[str, str], expected: dict[str, str]) -> str:
     name = next(name for name in expected | own if own.get(name) != expected.get(name))
     return (
-        f"this machine does not belong to {where}: it has '{name}: {own.get(name)}' instead of "
+        f"this node does not belong to {where}: it has '{name}: {own.get(name)}' instead of "
         f"'{name}: {expected.get(name)}'; start the same script with the same arguments on all "
-        "machines, and give each job a store of its own"
+        "nodes, and give each job a store of its own"
     )

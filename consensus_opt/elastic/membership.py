@@ -1,6 +1,6 @@
 """The thread that talks to the store: it sends heartbeats, proposes rosters, and raises the alarm.
 
-Training itself never waits for the store while all is well. No clocks are compared: a machine is
+Training itself never waits for the store while all is well. No clocks are compared: a node is
 silent when *this* one has seen the same heartbeat for long enough.
 """
 
@@ -20,20 +20,20 @@ from consensus_opt.elastic.waiter import Interrupted, Waiter
 
 LOG = logging.getLogger("consensus_opt.elastic")
 _BEATS = 10
-"""Heartbeats in the time after which a machine counts as dead, at least."""
+"""Heartbeats in the time after which a node counts as dead, at least."""
 _CALM = 0.5
 """Seconds between heartbeats at most: they also tell who joins and who has left."""
 _HURRIED = 0.03
-"""Seconds between heartbeats of a machine that waits for a roster."""
+"""Seconds between heartbeats of a node that waits for a roster."""
 
 
 class Membership:
-    """What one process knows of the job's machines.
+    """What one process knows of the job's nodes.
 
     Args:
         address: Of the store.
-        name: Of this machine; None for its further ranks, which only read.
-        record: The first one of this machine.
+        name: Of this node; None for its further ranks, which only read.
+        record: The first one of this node.
         description: What all members must have in common.
         timeout: Seconds for which a meeting waits for a member that is alive.
 
@@ -85,7 +85,7 @@ class Membership:
         return time.monotonic() - self._confirmed < self.settings.silence
 
     def leave(self) -> None:
-        """Send a last heartbeat, so that nobody waits for this machine."""
+        """Send a last heartbeat, so that nobody waits for this node."""
         self.say(has_left=True)
         self._wake.set()
         self._thread.join(2 * self.settings.silence)
@@ -98,13 +98,13 @@ class Membership:
             except Interrupted as error:
                 if self.has_store and self.name and not self.record.has_left:
                     LOG.warning(
-                        "consensus-opt: waiting for the store at %s (%s)", self.address, error
+                        "consensus_opt: waiting for the store at %s (%s)", self.address, error
                     )
                 self.view, self.has_store = None, False
                 if self._watched and not self.is_confirmed():
                     self._watched[1]()
                 time.sleep(self._pause())
-            waiter.close("the machine has left")
+            waiter.close("the node has left")
             waiter.thread.join(_HURRIED)
 
     def _stay_connected(self, waiter: Waiter) -> None:
@@ -176,4 +176,4 @@ class Membership:
             return rules.following(self.view, has_waited) if is_asking else None
         if self._backup:
             return rules.restored(living, self.settings.is_settled)
-        return rules.first(living, self.settings.machines) if self.settings.is_settled else None
+        return rules.first(living, self.settings.nodes) if self.settings.is_settled else None

@@ -1,7 +1,7 @@
 """Who is a member of the job: pure functions of what the store holds.
 
-Any machine may propose the next roster, and the store's ``compare_set`` lets one proposal win. A
-roster lists only machines that have asked for it and wait, so no member can miss one.
+Any node may propose the next roster, and the store's ``compare_set`` lets one proposal win. A
+roster lists only nodes that have asked for it and wait, so no member can miss one.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from typing import Any, Literal, NamedTuple
 
 Wish = Literal["join", "admit", "repair"]
-"""Why a machine asks for a roster: it is outside, it is between two steps, or a call failed."""
+"""Why a node asks for a roster: it is outside, it is between two steps, or a call failed."""
 
 
 class Progress(NamedTuple):
@@ -19,7 +19,7 @@ class Progress(NamedTuple):
 
     Attributes:
         commits: Collective calls that all members have completed.
-        has_newcomers: Whether the last vote said that a machine waits to join.
+        has_newcomers: Whether the last vote said that a node waits to join.
         in_flight: The step of the background round that is not committed yet; 0 if there is none.
     """
 
@@ -51,7 +51,7 @@ class Roster(NamedTuple):
 
 
 class Record(NamedTuple):
-    """What a machine says of itself with each heartbeat.
+    """What a node says of itself with each heartbeat.
 
     Attributes:
         fingerprint: Of its description.
@@ -90,14 +90,14 @@ def read_record(fields: Any) -> Record:
 
 
 class View(NamedTuple):
-    """A roster, the records of all machines, and the names of those that have gone silent."""
+    """A roster, the records of all nodes, and the names of those that have gone silent."""
 
     roster: Roster
     records: dict[str, Record]
     silent: set[str]
 
     def asking(self, *wishes: Wish) -> list[str]:
-        """Return the living machines with a request that the roster does not answer."""
+        """Return the living nodes with a request that the roster does not answer."""
         return [
             name
             for name, record in self.records.items()
@@ -134,13 +134,13 @@ class View(NamedTuple):
         return any(r.has_ended for r in found) or all(r.has_left for r in found)
 
 
-def first(living: dict[str, Record], machines: int) -> Roster | None:
-    """Return the roster of a new job, once enough machines wait and none knows a running job.
+def first(living: dict[str, Record], nodes: int) -> Roster | None:
+    """Return the roster of a new job, once enough nodes wait and none knows a running job.
 
-    The commonest description is the job's, and rank 0 is the machine with the latest checkpoint.
+    The commonest description is the job's, and rank 0 is the node with the latest checkpoint.
     """
     waiting = {name: record for name, record in living.items() if record.ticket}
-    if len(waiting) < machines or any(record.key for record in living.values()):
+    if len(waiting) < nodes or any(record.key for record in living.values()):
         return None
     ((usual, _),) = Counter(record.fingerprint for record in waiting.values()).most_common(1)
     ordered = sorted(waiting.items(), key=lambda each: -each[1].clock)
@@ -151,7 +151,7 @@ def first(living: dict[str, Record], machines: int) -> Roster | None:
 def restored(living: dict[str, Record], has_waited: bool) -> Roster | None:
     """Return the roster for a restarted store: the latest, if at least half of it has come back.
 
-    Fewer may be machines that the others left out long ago.
+    Fewer may be nodes that the others left out long ago.
     """
     backups = [record.backup for record in living.values() if record.backup]
     if not backups:

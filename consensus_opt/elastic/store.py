@@ -1,7 +1,7 @@
 """The job's ``TCPStore``, which holds JSON and the addresses of process groups, and no weights.
 
-Its keys are ``settings``, ``roster``, ``names`` (of the machines whose records are worth reading),
-``record/NAME`` and ``description/FINGERPRINT``. Machines fill a restarted store again.
+Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are worth reading),
+``record/NAME`` and ``description/FINGERPRINT``. Nodes fill a restarted store again.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ class Address(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """What the store's command tells all machines.
+    """What the store's command tells all nodes.
 
     Attributes:
-        machines: How many a new job waits for.
-        silence: Seconds without a heartbeat after which a machine counts as dead.
-        is_settled: Whether the machines of a running job have had the time to find this store.
+        nodes: How many a new job waits for.
+        silence: Seconds without a heartbeat after which a node counts as dead.
+        is_settled: Whether the nodes of a running job have had the time to find this store.
     """
 
-    machines: int = 1
+    nodes: int = 1
     silence: float = 5.0
     is_settled: bool = False
 
@@ -73,7 +73,7 @@ def serve(address: Address, settings: Settings, announce: Callable[[Address], ob
     except OSError as error:
         raise ValueError(
             f"the store cannot listen on {address} ({error.strerror}); give an address of this "
-            "machine and a free port, or end the store that runs there"
+            "node and a free port, or end the store that runs there"
         ) from error
     host, port = listener.getsockname()[:2]
     store = _DIST.TCPStore(
@@ -87,7 +87,7 @@ def serve(address: Address, settings: Settings, announce: Callable[[Address], ob
 
 
 def connect(address: Address, seconds: float) -> tuple[Any, str]:
-    """Return a client of the store, and this machine's address on the way there.
+    """Return a client of the store, and this node's address on the way there.
 
     A plain connection is tried first: torch would retry ever more rarely, and log each attempt.
     """
@@ -112,11 +112,11 @@ class Client:
         return [json.loads(value) for value in self._store.multi_get(list(keys))]
 
     def replace(self, key: str, old: object, new: object) -> None:
-        """Set a key, unless another machine has changed it first."""
+        """Set a key, unless another node has changed it first."""
         self._store.compare_set(key, json.dumps(old), json.dumps(new))
 
     def read_all(self) -> tuple[Settings, Roster | None, dict[str, Record]]:
-        """Return the settings, the roster, and the records of the listed machines."""
+        """Return the settings, the roster, and the records of the listed nodes."""
         while True:
             keys = [f"record/{name}" for name in self._names]
             settings, roster, names, *records = self.read("settings", "roster", "names", *keys)
@@ -126,7 +126,7 @@ class Client:
             self._names = names
 
     def update_names(self, own: str, dead: Collection[str]) -> None:
-        """List this machine, whose record is written, and take dead ones off the list."""
+        """List this node, whose record is written, and take dead ones off the list."""
         names = [name for name in dict.fromkeys([*self._names, own]) if name not in dead]
         if names != self._names:
             self.replace("names", self._names, names)

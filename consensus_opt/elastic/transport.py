@@ -1,6 +1,6 @@
 """Process groups over the members of one roster: gloo, and beside it NCCL for tensors on a GPU.
 
-They are made without torch's default group, which spans one machine. The host waits for each
+They are made without torch's default group, which spans one node. The host waits for each
 operation, so that a vote after it tells the truth, and any thread can interrupt that wait.
 The part for NCCL has not run on a GPU yet; ``make gpu`` checks it.
 """

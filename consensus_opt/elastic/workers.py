@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any
 
-from consensus_opt.elastic import handover, machine
+from consensus_opt.elastic import handover, node
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
@@ -33,29 +33,29 @@ class ElasticWorkers(FixedWorkers):
 
     def __init__(self, rounds: Rounds, address: str) -> None:
         rounds.configure(is_elastic=True)
-        machine.check(rounds.context)
+        node.check(rounds.context)
         self._rounds, self._address = rounds, Address.parse(address)
         self._has_entered = self._is_nested = self._has_raised = False
 
     def find_transport(self, timeout: float | None, replica_size: Any) -> Transport:
         """Connect the ranks of this node; the other nodes are met in the loop."""
         timeout = TIMEOUT if timeout is None else timeout
-        local = machine.connect_ranks(self._rounds.context, replica_size, timeout)
+        local = node.connect_ranks(self._rounds.context, replica_size, timeout)
         self._job = Job(self._address, local, timeout)
         return self._job.transport
 
     def check(self, what: Transport | Call) -> None:
         if what is Call.ENDED:
-            machine.refuse("join()", "let a machine without data exit")
+            node.refuse("join()", "let a node without data exit")
         elif what is Call.STEP:
             self._raise_error()
             if not self._has_entered:
-                machine.refuse(
-                    "step() outside of steps(), where each machine would train alone",
+                node.refuse(
+                    "step() outside of steps(), where each node would train alone",
                     "use one ConsensusOptimizer, in 'for step in optimizer.steps(total):'",
                 )
         elif not hasattr(self, "_job") or what is not self._job.transport:
-            machine.refuse(
+            node.refuse(
                 f"{what!r}, whose ranks are fixed (as in FSDP, DeepSpeed, Horovod and MPI)",
                 "write ConsensusOptimizer(optimizer, method, model=model) under torchrun",
             )
@@ -80,11 +80,11 @@ class ElasticWorkers(FixedWorkers):
 
     def _enter(self, optimizer: handover.Optimizer, stop: int, stateful: Sequence[Any]) -> None:
         if self._has_entered:
-            machine.refuse("a second loop over steps()", "write one loop over all epochs")
+            node.refuse("a second loop over steps()", "write one loop over all epochs")
         handover.encode(handover.state_of(optimizer, stateful), [])  # it raises now, if ever
         context = self._rounds.context
-        description = machine.description(context, self._job, stop, stateful)
-        device = machine.device_of_messages(context, self._job)
+        description = node.description(context, self._job, stop, stateful)
+        device = node.device_of_messages(context, self._job)
         self._job.open(description, self._rounds.state.clock, device)
         self._has_entered = True
 
@@ -223,7 +223,7 @@ class ElasticWorkers(FixedWorkers):
         if job.transport is not self._rounds.context.transport:
             self._rounds.change_workers(job.transport)
         if self.is_left_out and job.membership.record.has_ended:
-            job.error = PeerError("the others have ended the job without this machine")
+            job.error = PeerError("the others have ended the job without this node")
 
     def _raise_error(self) -> None:
         """Raise if this node is outside for good; never inside a step, whose end is due."""

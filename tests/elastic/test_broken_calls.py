@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import consensus_opt as co
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
@@ -33,7 +33,7 @@ OTHERS = {
 }
 
 
-def train(machine: Machine, method: co.Method) -> dict[str, Any]:
+def train(node: Node, method: co.Method) -> dict[str, Any]:
     training, seen = Training(method, total_steps=24), []
     optimizer = training.optimizer
     for step in optimizer.steps(24, training.scheduler):
@@ -44,22 +44,22 @@ def train(machine: Machine, method: co.Method) -> dict[str, Any]:
             seen.append(bits([optimizer.ensemble(torch.randn(3))]))
         if step == 16:
             optimizer.synchronize()
-            checkpoint.save(machine.folder, training.model, optimizer)
+            checkpoint.save(node.folder, training.model, optimizer)
     return {"rank": optimizer.transport.rank, "own": training.own(), "seen": seen}
 
 
-def both_ways(machine: Machine) -> None:
-    join_group(machine, 3)
+def both_ways(node: Node) -> None:
+    join_group(node, 3)
     for name, method in REPEATED.items():
-        machine.say(f"ordinary {name}", **train(machine, method))
-    addresses = [new_store() if machine.number == 0 else None for _ in REPEATED | OTHERS]
+        node.say(f"ordinary {name}", **train(node, method))
+    addresses = [new_store() if node.number == 0 else None for _ in REPEATED | OTHERS]
     torch.distributed.broadcast_object_list(addresses)
     torch.distributed.barrier()
     torch.distributed.destroy_process_group()
-    break_links(machine, apart=45)
+    break_links(node, apart=45)
     for address, (name, method) in zip(addresses, (REPEATED | OTHERS).items(), strict=True):
         os.environ[STORE] = str(address)
-        machine.say(name, **train(machine, method))
+        node.say(name, **train(node, method))
     threading.Event().wait()  # the stores are in this process
 
 

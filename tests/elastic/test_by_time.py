@@ -10,7 +10,7 @@ import pytest
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR
 
 import consensus_opt as co
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from consensus_opt.optimizer import steps
 from tests.elastic.training import SILENCE, Training
 from tests.support.harness import run_ranks
@@ -57,17 +57,17 @@ def test_a_slow_worker_skips_steps_and_keeps_schedules_and_evaluations() -> None
         check([rank[name] for rank in ranks], [9, 9, 3] if name == "seconds" else [18, 18, 6])
 
 
-def be_a_machine(machine: Machine) -> None:
-    machine.say("end", **train(machine.number, *CASES["delay"]))
+def be_a_node(node: Node) -> None:
+    node.say("end", **train(node.number, *CASES["delay"]))
 
 
 def test_it_does_so_in_an_elastic_job_too() -> None:
     with Site() as site:
         site.start_store(3, SILENCE)
         for _ in range(3):
-            site.start(be_a_machine)
+            site.start(be_a_node)
         site.finish()
-        check(sorted(site.events("end"), key=lambda event: event["machine"]), [18, 18, 6])
+        check(sorted(site.events("end"), key=lambda event: event["node"]), [18, 18, 6])
 
 
 def test_an_ordinary_loop_goes_on_from_the_clock() -> None:

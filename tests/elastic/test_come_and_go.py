@@ -1,4 +1,4 @@
-"""Machines die in chosen places, others join, and the store goes away."""
+"""Nodes die in chosen places, others join, and the store goes away."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from torch.optim import SGD
 
 import consensus_opt as co
 from benchmarks.common.launchers import ROOT
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
 from tests.elastic.training import SILENCE, Training, bits, break_links, until_told
@@ -30,13 +30,11 @@ def site() -> Iterator[Site]:
         yield site
 
 
-def wait_for(site: Site, size: int, *machines: int) -> None:
-    """Wait until these machines have evaluated among so many."""
+def wait_for(site: Site, size: int, *nodes: int) -> None:
+    """Wait until these nodes have evaluated among so many."""
     now = time.monotonic()
     site.wait(
-        lambda: (
-            {*machines} <= {e["machine"] for e in site.events("state", now) if e["size"] == size}
-        )
+        lambda: {*nodes} <= {e["node"] for e in site.events("state", now) if e["size"] == size}
     )
 
 
@@ -47,24 +45,24 @@ def let_die(site: Site, method: co.Method, place: str) -> None:
 
 
 def end_silence(site: Site, pid: int) -> None:
-    """Let the others take a dead machine for dead now."""
+    """Let the others take a dead node for dead now."""
     client = store.Client(site.address, SILENCE)
     ((name, record),) = (each for each in client.read_all()[2].items() if f"-{pid}-" in each[0])
     client.write(f"record/{name}", record._replace(has_left=True))
 
 
 def check_states(site: Site) -> None:
-    """All had the state of machine 0, which has lost no step."""
+    """All had the state of node 0, which has lost no step."""
     (site.folder / "stop").touch()
     site.finish()
-    first = {e["state"]["clock"]: e["state"] for e in site.events("state") if e["machine"] == 0}
+    first = {e["state"]["clock"]: e["state"] for e in site.events("state") if e["node"] == 0}
     assert [*first] == [*range(8, max(first) + 1, 8)]
     for state in (event["state"] for event in site.events("state")):
         assert state == first[state["clock"]]
         assert {*state["adam"], state["epoch"]} == {state["clock"]}
 
 
-def test_machines_die_in_each_place_and_the_others_go_on(site: Site) -> None:
+def test_nodes_die_in_each_place_and_the_others_go_on(site: Site) -> None:
     method, saves = co.local_sgd(4), site.folder / "saves"
     saves.mkdir()
     site.start_store(2, SILENCE)
@@ -73,7 +71,7 @@ def test_machines_die_in_each_place_and_the_others_go_on(site: Site) -> None:
         let_die(site, method, place)
     wait_for(site, 2, 0, 1)
     check_states(site)
-    assert site.log(0).count(" left; machines now: ") == 4
+    assert site.log(0).count(" left; nodes now: ") == 4
     assert all(len(checkpoint.members(state)) in (2, 3) for state in saves.iterdir())
 
 
@@ -86,7 +84,7 @@ METHODS = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_method_goes_on_from_one_machine_to_several_and_back(site: Site, name: str) -> None:
+def test_a_method_goes_on_from_one_node_to_several_and_back(site: Site, name: str) -> None:
     site.start_store(1, SILENCE)
     wait_for(site, 1, site.start(until_told, METHODS[name]))
     let_die(site, METHODS[name], "round")
@@ -94,12 +92,12 @@ def test_a_method_goes_on_from_one_machine_to_several_and_back(site: Site, name:
     check_states(site)
 
 
-def flaky_rank(machine: Machine, method: co.Method) -> None:
-    break_links(machine, apart=300)
-    until_told(machine, method, ranks=2)
+def flaky_rank(node: Node, method: co.Method) -> None:
+    break_links(node, apart=300)
+    until_told(node, method, ranks=2)
 
 
-def test_the_ranks_of_a_machine_are_one_worker(site: Site) -> None:
+def test_the_ranks_of_a_node_are_one_worker(site: Site) -> None:
     def start() -> list[int]:
         return [site.start(flaky_rank, co.local_sgd(4, delay=2, compress="int8")) for _ in range(2)]
 
@@ -114,22 +112,22 @@ def test_the_ranks_of_a_machine_are_one_worker(site: Site) -> None:
 
 
 def wait_for_newcomer(training: Training) -> None:
-    """Stand still until a machine asks to join, so that the next vote admits it."""
+    """Stand still until a node asks to join, so that the next vote admits it."""
     membership = training.optimizer.workers._rounds.workers._job.membership
     while not membership.view.asking("join"):
         time.sleep(0.02)
 
 
-def watch_newcomer(machine: Machine) -> None:
-    training, before = Training(co.dppf(4, pull=0.5, lam=0.1), machine.number), None
+def watch_newcomer(node: Node) -> None:
+    training, before = Training(co.dppf(4, pull=0.5, lam=0.1), node.number), None
     optimizer, weight = training.optimizer, training.model[0].weight
     for step in optimizer.steps(5, training.scheduler):
         if step == 4:
             moments = bits(each["exp_avg"] for each in optimizer.state.values())
             found = {"before": before, "weights": weight.flatten().tolist(), "moments": moments}
-            machine.say("met", rank=optimizer.transport.rank, **found)
+            node.say("met", rank=optimizer.transport.rank, **found)
         elif step == 0:
-            machine.say("step")
+            node.say("step")
             wait_for_newcomer(training)
         training.step()
         before = weight.flatten().tolist()
@@ -150,8 +148,8 @@ def test_a_newcomer_gets_the_mean_model_and_the_others_keep_their_own(site: Site
     assert new["moments"] == one["moments"] != two["moments"]
 
 
-def admit_at_step_two(machine: Machine, method: co.Method, note: object) -> None:
-    training = Training(method, machine.number)
+def admit_at_step_two(node: Node, method: co.Method, note: object) -> None:
+    training = Training(method, node.number)
     optimizer = training.optimizer
     try:
         for step in optimizer.steps(4, training.scheduler):
@@ -159,13 +157,13 @@ def admit_at_step_two(machine: Machine, method: co.Method, note: object) -> None
             training.step()
             optimizer.state[training.model[0].weight]["note"] = note
             if step == 1:
-                machine.say("step")
+                node.say("step")
                 wait_for_newcomer(training)
                 optimizer.eval()
     except TypeError as error:
-        machine.say("error", text=str(error))
+        node.say("error", text=str(error))
     else:
-        machine.say("end", own=training.mean(), size=optimizer.transport.size)
+        node.say("end", own=training.mean(), size=optimizer.transport.size)
 
 
 def admit(site: Site, method: co.Method, note: object = 0) -> None:
@@ -187,16 +185,16 @@ def test_a_state_that_cannot_be_sent_ends_the_newcomer_alone(site: Site) -> None
     admit(site, co.local_sgd(4), note=range(3))
     (error,) = site.events("error")
     assert "holds a range" in error["text"]
-    assert {event["machine"]: event["size"] for event in site.events("end")} == {0: 2, 1: 2}
+    assert {event["node"]: event["size"] for event in site.events("end")} == {0: 2, 1: 2}
 
 
-def try_to_train(machine: Machine, period: int, stop: int, options: dict[str, Any]) -> None:
+def try_to_train(node: Node, period: int, stop: int, options: dict[str, Any]) -> None:
     training = Training(co.local_sgd(period), **options)
     try:
         for _ in training.optimizer.steps(stop, training.scheduler):
             training.step()
     except (co.PeerError, co.RankMismatchError) as error:
-        machine.say("error", text=str(error))
+        node.say("error", text=str(error))
 
 
 def error_of(site: Site, *arguments: Any) -> str:
@@ -213,7 +211,7 @@ def test_strangers_are_turned_away_and_nobody_notices(site: Site) -> None:
     site.address = f"{site.address}/other"
     assert "'job: other' instead of" in error_of(site, 4, 10**6, {})
     check_states(site)
-    assert site.log(0).count("machines now") == 1
+    assert site.log(0).count("nodes now") == 1
 
 
 def test_who_comes_after_the_end_is_turned_away(site: Site) -> None:
@@ -223,15 +221,15 @@ def test_who_comes_after_the_end_is_turned_away(site: Site) -> None:
     assert "has ended" in error_of(site, 4, 4, {})
 
 
-def kill_store_and_save(machine: Machine, pid: int) -> None:
-    training, saves = Training(co.local_sgd(4)), machine.folder / "saves"
+def kill_store_and_save(node: Node, pid: int) -> None:
+    training, saves = Training(co.local_sgd(4)), node.folder / "saves"
     optimizer, job = training.optimizer, training.optimizer.workers._rounds.workers._job
     if checkpoint.latest(saves):
         training.scheduler.load_state_dict(checkpoint.load(saves, training.model, optimizer))
     try:
         for _ in optimizer.steps(10**6, training.scheduler):
-            if machine.number:
-                machine.say("resumed", state=training.state())
+            if node.number:
+                node.say("resumed", state=training.state())
                 return
             if optimizer.clock == 0:
                 os.kill(pid, signal.SIGKILL)
@@ -241,10 +239,10 @@ def kill_store_and_save(machine: Machine, pid: int) -> None:
             training.step()
     except co.PeerError as error:
         checkpoint.save(saves, training.model, optimizer, training.scheduler.state_dict())
-        machine.say("error", text=str(error), state=training.state())
+        node.say("error", text=str(error), state=training.state())
 
 
-def test_without_a_store_a_machine_ends_and_saves_and_the_next_job_resumes(site: Site) -> None:
+def test_without_a_store_a_node_ends_and_saves_and_the_next_job_resumes(site: Site) -> None:
     for _ in range(2):
         site.start_store(1, 0.5)
         site.start(kill_store_and_save, site.store.pid)
@@ -255,8 +253,8 @@ def test_without_a_store_a_machine_ends_and_saves_and_the_next_job_resumes(site:
     assert error["state"]["clock"] == error["state"]["epoch"] == 4
 
 
-def unfreeze_and_save(machine: Machine, disk: str) -> None:
-    model, saves = nn.Linear(2, 1), machine.folder / disk
+def unfreeze_and_save(node: Node, disk: str) -> None:
+    model, saves = nn.Linear(2, 1), node.folder / disk
     model.bias.requires_grad_(False)
     optimizer = co.ConsensusOptimizer(SGD([model.weight]), co.local_sgd(2), model=model)
     if checkpoint.latest(saves):
@@ -270,11 +268,11 @@ def unfreeze_and_save(machine: Machine, disk: str) -> None:
         optimizer.step()
         if step > 2 and step % 2:
             size = optimizer.transport.size
-            machine.say("state", size=size, step=step, own=bits(model.parameters()))
+            node.say("state", size=size, step=step, own=bits(model.parameters()))
             time.sleep(0.1)
 
 
-def test_machines_load_from_their_own_disks_and_get_groups_that_were_added(site: Site) -> None:
+def test_nodes_load_from_their_own_disks_and_get_groups_that_were_added(site: Site) -> None:
     site.start_store(2, SILENCE)
     for size in (2, 4):
         wait_for(site, size, *(site.start(unfreeze_and_save, disk) for disk in "ab"))
@@ -282,7 +280,7 @@ def test_machines_load_from_their_own_disks_and_get_groups_that_were_added(site:
     assert len(states) == len(dict(states))
 
 
-def run_example(_: Machine) -> None:
+def run_example(_: Node) -> None:
     os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     sys.argv[1:] = "--steps=100", "--pause=0"
     runpy.run_path(str(ROOT / "examples" / "elastic.py"))

@@ -45,7 +45,7 @@ def test_a_newcomer_without_the_state_does_not_inherit_the_job() -> None:
 def test_a_restarted_store_goes_to_no_minority_and_to_no_newcomer() -> None:
     old = ASKS._replace(backup=THREE)
     assert roster.restored({"c": old, "new": NEW}, has_waited=True) is None
-    assert roster.first({"c": old, "new": NEW}, machines=1) is None
+    assert roster.first({"c": old, "new": NEW}, nodes=1) is None
     later = THREE._replace(number=5, members={"a": 2, "b": 2})
     living = {"c": old, "a": ASKS._replace(backup=later)}
     assert roster.restored(living, has_waited=False) is None
@@ -54,8 +54,8 @@ def test_a_restarted_store_goes_to_no_minority_and_to_no_newcomer() -> None:
 
 def test_a_job_starts_from_the_latest_checkpoint_of_the_majority() -> None:
     living = {"odd": NEW._replace(fingerprint=8), "a": NEW, "b": NEW._replace(clock=40)}
-    assert roster.first(living, machines=4) is None
-    assert [*roster.first(living, machines=3).members] == ["b", "a"]
+    assert roster.first(living, nodes=4) is None
+    assert [*roster.first(living, nodes=3).members] == ["b", "a"]
 
 
 def test_a_state_comes_back_from_json_and_tensors() -> None:

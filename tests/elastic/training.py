@@ -1,4 +1,4 @@
-"""The script of the machines in these tests, and faults at chosen messages of a real transport.
+"""The script of the nodes in these tests, and faults at chosen messages of a real transport.
 
 No test waits for a silence that a busy host could cause too: the test itself tells the store who
 has died. ``test_faults.py`` alone, whose checks hold whoever is left out, lets heartbeats decide.
@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import tests.support.harness  # noqa: F401 - tells the fork server what to import
-from benchmarks.elastic.machines import Machine
+from benchmarks.elastic.nodes import Node
 from consensus_opt import ConsensusOptimizer, Method, checkpoint
 from consensus_opt.elastic import membership
 from consensus_opt.elastic.transport import MemberTransport
@@ -32,10 +32,10 @@ def bits(tensors: Iterable[Tensor]) -> str:
     return hashlib.sha1(b"".join(t.detach().numpy().tobytes() for t in tensors)).hexdigest()
 
 
-def join_group(machine: Machine, ranks: int) -> None:
+def join_group(node: Node, ranks: int) -> None:
     """Make a default process group with the neighbouring numbers."""
-    group, rank = divmod(machine.number, ranks)
-    file = f"file://{machine.folder}/group{group}"
+    group, rank = divmod(node.number, ranks)
+    file = f"file://{node.folder}/group{group}"
     dist.init_process_group("gloo", init_method=file, rank=rank, world_size=ranks)
 
 
@@ -96,16 +96,16 @@ def before_each_wait(action: Callable[[MemberTransport], object]) -> None:
     MemberTransport._finish = disturbed
 
 
-def break_links(machine: Machine, apart: int) -> None:
+def break_links(node: Node, apart: int) -> None:
     """Close this process's connections at seeded messages, often after the others have theirs."""
-    chance = random.Random(machine.number)
+    chance = random.Random(node.number)
     left = [chance.randrange(apart)]
 
     def count(transport: MemberTransport) -> None:
         left[0] -= 1
         if left[0] < 0:
             left[0] = chance.randrange(apart, 2 * apart)
-            machine.say("break")
+            node.say("break")
             time.sleep(chance.choice([0, 0.03]))
             transport.abandon()
 
@@ -117,11 +117,11 @@ def die_at_message(number: int) -> None:
     before_each_wait(lambda _: next(left, None) is None and os.kill(os.getpid(), signal.SIGKILL))
 
 
-def until_told(machine: Machine, method: Method, death: str = "", ranks: int = 1) -> None:
+def until_told(node: Node, method: Method, death: str = "", ranks: int = 1) -> None:
     """Train, evaluate and save until the file "stop" is there; die in the place that is named."""
     if ranks > 1:
-        join_group(machine, ranks)
-    training = Training(method, machine.number, replica_size=ranks if ranks > 1 else None)
+        join_group(node, ranks)
+    training = Training(method, node.number, replica_size=ranks if ranks > 1 else None)
     optimizer, evaluations = training.optimizer, 0
 
     def reach(place: str, message: int) -> None:
@@ -135,10 +135,10 @@ def until_told(machine: Machine, method: Method, death: str = "", ranks: int = 1
         if step % 8 == 7:
             time.sleep(0.1)
             reach("eval", 1)
-            machine.say("state", state=training.state(), size=optimizer.transport.size)
-            if (machine.folder / "saves").exists():
+            node.say("state", state=training.state(), size=optimizer.transport.size)
+            if (node.folder / "saves").exists():
                 reach("save", 12)
-                checkpoint.save(machine.folder / "saves", training.model, optimizer)
+                checkpoint.save(node.folder / "saves", training.model, optimizer)
             evaluations += 1
-            if optimizer.mean_of((machine.folder / "stop").exists()):
+            if optimizer.mean_of((node.folder / "stop").exists()):
                 break

@@ -1,4 +1,4 @@
-"""What a machine of an elastic job must be, and must have in common with the others."""
+"""What a node of an elastic job must be, and must have in common with the others."""
 
 from __future__ import annotations
 
@@ -49,19 +49,19 @@ def check(context: Context) -> None:
 
 
 def connect_ranks(context: Context, replica_size: int | None, timeout: float) -> Transport:
-    """Return a transport over the ranks of this machine, which are one worker; collective."""
+    """Return a transport over the ranks of this node, which are one worker; collective."""
     here = place()
     size = dist.get_world_size() if dist.is_initialized() else here.size if here else 1
     if replica_size not in (None, size):
-        refuse(f"replica_size={replica_size} on a machine of {size} ranks", "leave it out")
+        refuse(f"replica_size={replica_size} on a node of {size} ranks", "leave it out")
     if size == 1:
         return SoloTransport()
     if not any(map(ddp.averages_over_all, context.inventory.models)):
         refuse(
-            f"{size} ranks on a machine that do not average their gradients",
+            f"{size} ranks on a node that do not average their gradients",
             "write ConsensusOptimizer(..., model=DistributedDataParallel(model))",
         )
-    return TorchTransport(timeout=3 * timeout)  # a rank may wait for another machine first
+    return TorchTransport(timeout=3 * timeout)  # a rank may wait for another node first
 
 
 def device_of_messages(context: Context, job: Job) -> torch.device:

@@ -1,4 +1,4 @@
-"""Processes that stand for machines and their store, and the journal of what they do.
+"""Processes that stand for nodes and their store, and the journal of what they do.
 
 They are forked from a process that has imported torch, and start in a fraction of a second.
 """
@@ -32,15 +32,15 @@ Event = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Machine:
-    """What a started function gets first: its number, and the folder that all machines share."""
+class Node:
+    """What a started function gets first: its number, and the folder that all nodes share."""
 
     number: int
     folder: Path
 
     def say(self, kind: str, **values: Any) -> None:
         """Append an event to the journal."""
-        event = {"kind": kind, "machine": self.number, "time": time.monotonic(), **values}
+        event = {"kind": kind, "node": self.number, "time": time.monotonic(), **values}
         with (self.folder / "journal").open("a") as file:
             file.write(json.dumps(event) + "\n")
 
@@ -73,18 +73,18 @@ class Site:
         self._journal.close()
         self._temporary.cleanup()
 
-    def start_store(self, machines: int, silence: float) -> None:
+    def start_store(self, nodes: int, silence: float) -> None:
         """Start the store; the first one has no running job to wait for."""
-        settings = store.Settings(machines, silence, is_settled=self.store is None)
+        settings = store.Settings(nodes, silence, is_settled=self.store is None)
         self.store = self._fork(-1, "store", {}, store.serve, self.address, settings, print)
 
     def start(self, function: Callable[..., Any], *arguments: Any, place: int = 0) -> int:
-        """Start a machine, in an elastic job if there is a store; return its number."""
-        machine = Machine(len(self.processes), self.folder)
+        """Start a node, in an elastic job if there is a store; return its number."""
+        node = Node(len(self.processes), self.folder)
         variables = {STORE: str(self.address)} if self.store else {}
-        process = self._fork(place, machine.number, variables, function, machine, *arguments)
+        process = self._fork(place, node.number, variables, function, node, *arguments)
         self.processes.append(process)
-        return machine.number
+        return node.number
 
     def _fork(self, place: int, name: object, *others: Any) -> Any:
         namespace = self.namespaces[place] if self.namespaces else None
@@ -100,17 +100,17 @@ class Site:
         return [each for each in self._events if each["kind"] == kind and each["time"] > since]
 
     def log(self, number: int) -> str:
-        """Return what a machine has printed."""
+        """Return what a node has printed."""
         return (self.folder / f"{number}.log").read_text()
 
     def wait(self, condition: Callable[[], Any], seconds: float = 120.0) -> Any:
-        """Return the condition's first true value; raise if a machine fails, or none comes."""
+        """Return the condition's first true value; raise if a node fails, or none comes."""
         deadline = time.monotonic() + seconds
         while True:
             found = condition()
             for number, process in enumerate(self.processes):
                 if process.exitcode not in (None, 0, -signal.SIGKILL):
-                    raise RuntimeError(f"machine {number} failed:\n{self.log(number)[-5000:]}")
+                    raise RuntimeError(f"node {number} failed:\n{self.log(number)[-5000:]}")
             if found:
                 return found
             if time.monotonic() > deadline:
@@ -118,7 +118,7 @@ class Site:
             time.sleep(0.05)
 
     def finish(self, seconds: float = 120.0) -> None:
-        """Wait until all machines have ended."""
+        """Wait until all nodes have ended."""
         self.wait(lambda: not any(process.is_alive() for process in self.processes), seconds)
 
     def _stacks(self) -> str:
@@ -126,7 +126,7 @@ class Site:
         for process in living.values():
             os.kill(process.pid, signal.SIGUSR1)
         time.sleep(1)
-        return "\n".join(f"--- machine {m}\n{self.log(m)[-5000:]}" for m in living)
+        return "\n".join(f"--- node {m}\n{self.log(m)[-5000:]}" for m in living)
 
 
 def enter(namespace: str) -> None:
