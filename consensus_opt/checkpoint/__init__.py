@@ -63,17 +63,19 @@ def save(
         RuntimeError: On every rank, if one could not write; chained to its own error on that rank.
     """
     _check(optimizer, "save")
-    return optimizer.workers.atomically(partial(_save, folder, model, optimizer, extra))
+    optimizer.connect()  # the check of a round in flight may move the clock
+    state = _place(folder, optimizer.clock)
+    return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra))
 
 
-def _save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, extra: Any) -> Path:
+def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Path) -> None:
     if optimizer.workers.is_left_out:
-        return _place(folder, optimizer.clock)
+        return
     transport, others = _open(optimizer, Call.SAVE), _others(model, optimizer)
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
-    state, (number, files) = _place(folder, optimizer.clock), _file(model, optimizer)
+    number, files = _file(model, optimizer)
     with optimizer.averaged():
         frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
         mean = copy.deepcopy(others.state_dict())
@@ -88,7 +90,6 @@ def _save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, e
         write(state / worker_name(number, files), worker)
     with raise_on_all_ranks(transport, f"complete {state}"):
         write(state / _COMPLETE, files)
-    return state
 
 
 def load(
@@ -171,10 +172,10 @@ def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer)
         ValueError: If replicas are sharded.
     """
     _check(optimizer, "save_mean")
-    optimizer.workers.atomically(partial(_save_mean, Path(path), model, optimizer))
+    optimizer.workers.save_to(Path(path), partial(_save_mean, model, optimizer))
 
 
-def _save_mean(path: Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
+def _save_mean(model: nn.Module, optimizer: ConsensusOptimizer, path: Path) -> None:
     transport = _open(optimizer, Call.SAVE_MEAN)
     with optimizer.averaged():
         mean = optimizer.mean_model.state_dict_of(model)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Any, SupportsIndex
 from weakref import WeakMethod
 
@@ -61,6 +62,10 @@ class Workers:
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
         return self._rounds.workers.atomically(call)
+
+    def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
+        """Run ``write(path)`` in that way, without replacing files of an elastic job's members."""
+        return self._rounds.workers.save_to(path, write)
 
     def handshake(self, call: Call) -> None:
         """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective."""

@@ -7,7 +7,7 @@ streamed round the first three run in the background with the payload; see ``ahe
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import cast
 
@@ -55,6 +55,7 @@ class Check:
     Attributes:
         own: The header of this rank.
         headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
+        on_end: Sends what follows the check's last message.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Check:
         self._levels += [context.shards] if context.shards.size > 1 else []
         self._texts = {"fingerprint": parameters.text, "extra": extra, "replica": self._replica()}
         self.headers: list[Header] = []
+        self.on_end: Callable[[], None] = lambda: None
         self._difference: Difference | None = None
         self._their_texts: list[str] = []
         self._not_finite = finite.start_count([], [])
@@ -136,6 +138,7 @@ class Check:
             for level in self._levels:
                 texts = list(chain(*map(json.loads, gather_texts(level, json.dumps(texts)))))
             self._their_texts = texts
+        self.on_end()
 
     def is_void(self) -> bool:
         """Tell, after ``wait``, whether a payload that was sent ahead has to be discarded."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any, TypeVar
 
 from consensus_opt.rounds.handshake import Call
@@ -38,6 +39,9 @@ class FixedWorkers:
         """Run or launch a round; an elastic job rolls it back and repeats it after a failure."""
         return run()
 
+    def after_payload(self) -> None:
+        """Run last in the thread of a streamed round; an elastic job sends its vote here."""
+
     def commit(self, wait: Callable[[], None], background: bool) -> None:
         """Wait for a round's messages; an elastic job then votes on whether the round counts."""
         wait()
@@ -49,3 +53,8 @@ class FixedWorkers:
     def atomically(self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
         """Run another collective call; an elastic job undoes and repeats it after a failure."""
         return call()
+
+    def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
+        """Write a file or folder; return its path, which differs for a node that left its job."""
+        self.atomically(lambda: write(path))
+        return path

@@ -36,6 +36,7 @@ class Call(Enum):
     SAVE = "saving a checkpoint"
     SAVE_MEAN = "checkpoint.save_mean()"
     LOAD = "loading a checkpoint"
+    LOOP = "steps(), at its end or to admit a node"
 
 
 CALLS = list(Call)

@@ -44,6 +44,7 @@ class Worker:
         context: Method, tensors and transports.
         state: All that a checkpoint holds.
         workers: Run each collective call; an elastic job replaces them.
+        last_call: The one that this rank has checked last.
     """
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
@@ -51,6 +52,7 @@ class Worker:
         self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
         self._extensions = extensions_of(method)
         self.state, self.workers = State(BufferStore()), FixedWorkers()
+        self.last_call = Call.START
         self._flight: Flight | None = None
         self._unread: tuple[Check, Flight] | None = None  # a check that went with its round
         self._added: list[Tensor] = []  # get rank 0's values in the next round
@@ -91,7 +93,9 @@ class Worker:
         is_ahead = is_ahead and ahead.can_go_ahead(context, at, parameters.x)
         lr = context.engine.lr() if lr is None else lr
         check = Check(context, at, call, parameters, text, sends, lr, is_ahead)
+        self.last_call = call
         if is_ahead:
+            check.on_end = self.workers.after_payload
             parameters.x.load()
             return agreement([check.own]), parameters.x, [], check
         mixing = neighbourhood(context, at) if is_routine else None
