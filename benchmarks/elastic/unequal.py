@@ -1,7 +1,7 @@
 """One of three nodes is three times slower: the time to the same loss, with and without waiting.
 
 A schedule needs its length, so each length is a training of its own. The trainings take turns in
-the same processes, and a busy host slows them all alike.
+the same processes, and a busy host slows them all equally.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Jobs whose nodes come and go: what runs where ``CONSENSUS_OPT_STORE`` is set (contract C16).
+"""Jobs that nodes join and leave: what runs where ``CONSENSUS_OPT_STORE`` is set (contract C16).
 
 Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the top down:
 
 - ``workers``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
-- ``node``: what a node must be, and must have in common with the others.
+- ``node``: what an elastic job requires of each node.
 - ``handover``: sends the state of training to newcomers.
-- ``job``: the vote that ends each collective call, and the meeting after a failure.
+- ``job``: the vote that ends each collective call, and the rendezvous after a failure.
 - ``transport``: process groups over the members, which another thread can close.
 - ``membership``: the thread that sends heartbeats and reads those of the others.
 - ``roster``: the rules that decide who is a member, as pure functions.

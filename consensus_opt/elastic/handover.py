@@ -55,13 +55,13 @@ def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
 
 @torch.no_grad()
 def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -> None:
-    """Go on from what :func:`state_of` returned on another node."""
+    """Load what :func:`state_of` returned on another node."""
     tensors = _tensors(optimizer.workers.inventory)
     for names in state["groups"][len(optimizer.param_groups) :]:
         if unknown := [name for name in names if name not in tensors]:
             raise RankMismatchError(
                 f"the running job has added the parameters {unknown}, which this node's model "
-                "lacks; build the whole model before the loop, and give it as model="
+                "lacks; build the whole model before the loop, and pass it as model="
             )
         optimizer.inner.add_param_group({"params": [tensors[name] for name in names]})
     for each, own in zip(stateful, state["stateful"], strict=True):
@@ -83,7 +83,7 @@ def _tensors(inventory: Inventory) -> Named:
 def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
     """Return worker 0's state, on the CPU, where it is wanted; a collective call.
 
-    A state that cannot be sent arrives as ``{"error": why}``, and ends no node that trains.
+    A state that cannot be sent arrives as ``{"error": why}``, so that only the newcomer raises.
     """
     tensors: list[Tensor] = []
     try:
@@ -108,7 +108,7 @@ def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
 
 
 def encode(value: Any, tensors: list[Tensor]) -> Any:
-    """Return the outline of a value for JSON, and append its tensors to the list."""
+    """Return a value as JSON data without its tensors, which are appended to the list."""
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or isinstance(value, (bool, int, float, str)):
@@ -124,13 +124,13 @@ def encode(value: Any, tensors: list[Tensor]) -> Any:
             return [name, [encode(each, tensors) for each in items]]
     raise TypeError(
         f"a state_dict() holds a {type(value).__name__}, which cannot be sent to a node that "
-        "joins; take an optimizer, and give steps() objects, whose state is tensors, arrays, "
+        "joins; use an optimizer, and pass objects to steps(), whose state is tensors, arrays, "
         "numbers, strings, and lists and dicts of them"
     )
 
 
 def decode(outline: Any, next_tensor: Callable[[str, list[int]], Tensor]) -> Any:
-    """Return the value of an outline, asking for its tensors in the order of :func:`encode`."""
+    """Invert :func:`encode`; ``next_tensor`` is called for the tensors, in the same order."""
     if not isinstance(outline, list):
         return outline
     name, content = outline

@@ -1,10 +1,11 @@
-"""A collective call counts on all members or on none: the vote, and the meeting after a failure.
+"""A collective call counts on all members or on none: the vote, and the rendezvous after a failure.
 
-A member votes when it has the result of a call. Whoever receives all votes *commits*. Whoever does
-not asks for a new roster, and so does every other member at its next call. The roster says whether
-anybody has committed: then all have the result, and keep it. Otherwise all undo the call.
+A member votes when it has the result of a call, and *commits* if it receives all votes. Otherwise
+it asks for a new roster, and so does every other member at its next call. The roster says whether
+any member has committed: then all have the result, and keep it. Otherwise all undo the call.
 
-The first rank of a node votes and asks for all its ranks, so that they never part ways.
+A node that fails the check between ranks leaves the job, and the others recover as from its death.
+The first rank of a node decides for all its ranks, so that they never diverge.
 """
 
 from __future__ import annotations
@@ -27,41 +28,49 @@ from consensus_opt.elastic.roster import Progress, Record, Roster, Wish, read_ro
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
-from consensus_opt.errors import PeerError, RankMismatchError
+from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.rounds.handshake import fingerprint
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 _ATTEMPTS = 5
-"""Failures in a row among the same living nodes, after which the network is to blame."""
-_SAVE = "This node's state is whole: catch PeerError, and checkpoint.save() writes it"
+"""Failures in a row among the same living nodes, after which the network counts as broken."""
+_SAVE = "This node's state is intact: catch PeerError, and checkpoint.save() writes it"
 
 
 class Job:
-    """This node's part in an elastic job; it is outside until ``meet("join")``.
+    """This node's part in an elastic job; it is no member until ``rendezvous("join")``.
 
     Args:
         address: Of the store.
         local: Reaches the ranks of this node, whatever happens to other nodes.
         timeout: Seconds to wait for the store, or for a member that is alive.
+        explain: Rewords the error of a check between ranks that this node has failed.
 
     Attributes:
-        roster: The members; None while this node is outside.
-        transport: Reaches the members, or this node alone while it is outside.
-        error: Why this node is outside for good; callers raise it when their state is whole.
+        roster: The members; None while this node is not one of them.
+        transport: Reaches the members, or else this node alone.
+        error: Why this node has left permanently; callers raise it once their state is consistent.
     """
 
-    def __init__(self, address: Address, local: Transport, timeout: float) -> None:
-        self.address, self.local, self._timeout = address, local, timeout
+    def __init__(
+        self,
+        address: Address,
+        local: Transport,
+        timeout: float,
+        explain: Callable[[Exception], Exception],
+    ) -> None:
+        self.address, self.local, self._timeout, self._explain = address, local, timeout, explain
         solo = SoloTransport()
         self._alone = HierarchicalTransport(local, solo) if local.size > 1 else solo
         self.transport: Transport = self._alone
         self.roster: Roster | None = None
         self.error: Exception | None = None
-        self.name = self._share(f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(2)}")
+        self.name = self.share(f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(2)}")
         self._levels: list[MemberTransport] = []
-        self._run, self._failures, self._hopeful = "", 0, 0.0
+        self._early_votes: list[bool | None] = []
+        self._run, self._failures, self._deadline = "", 0, 0.0
 
     def open(self, description: dict[str, str], clock: int, device: torch.device) -> None:
         """Begin to send heartbeats."""
@@ -77,58 +86,95 @@ class Job:
 
     def note(self, **fields: Any) -> None:
         """Change fields of the progress."""
-        self.membership.say(progress=self.progress._replace(**fields))
+        self.membership.report(progress=self.progress._replace(**fields))
 
     # ------------------------------------------------------------------ a collective call
 
-    def attempt(self, call: Callable[[], object]) -> bool:
+    def attempt(self, call: Callable[[], object], only_launches: bool = False) -> bool:
         """Run a collective call; tell whether it has completed on all ranks of this node."""
+        self._enter(2 * self.progress.commits + (1 if only_launches else 2))
         try:
             call()
         except Interrupted:
-            return self.is_complete(False)
-        return self.is_complete(True)
+            return self._is_complete(False)
+        except (RankMismatchError, NotFiniteError) as error:
+            if not error.ranks:
+                raise
+            self._take_vote()  # a barrier: all ranks have this error before connections close
+            return self._is_complete(False, error if self.transport.rank in error.ranks else None)
+        return self._is_complete(True)
 
-    def is_complete(self, here: bool) -> bool:
-        """Compare among the ranks of this node whether a call has completed."""
+    def _enter(self, order: int) -> None:
+        """Report the position in the loop; after a ``break``, wait until the others are there."""
+        membership, deadline = self.membership, time.monotonic() + self._timeout
+        position = membership.record.position
+        if not membership.record.has_stopped:
+            membership.report(position=(position[0], order))
+            return
+        while not self._levels[-1].failure:
+            if (view := membership.view) and view.has_stopped_at(position):
+                return
+            if time.monotonic() > deadline:
+                _abandon(self._levels)
+            time.sleep(0.01)
+
+    def _is_complete(self, here: bool, own_fault: Exception | None = None) -> bool:
+        """Agree among the ranks of this node whether a call has completed, and whether to leave."""
         if not here:
             _abandon(self._levels)  # the other ranks may still wait for this one
-        return here if self.local.size == 1 else bool(gather_numbers(self.local, [here]).all())
+        flags: list[float] = [here, own_fault is not None]
+        if self.local.size > 1:
+            flags = gather_numbers(self.local, flags).all(0).tolist()
+        is_complete, leaves = flags
+        if leaves and own_fault is not None:
+            self.error = self._explain(own_fault)
+            self.membership.leave()
+        return bool(is_complete)
 
     def commit(self, is_complete: bool) -> bool:
         """Tell whether the attempted call counts; every member gets the same answer."""
         commits = self.progress.commits + 1
-        has_newcomers = self._share(self._vote() if is_complete and not self.local.rank else None)
+        has_newcomers = self.share(self._take_vote() if is_complete else None)
         if has_newcomers is not None:
-            self.membership.say(progress=Progress(commits, has_newcomers))
+            self.membership.report(progress=Progress(commits, has_newcomers))
             self._failures = 0
             return True
         _abandon(self._levels)
-        self.meet("repair")
+        self.rendezvous("repair")
         return self.roster is not None and self.progress.commits == commits
 
+    def vote_early(self) -> None:
+        """Vote in the thread of a background round, so that ``commit`` waits for no other node."""
+        self._early_votes.append(self._vote())
+
+    def _take_vote(self) -> bool | None:
+        return self._early_votes.pop() if self._early_votes else self._vote()
+
     def _vote(self) -> bool | None:
-        """Return whether a member has seen a newcomer; None unless all votes arrive."""
+        """Return whether a member has seen a newcomer; None unless all ranks' votes arrive."""
         view = self.membership.view
-        if self.membership.is_confirmed():
+        has_newcomers = bool(view and view.asking("join"))
+        if self.local.rank or self.membership.is_confirmed():
             with suppress(Interrupted):
-                own = bool(view and view.asking("join"))
-                return bool(gather_numbers(self._levels[-1], [own]).any())
+                for level in self._levels:
+                    has_newcomers = bool(gather_numbers(level, [has_newcomers]).any())
+                return has_newcomers
+        _abandon(self._levels)
         return None
 
-    def _share(self, value: Any) -> Any:
+    def share(self, value: Any) -> Any:
         """Return the value of this node's first rank."""
         if self.local.size == 1:
             return value
         return json.loads(gather_texts(self.local, json.dumps(value))[0])
 
-    # ------------------------------------------------------------------ a meeting
+    # ------------------------------------------------------------------ a rendezvous
 
-    def meet(self, wish: Wish) -> Roster | None:
-        """Wait for the next roster, and connect its members; or go outside."""
+    def rendezvous(self, wish: Wish) -> Roster | None:
+        """Wait for the next roster, and connect its members; None if this node is not in it."""
         self.membership.ask(wish)
-        self._hopeful = time.monotonic()
-        while not (answer := self._share(None if self.local.rank else self._answer())):
+        self._deadline, self._early_votes = time.monotonic() + self._timeout, []
+        while not (answer := self.share(None if self.local.rank else self._answer())):
             pass
         for level in self._levels:
             level.close()
@@ -138,19 +184,24 @@ class Job:
             self._log_changes(before, roster)
             self._connect(roster)
         elif kind == "left out":
-            self._log("the others have gone on without this node")
+            self.log("the others have gone on without this node")
+        elif kind == "left":
+            self.log("this node has left the job, and the others go on")
+            self.membership.leave()
         else:
             self.give_up((RankMismatchError if kind == "mismatch" else PeerError)(content))
         return self.roster
 
     def give_up(self, error: Exception) -> None:
-        """Go outside for good, and tell the others."""
+        """Leave the job permanently, and tell the others."""
         self.roster, self.transport, self.error = None, self._alone, error
         self._leave(os.getpid())
 
     def _answer(self) -> tuple[str, Any] | None:
         """Wait for one heartbeat; return the kind of answer and its content, if there is one."""
         membership, where = self.membership, f"the job at {self.address}"
+        if membership.record.has_left:
+            return "left", None
         membership.changed.wait(0.5)
         membership.changed.clear()
         if view := membership.view:
@@ -166,11 +217,10 @@ class Job:
             if not self.roster and view.has_ended():
                 return "error", f"{where} has ended; for a new job start consensus-opt store again"
             if view.holders():
-                self._hopeful = time.monotonic()
-        is_late = time.monotonic() - self._hopeful > self._timeout
-        return (
-            ("error", f"{self._stalled()}, or give a longer timeout=. {_SAVE}") if is_late else None
-        )
+                self._deadline = time.monotonic() + self._timeout
+        if time.monotonic() > self._deadline:
+            return "error", f"{self._stalled()}, or set a longer timeout=. {_SAVE}"
+        return None
 
     def _count_failure(self, living: set[str]) -> tuple[str, str] | None:
         """Give up where calls fail again and again, although all members reach the store."""
@@ -217,14 +267,15 @@ class Job:
     def _log_changes(self, before: Roster | None, roster: Roster) -> None:
         now = f"nodes now: {len(roster.members)}"
         if before is None:
-            self._log(f"this node joins as {self.name}; {now}")
+            self.log(f"this node joins as {self.name}; {now}")
             return
         for name in before.members.keys() - roster.members.keys():
-            self._log(f"{name} left; {now}")
+            self.log(f"{name} left; {now}")
         for name in roster.joining or ():
-            self._log(f"{name} joins; {now}")
+            self.log(f"{name} joins; {now}")
 
-    def _log(self, text: str) -> None:
+    def log(self, text: str) -> None:
+        """Print a line, once for each node."""
         if self.local.rank == 0:
             LOG.warning("consensus_opt: %s", text)
 

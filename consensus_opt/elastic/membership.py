@@ -1,6 +1,6 @@
-"""The thread that talks to the store: it sends heartbeats, proposes rosters, and raises the alarm.
+"""The thread that talks to the store: it sends heartbeats, proposes rosters, and detects failures.
 
-Training itself never waits for the store while all is well. No clocks are compared: a node is
+Without failures, training never waits for the store. No wall clocks are compared: a node is
 silent when *this* one has seen the same heartbeat for long enough.
 """
 
@@ -21,9 +21,9 @@ from consensus_opt.elastic.waiter import Interrupted, Waiter
 LOG = logging.getLogger("consensus_opt.elastic")
 _BEATS = 10
 """Heartbeats in the time after which a node counts as dead, at least."""
-_CALM = 0.5
+_LONGEST_PAUSE = 0.5
 """Seconds between heartbeats at most: they also tell who joins and who has left."""
-_HURRIED = 0.03
+_SHORTEST_PAUSE = 0.03
 """Seconds between heartbeats of a node that waits for a roster."""
 
 
@@ -32,10 +32,10 @@ class Membership:
 
     Args:
         address: Of the store.
-        name: Of this node; None for its further ranks, which only read.
+        name: Of this node; None on its other ranks, which only read.
         record: The first one of this node.
         description: What all members must have in common.
-        timeout: Seconds for which a meeting waits for a member that is alive.
+        timeout: Seconds for which a rendezvous waits for a member that is alive.
 
     Attributes:
         view: What the store held at the last heartbeat; None without a store or a roster.
@@ -60,23 +60,31 @@ class Membership:
         self._ages: dict[str, tuple[int, float]] = {}  # the last beat, and seconds since it came
         self._is_asking, self._asked = False, 0.0  # and for how many seconds
         self._beats, self._heard, self._confirmed = 0, 0.0, 0.0
+        self._reporting = threading.RLock()  # a finalizer may call stop() at any time
+        self._has_warned = False
         self.changed, self._wake = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="consensus-opt store", daemon=True)
         self._thread.start()
 
-    def say(self, **fields: Any) -> None:
-        """Change what the next heartbeats say."""
-        self.record = self.record._replace(**fields)
+    def report(self, **fields: Any) -> None:
+        """Change fields of the record that the next heartbeats carry; from any thread."""
+        with self._reporting:
+            self.record = self.record._replace(**fields)
+
+    def stop(self) -> None:
+        """Report that the script has left the loop; the node leaves if other members go on."""
+        self.report(has_stopped=True)
+        self._wake.set()
 
     def ask(self, wish: Wish) -> None:
         """Ask for a new roster."""
-        self.say(wish=wish, ticket=self.record.ticket + 1)
+        self.report(wish=wish, ticket=self.record.ticket + 1)
         self._is_asking, self._asked = True, 0.0
         self._wake.set()
 
     def watch(self, roster: Roster, alarm: Callable[[], None]) -> None:
         """Adopt a roster; ``alarm`` is called when a call among its members cannot complete."""
-        self.say(key=roster.key, progress=roster.progress._replace(in_flight=0))
+        self.report(key=roster.key, progress=roster.progress._replace(in_flight=0))
         self._confirmed = time.monotonic()
         self._watched, self._backup, self._is_asking = (roster, alarm), roster, False
 
@@ -86,7 +94,7 @@ class Membership:
 
     def leave(self) -> None:
         """Send a last heartbeat, so that nobody waits for this node."""
-        self.say(has_left=True)
+        self.report(has_left=True)
         self._wake.set()
         self._thread.join(2 * self.settings.silence)
 
@@ -101,11 +109,15 @@ class Membership:
                         "consensus_opt: waiting for the store at %s (%s)", self.address, error
                     )
                 self.view, self.has_store = None, False
-                if self._watched and not self.is_confirmed():
-                    self._watched[1]()
+                if not self.is_confirmed():
+                    self._interrupt()
                 time.sleep(self._pause())
             waiter.close("the node has left")
-            waiter.thread.join(_HURRIED)
+            waiter.thread.join(_SHORTEST_PAUSE)
+
+    def _interrupt(self) -> None:
+        if self._watched:
+            self._watched[1]()
 
     def _stay_connected(self, waiter: Waiter) -> None:
         def run(call: Callable[..., Any], *arguments: Any) -> Any:
@@ -121,20 +133,25 @@ class Membership:
             record, watched, begun = self.record, self._watched, time.monotonic()
             self.settings, roster, records = run(self._beat, client, record)
             if record.has_left:
+                self._interrupt()
                 return
             silent = self._silent(records)
             if roster and roster.fingerprint != record.fingerprint:
                 (self.expected,) = run(client.read, f"description/{roster.fingerprint}")
-            self._note(View(roster, records, silent) if roster else None, watched, begun)
+            view = View(roster, records, silent) if roster else None
+            self._publish(view, watched, begun)
+            if self.name and record.has_stopped and view and view.has_passed(record.position):
+                self.report(has_left=True)
+                continue
             if self.name:
                 run(client.update_names, self.name, silent - {*(roster.members if roster else ())})
                 if proposal := self._propose({n: r for n, r in records.items() if n not in silent}):
                     run(client.replace, "roster", roster, proposal)
                     continue
-            self._wake.wait(_HURRIED if self._is_asking else self._pause())
+            self._wake.wait(_SHORTEST_PAUSE if self._is_asking else self._pause())
 
     def _pause(self) -> float:
-        return min(self.settings.silence / _BEATS, _CALM)
+        return min(self.settings.silence / _BEATS, _LONGEST_PAUSE)
 
     def _beat(self, client: Client, record: Record) -> tuple[Any, ...]:
         if self.name:
@@ -144,7 +161,7 @@ class Membership:
         return client.read_all()
 
     def _silent(self, records: dict[str, Record]) -> set[str]:
-        """Age the heartbeats, but not by time in which this process or the store stood still."""
+        """Age the heartbeats, but not by time in which this process or the store was paused."""
         now, silence, ages = time.monotonic(), self.settings.silence, {}
         passed, self._heard = min(now - self._heard, 2 * silence / _BEATS), now
         for name, record in records.items():
@@ -154,10 +171,10 @@ class Membership:
         self._asked += passed
         return {name for name, (_, age) in ages.items() if age > silence or records[name].has_left}
 
-    def _note(
+    def _publish(
         self, view: View | None, watched: tuple[Roster, Callable[[], None]] | None, begun: float
     ) -> None:
-        """Publish a view, and judge by it the roster that was adopted before it was read."""
+        """Publish a view, and check against it the roster that was adopted before it was read."""
         if view and self._backup and view.roster.run == self._backup.run:
             self._backup = view.roster
         if watched:
@@ -170,10 +187,22 @@ class Membership:
         self.changed.set()
 
     def _propose(self, living: dict[str, Record]) -> Roster | None:
-        if self.view:
-            is_asking = self.name in self.view.asking("admit", "repair")
-            has_waited = self._asked > self._timeout
-            return rules.following(self.view, has_waited) if is_asking else None
+        if view := self.view:
+            if self.name in view.asking("join") and not view.holders() and not view.has_ended():
+                self._warn_of_dead_job()
+                return rules.restarted(view, self.settings.nodes)
+            is_asking = self.name in view.asking("admit", "repair")
+            return rules.following(view, self._asked > self._timeout) if is_asking else None
         if self._backup:
             return rules.restored(living, self.settings.is_settled)
         return rules.first(living, self.settings.nodes) if self.settings.is_settled else None
+
+    def _warn_of_dead_job(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.warning(
+                "consensus_opt: all nodes of the job at %s are gone; it resumes when %d wait and "
+                "one has loaded a checkpoint; to train from the start, restart consensus-opt store",
+                self.address,
+                self.settings.nodes,
+            )

@@ -1,4 +1,4 @@
-"""What a node of an elastic job must be, and must have in common with the others."""
+"""What an elastic job requires of each node, and what must be identical on all of them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ import torch.distributed as dist
 
 from consensus_opt.backends import ddp
 from consensus_opt.backends.launcher import place
+from consensus_opt.backends.process_groups import job_timeout
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import STORE
+from consensus_opt.errors import TIMEOUT
 from consensus_opt.rounds.alignment import layouts
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import describe
@@ -30,13 +33,13 @@ def refuse(what: str, instead: str) -> NoReturn:
 
 
 def check(context: Context) -> None:
-    """Refuse parameters and methods that depend on who else is there."""
+    """Refuse parameters and methods that need a fixed set of workers."""
     parameters, optimizer = context.engine.parameters(), context.engine.optimizer
     is_sharded = any(hasattr(p, "placements") or hasattr(p, "_fsdp_flattened") for p in parameters)
     if is_sharded or hasattr(optimizer, "consolidate_state_dict"):
-        refuse("a sharded model or optimizer (FSDP, ZeRO)", "give each rank a whole one")
+        refuse("a sharded model or optimizer (FSDP, ZeRO)", "replicate it on each rank")
     if len(context.inventory.shared()) < len(parameters):
-        refuse("parameters that one rank alone has, such as experts", "give them to all ranks")
+        refuse("parameters that only one rank has, such as experts", "replicate them on all ranks")
     method = context.method
     if method.pushes and method.weighs_by and method.compress and (method.overlap or method.delay):
         refuse("a push from a weighted mean in the background", "leave compress out")
@@ -45,14 +48,20 @@ def check(context: Context) -> None:
             method.validate(size)
     except ValueError as error:
         what = f"a method that fits only some numbers of workers ({error})"
-        refuse(what, "take a graph for any number, such as 'ring' or 'exponential'")
+        refuse(what, "use a topology for any number, such as 'ring' or 'exponential'")
 
 
-def connect_ranks(context: Context, replica_size: int | None, timeout: float) -> Transport:
+def default_timeout() -> float:
+    """Return the timeout that the script gave to ``init_process_group``, or else ours."""
+    seconds = job_timeout() if dist.is_initialized() else TIMEOUT
+    return TIMEOUT if seconds == dist.constants.default_pg_timeout.total_seconds() else seconds
+
+
+def connect_ranks(context: Context, replica_size: ReplicaSize, timeout: float) -> Transport:
     """Return a transport over the ranks of this node, which are one worker; collective."""
     here = place()
     size = dist.get_world_size() if dist.is_initialized() else here.size if here else 1
-    if replica_size not in (None, size):
+    if replica_size not in (None, "node", size):
         refuse(f"replica_size={replica_size} on a node of {size} ranks", "leave it out")
     if size == 1:
         return SoloTransport()
@@ -75,7 +84,7 @@ def device_of_messages(context: Context, job: Job) -> torch.device:
 
 
 def description(context: Context, job: Job, stop: int, stateful: Sequence[Any]) -> dict[str, str]:
-    """Return all that a newcomer is turned away for."""
+    """Return what must be identical on all nodes; a newcomer that differs is rejected."""
     inventory, optimizer = context.inventory, context.engine.optimizer
     defaults = getattr(optimizer, "defaults", {})
     same = {

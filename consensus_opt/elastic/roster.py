@@ -11,7 +11,7 @@ from collections import Counter
 from typing import Any, Literal, NamedTuple
 
 Wish = Literal["join", "admit", "repair"]
-"""Why a node asks for a roster: it is outside, it is between two steps, or a call failed."""
+"""Why a node asks for a roster: it is no member, it is between two steps, or a call failed."""
 
 
 class Progress(NamedTuple):
@@ -29,7 +29,7 @@ class Progress(NamedTuple):
 
 
 class Roster(NamedTuple):
-    """The members of the job, from one meeting to the next.
+    """The members of the job, from one rendezvous to the next.
 
     Attributes:
         run: Random; the same in all rosters of one training.
@@ -37,7 +37,7 @@ class Roster(NamedTuple):
         number: Counts the rosters of the run, from 0.
         key: Random; tells this roster from any other.
         members: In the order of their ranks, each with the ticket of the request that is answered.
-        joining: The members that still need the state; None unless all met to admit some.
+        joining: The members that still need the state; None unless this roster admits nodes.
         progress: Of the member that was furthest.
     """
 
@@ -51,7 +51,7 @@ class Roster(NamedTuple):
 
 
 class Record(NamedTuple):
-    """What a node says of itself with each heartbeat.
+    """What a node reports with each heartbeat.
 
     Attributes:
         fingerprint: Of its description.
@@ -62,6 +62,8 @@ class Record(NamedTuple):
         key: Of the last roster that it was in.
         backup: The last roster that it saw, while the store has none.
         progress: How far it is.
+        position: The step of its loop, and the order in it of the last call that it has entered.
+        has_stopped: Whether the script has left the loop early, at that position.
         has_ended: Whether its loop has reached the last step.
         has_left: Whether this is its last heartbeat.
     """
@@ -74,18 +76,21 @@ class Record(NamedTuple):
     key: str = ""
     backup: Roster | None = None
     progress: Progress = Progress()
+    position: tuple[int, int] = (0, 0)
+    has_stopped: bool = False
     has_ended: bool = False
     has_left: bool = False
 
 
 def read_roster(fields: Any) -> Roster | None:
-    """Return the roster that JSON has made a list of."""
+    """Return a roster from its JSON list."""
     return Roster(*fields)._replace(progress=Progress(*fields[-1])) if fields else None
 
 
 def read_record(fields: Any) -> Record:
-    """Return the record that JSON has made a list of."""
+    """Return a record from its JSON list."""
     record = Record(*fields)
+    record = record._replace(position=(record.position[0], record.position[1]))
     return record._replace(backup=read_roster(record.backup), progress=Progress(*record.progress))
 
 
@@ -109,7 +114,7 @@ class View(NamedTuple):
         ]
 
     def present(self) -> list[str]:
-        """Return the members that are alive, and do not take themselves for outsiders."""
+        """Return the members that are alive, and are not asking to join again."""
         absent = {*self.silent, *self.asking("join")}
         return [name for name in self.roster.members if name in self.records.keys() - absent]
 
@@ -119,7 +124,7 @@ class View(NamedTuple):
         return [n for n in self.present() if is_handed_over or n not in (self.roster.joining or ())]
 
     def progress(self) -> Progress:
-        """Return that of the furthest member; a commit counts even if its witness has died."""
+        """Return that of the furthest member; a commit counts even if its reporter has died."""
         found = {n: r.progress for n, r in self.records.items() if r.key == self.roster.key}
         waiting = sorted((found[name] for name in self.asking("admit", "repair")), reverse=True)
         return max([*waiting, *found.values(), self.roster.progress], key=lambda p: p.commits)
@@ -127,6 +132,15 @@ class View(NamedTuple):
     def is_intact(self) -> bool:
         """Tell whether a collective call of the members can complete."""
         return len(self.present()) == len(self.roster.members) and not self.asking("repair")
+
+    def has_passed(self, position: tuple[int, int]) -> bool:
+        """Tell whether a member has gone beyond this position in the loop."""
+        return any(self.records[name].position > position for name in self.present())
+
+    def has_stopped_at(self, position: tuple[int, int]) -> bool:
+        """Tell whether all members have left the loop at this position, as in early stopping."""
+        records = (self.records[name] for name in self.present())
+        return all(each.has_stopped and each.position == position for each in records)
 
     def has_ended(self) -> bool:
         """Tell whether a member has taken the last step, or all members have exited."""
@@ -137,7 +151,7 @@ class View(NamedTuple):
 def first(living: dict[str, Record], nodes: int) -> Roster | None:
     """Return the roster of a new job, once enough nodes wait and none knows a running job.
 
-    The commonest description is the job's, and rank 0 is the node with the latest checkpoint.
+    The most common description is the job's, and rank 0 is the node with the latest checkpoint.
     """
     waiting = {name: record for name, record in living.items() if record.ticket}
     if len(waiting) < nodes or any(record.key for record in living.values()):
@@ -146,6 +160,24 @@ def first(living: dict[str, Record], nodes: int) -> Roster | None:
     ordered = sorted(waiting.items(), key=lambda each: -each[1].clock)
     members = {name: record.ticket for name, record in ordered if record.fingerprint == usual}
     return Roster(secrets.token_hex(8), usual, 0, secrets.token_hex(8), members)
+
+
+def restarted(view: View, nodes: int) -> Roster | None:
+    """Return the roster after all members have died, once enough nodes wait, one with a checkpoint.
+
+    Rank 0 is the node that is furthest. A member that was only cut off finds itself left out.
+    """
+    waiting = {name: view.records[name] for name in view.asking("join")}
+    if len(waiting) < nodes or not any(record.clock for record in waiting.values()):
+        return None
+    ordered = sorted(waiting.items(), key=lambda each: -max(each[1].clock, each[1].position[0]))
+    return view.roster._replace(
+        number=view.roster.number + 1,
+        key=secrets.token_hex(8),
+        members={name: record.ticket for name, record in ordered},
+        joining=None,
+        progress=Progress(view.progress().commits),
+    )
 
 
 def restored(living: dict[str, Record], has_waited: bool) -> Roster | None:

@@ -1,6 +1,6 @@
 """The job's ``TCPStore``, which holds JSON and the addresses of process groups, and no weights.
 
-Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are worth reading),
+Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are read),
 ``record/NAME`` and ``description/FINGERPRINT``. Nodes fill a restarted store again.
 """
 
@@ -10,7 +10,9 @@ import json
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -87,7 +89,7 @@ def serve(address: Address, settings: Settings, announce: Callable[[Address], ob
 
 
 def connect(address: Address, seconds: float) -> tuple[Any, str]:
-    """Return a client of the store, and this node's address on the way there.
+    """Return a client of the store, and this node's address on the route to it.
 
     A plain connection is tried first: torch would retry ever more rarely, and log each attempt.
     """
@@ -100,8 +102,19 @@ class Client:
     """One connection to the store. Each of its calls may block for ever."""
 
     def __init__(self, address: Address, seconds: float) -> None:
-        self._store, _ = connect(address, seconds)
+        self._probe = socket.create_connection(address[:2], seconds)
+        self._probe.setblocking(False)
+        weakref.finalize(self, self._probe.close)
+        self._client, _ = connect(address, seconds)
         self._names: list[str] = []
+
+    @property
+    def _store(self) -> Any:
+        """The client, unless the store has exited: torch would print a C++ stack trace."""
+        with suppress(BlockingIOError):
+            if not self._probe.recv(1):
+                raise ConnectionError("it has closed the connection")
+        return self._client
 
     def write(self, key: str, value: object) -> None:
         """Set a key."""
@@ -126,7 +139,7 @@ class Client:
             self._names = names
 
     def update_names(self, own: str, dead: Collection[str]) -> None:
-        """List this node, whose record is written, and take dead ones off the list."""
+        """List this node, whose record is written, and remove dead nodes from the list."""
         names = [name for name in dict.fromkeys([*self._names, own]) if name not in dead]
         if names != self._names:
             self.replace("names", self._names, names)

@@ -1,8 +1,8 @@
 """Process groups over the members of one roster: gloo, and beside it NCCL for tensors on a GPU.
 
 They are made without torch's default group, which spans one node. The host waits for each
-operation, so that a vote after it tells the truth, and any thread can interrupt that wait.
-The part for NCCL has not run on a GPU yet; ``make gpu`` checks it.
+operation, so that a later vote proves its completion, and any thread can interrupt that
+wait. The code for NCCL has not run on a GPU yet; ``make gpu`` checks it.
 """
 
 from __future__ import annotations
@@ -31,15 +31,16 @@ _DIST: Any = dist
 _CONNECTING = 60.0
 """Seconds in which members that are all alive have to reach each other."""
 _SOON = timedelta(seconds=0.1)
-"""Most operations end within this time, and are spared the way through another thread."""
+"""Most operations end within this time, and then need no hand-off to the waiter's thread."""
 _CLOSING = 0.5
 """Seconds after which an operation of a closed group has ended, or waits for a lost message."""
 
 
 class MemberTransport(BackendTransport):
-    """A transport whose failures raise ``Interrupted``; it is of no use after the first one."""
+    """A transport whose failures raise ``Interrupted``; it is unusable after the first one."""
 
     takes_threads = True
+    local_headers = False  # each round has a vote of all anyway, and all must know who differs
     backend = "elastic"
 
     def __init__(self, rank: int, size: int, timeout: float) -> None:
@@ -58,7 +59,7 @@ class MemberTransport(BackendTransport):
         return self._waiter.reason
 
     def connect(self, address: store.Address, prefix: str, device: torch.device) -> None:
-        """Make the groups, whose members meet under this prefix in the store; collective."""
+        """Make the groups, whose rendezvous uses this prefix in the store; collective."""
         if self.size > 1:
             connect = partial(self._connect, address, prefix, device)
             self._waiter.run(connect, min(self.timeout, _CONNECTING))
@@ -69,7 +70,8 @@ class MemberTransport(BackendTransport):
         self._groups["cpu"] = _gloo(place, timedelta(seconds=self.timeout), host)
         if device.type == "cuda" and not self.failure:
             torch.cuda.set_device(device)
-            self._groups["cuda"] = _nccl(place, timedelta(seconds=2 * self.timeout))
+            timeout = timedelta(seconds=2 * self.timeout)
+            self._groups["cuda"], self._groups["nccl"] = _nccl(place, timeout)
             _wait(self._groups["cuda"].allreduce([torch.zeros(1, device=device)]), on_gpu=True)
 
     def _needs_host(self, tensor: Tensor) -> bool:
@@ -85,9 +87,9 @@ class MemberTransport(BackendTransport):
             return Done()
         _, like = (sends or receives)[0]
         if self._needs_host(like):
-            rooms = [(peer, torch.empty_like(data, device="cpu")) for peer, data in receives]
-            pending = self.post([(peer, data.cpu()) for peer, data in sends], rooms)
-            return Then(pending, partial(_copy, [t for _, t in receives], [t for _, t in rooms]))
+            staged = [(peer, torch.empty_like(data, device="cpu")) for peer, data in receives]
+            pending = self.post([(peer, data.cpu()) for peer, data in sends], staged)
+            return Then(pending, partial(_copy, [t for _, t in receives], [t for _, t in staged]))
 
         def start(group: Any) -> list[Any]:
             if like.is_cuda:  # one after the other, NCCL's messages would wait for each other
@@ -107,9 +109,13 @@ class MemberTransport(BackendTransport):
     def gather(self, values: Tensor) -> Tensor:
         own = values.detach().cpu().contiguous()
         with torch.inference_mode(False):  # gloo's thread writes to it
-            rows = torch.stack([own] * self.size)
-        self._start(own, lambda group: [group.allgather([list(rows)], [own])]).wait()
+            rows = own.new_empty(self.size, *own.shape)
+        self.start_gather(own, rows).wait()
         return rows
+
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
+        out[self.rank] = values  # a single member has no group
+        return self._start(values, lambda group: [group.allgather([list(out)], [values])])
 
     def _start(
         self, like: Tensor, start: Callable[[Any], list[Any]], is_collective: bool = True
@@ -155,14 +161,14 @@ class MemberTransport(BackendTransport):
         self._scratch.clear()
 
     def _close(self) -> None:
-        if "cuda" in self._groups:
-            with suppress(RuntimeError):
-                self._groups["cuda"].abort()
-        with self._using:
-            self._groups.pop("cuda", None)
-            if "cpu" in self._groups:
-                process_groups.disconnect(self._groups["cpu"])
-        self._is_disconnected.set()
+        try:
+            with suppress(KeyError, RuntimeError):
+                self._groups["nccl"].abort()  # in torch 2.6 only the backend has abort()
+            with self._using:
+                if "cpu" in self._groups:
+                    process_groups.disconnect(self._groups["cpu"])
+        finally:
+            self._is_disconnected.set()
         self._waiter.thread.join()
         self._groups.clear()
         self._works.clear()
@@ -189,8 +195,8 @@ def _gloo(place: tuple[Any, int, int], timeout: timedelta, host: str) -> Any:
     return _DIST.ProcessGroupGloo(*place, options)
 
 
-def _nccl(place: tuple[Any, int, int], timeout: timedelta) -> Any:
-    """Make a group that can be aborted while it connects, and whose errors spare the process."""
+def _nccl(place: tuple[Any, int, int], timeout: timedelta) -> tuple[Any, Any]:
+    """Make a group and its backend; it can be aborted while it connects, and kills no process."""
     options = _DIST.ProcessGroupNCCL.Options()
     options.config.blocking, options._timeout = 0, timeout
     handling = "TORCH_NCCL_ASYNC_ERROR_HANDLING"  # a group reads it when it is made
@@ -203,4 +209,4 @@ def _nccl(place: tuple[Any, int, int], timeout: timedelta) -> Any:
     group, kind = _DIST.ProcessGroup(*place), _DIST.ProcessGroup.BackendType.NCCL
     group._register_backend(torch.device("cuda"), kind, backend)
     group._set_default_backend(kind)
-    return group
+    return group, backend

@@ -17,7 +17,7 @@ Result = TypeVar("Result")
 
 
 class Interrupted(PeerError):
-    """A call to the store or to other members did not complete; the job can go on."""
+    """A call to the store or to other members did not complete; the job can recover."""
 
 
 class Waiter:

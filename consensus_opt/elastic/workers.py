@@ -1,27 +1,34 @@
 """``ElasticWorkers``: how ``Rounds`` runs collective calls among members that change.
 
-After a failure, a round in the foreground is undone and repeated among the living, and so is any
-other collective call. A round in the background has only mixed copies, and is dropped. Newcomers
-are admitted between two steps, so that they begin where the body of the loop begins.
+After a failure, a round in the foreground is undone and repeated among the survivors, and so is
+any other collective call. A round in the background has only averaged copies, and is dropped.
+Newcomers are admitted between two steps, so that they begin where the body of the loop begins.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
+from pathlib import Path
 from typing import Any
 
 from consensus_opt.elastic import handover, node
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
-from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.patching import patched
 from consensus_opt.rounds.fixed_workers import FixedWorkers, Result, Undo
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state import Period
 from consensus_opt.transports.transport import Transport
+
+_DROPPED = (
+    "this node drops its later state of step {own}, and joins the job at step {job}. To resume "
+    "from the later one, stop all nodes before they overwrite its checkpoint, and restart "
+    "consensus-opt store with --machines set to their number"
+)
 
 
 class _NotCommitted(Exception):
@@ -38,10 +45,10 @@ class ElasticWorkers(FixedWorkers):
         self._has_entered = self._is_nested = self._has_raised = False
 
     def find_transport(self, timeout: float | None, replica_size: Any) -> Transport:
-        """Connect the ranks of this node; the other nodes are met in the loop."""
-        timeout = TIMEOUT if timeout is None else timeout
+        """Connect the ranks of this node; the other nodes are connected in the loop."""
+        timeout = node.default_timeout() if timeout is None else timeout
         local = node.connect_ranks(self._rounds.context, replica_size, timeout)
-        self._job = Job(self._address, local, timeout)
+        self._job = Job(self._address, local, timeout, self._explain)
         return self._job.transport
 
     def check(self, what: Transport | Call) -> None:
@@ -66,17 +73,26 @@ class ElasticWorkers(FixedWorkers):
         job, rounds = self._job, self._rounds
         self._enter(optimizer, stop, stateful)
         while True:
+            job.membership.report(position=(rounds.state.clock, 2 * job.progress.commits))
             if job.roster is None:
                 self._join(optimizer, stateful)
             elif rounds.state.clock >= stop:
-                self.atomically(lambda: None)  # a node that was left out learns it here
+                self._barrier(optimizer)  # a node that was left out learns it here
                 if job.roster is not None:
-                    job.membership.say(has_ended=True)
+                    job.membership.report(has_ended=True)
                     return
             elif job.progress.has_newcomers:
                 self._admit(optimizer, stateful)
             else:
-                yield rounds.state.clock
+                try:
+                    yield rounds.state.clock
+                except GeneratorExit:  # by break, return or an exception; it must not block
+                    job.membership.stop()
+                    raise
+
+    def _barrier(self, optimizer: handover.Optimizer) -> None:
+        """Check that no member is still in the body of the loop, in another collective call."""
+        self.atomically(lambda: optimizer.workers.handshake(Call.LOOP))
 
     def _enter(self, optimizer: handover.Optimizer, stop: int, stateful: Sequence[Any]) -> None:
         if self._has_entered:
@@ -94,20 +110,23 @@ class ElasticWorkers(FixedWorkers):
         self._raise_error()
         optimizer.train()
         self._rounds.drop_flight()
-        job.meet("join")
+        job.rendezvous("join")
         self._follow()
         while job.roster is not None:  # after a failure only the first nodes are still members
             if self._hand_over(optimizer, stateful, is_new=job.transport.rank > 0):
                 return
 
     def _admit(self, optimizer: handover.Optimizer, stateful: Sequence[Any]) -> None:
-        """Meet the newcomers, and give them the mean model; if that fails, they ask again."""
+        """Connect the newcomers, and send them the mean model; if that fails, they ask again."""
         job = self._job
         optimizer.train()  # the body of the loop may have ended in eval()
         self._rounds.apply_flight()
-        with optimizer.averaged():
+        self._barrier(optimizer)
+        with ExitStack() as stack:
+            with patched(self._rounds.monitor.log, note_mean_model=lambda: None):  # no evaluation
+                stack.enter_context(optimizer.averaged())
             while job.roster is not None:
-                roster = job.meet("admit")
+                roster = job.rendezvous("admit")
                 self._follow()
                 if roster is not None and roster.joining is not None:
                     self._hand_over(optimizer, stateful, is_new=False)
@@ -124,7 +143,10 @@ class ElasticWorkers(FixedWorkers):
         if counts and is_new and "error" in received:
             job.give_up(TypeError(received["error"]))
         elif counts and is_new:
+            own_step = rounds.state.clock
             handover.load(received, optimizer, stateful)
+            if own_step > rounds.state.clock:
+                job.log(_DROPPED.format(own=own_step, job=rounds.state.clock))
             rounds.after_handover(
                 received["order"], received["optimizer"]["consensus"]["exchanges"]
             )
@@ -154,22 +176,22 @@ class ElasticWorkers(FixedWorkers):
     def _complete(self, run: Callable[[], object]) -> bool:
         """Run a round in the foreground, which ``commit`` votes on; tell whether it counts."""
         try:
-            run()
-        except Interrupted:
-            return self._job.commit(self._job.is_complete(False))
+            return self._job.attempt(run) or self._job.commit(False)
         except _NotCommitted:
             return False
-        return True
 
     def _launch(self, run: Callable[[], object], clock: int) -> bool:
-        """Launch a round in the background; the vote comes when it is drained."""
+        """Launch a round in the background; it is committed when it is drained."""
         self._job.note(in_flight=clock)
-        if self._job.attempt(run):
+        if self._job.attempt(run, only_launches=True):
             return True
         self._rounds.context.transport.abandon()
         with suppress(Interrupted), self._rounds.context.guard.hold():
             pass  # until the round's thread has ended
         return self._job.commit(False)
+
+    def after_payload(self) -> None:
+        self._job.vote_early()
 
     def commit(self, wait: Callable[[], None], background: bool) -> None:
         job = self._job
@@ -211,22 +233,62 @@ class ElasticWorkers(FixedWorkers):
             self._raise_error()
         return call()
 
+    def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
+        return self.atomically(lambda: self._save_to(path, write))
+
+    def _save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
+        """After leaving the job, write under this node's name; rename only to a path that is free.
+
+        Members may write the same path at the same time, and must never resume from NaN.
+        """
+        job = self._job
+        if not self._has_entered or job.roster is not None or self.is_left_out:
+            write(path)
+            return path
+        write(own := path.with_name(f"{path.stem}-{job.name}{path.suffix}"))
+        if not (job.local.rank or path.exists() or isinstance(job.error, NotFiniteError)):
+            with suppress(OSError):  # the members were faster
+                own.rename(path)
+        if job.share(not own.exists()):
+            return path
+        job.log(f"this node has left the job, so it has saved to {own} and not to {path.name}")
+        return own
+
     @property
     def is_left_out(self) -> bool:
-        return self._has_entered and self._job.roster is None and self._job.error is None
+        if not self._has_entered or self._job.roster is not None:
+            return False
+        return self._job.error is None and not self._job.membership.record.has_stopped
 
     # ------------------------------------------------------------------ other members
 
     def _follow(self) -> None:
-        """Go on among the members of the latest roster, or alone."""
+        """Continue among the members of the latest roster, or alone."""
         job = self._job
         if job.transport is not self._rounds.context.transport:
             self._rounds.change_workers(job.transport)
         if self.is_left_out and job.membership.record.has_ended:
             job.error = PeerError("the others have ended the job without this node")
 
+    def _explain(self, error: Exception) -> Exception:
+        """Return the error of this node alone, for a check between ranks that it has failed."""
+        state, ranks = self._rounds.state, (self._job.transport.rank,)
+        if isinstance(error, NotFiniteError):
+            return NotFiniteError(
+                f"this node has NaN or infinity in its parameters at step {state.clock}, and has "
+                "left the job; the others go on without these values. Look at its batches and "
+                "devices, lower the learning rate or clip gradients, and start it again",
+                ranks,
+            )
+        return RankMismatchError(
+            f"{self._rounds.last_call.value} at step {state.clock} does not match the other nodes, "
+            "which go on without this one. Decide on collective calls by the step, by mean_of(), "
+            f"or by objects passed to steps(), which newcomers receive. In detail: {error}",
+            ranks=ranks,
+        )
+
     def _raise_error(self) -> None:
-        """Raise if this node is outside for good; never inside a step, whose end is due."""
+        """Raise if this node has left with an error; never in the middle of a step."""
         if self._job.error is not None:
             self._has_raised = True
             raise self._job.error

@@ -15,7 +15,7 @@ from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
-from tests.elastic.training import SILENCE, Training, bits, break_links, join_group
+from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group
 
 REPEATED = {
     "local SGD": co.local_sgd(2, state="average"),
@@ -23,7 +23,7 @@ REPEATED = {
     "gossip": co.gossip_sgd("one_peer_exponential", 2),
     "EASGD": co.easgd(period=2),
 }
-"""Rounds in the foreground, with no memory of the other workers."""
+"""Rounds in the foreground, with no state about the other workers."""
 OTHERS = {
     "streaming": co.streaming(compress="int8"),
     "DPPF": co.dppf(2),
@@ -41,7 +41,7 @@ def train(node: Node, method: co.Method) -> dict[str, Any]:
         loss = training.step()
         if step % 9 == 4:
             seen += [training.state(), optimizer.mean_of(loss), optimizer.consensus_distance()]
-            seen.append(bits([optimizer.ensemble(torch.randn(3))]))
+            seen.append(checksum([optimizer.ensemble(torch.randn(3))]))
         if step == 16:
             optimizer.synchronize()
             checkpoint.save(node.folder, training.model, optimizer)
@@ -63,9 +63,9 @@ def both_ways(node: Node) -> None:
     threading.Event().wait()  # the stores are in this process
 
 
-def new_store() -> store.Address:
+def new_store(nodes: int = 3) -> store.Address:
     bound: SimpleQueue[store.Address] = SimpleQueue()
-    arguments = store.Address.parse(":0"), store.Settings(3, SILENCE, True), bound.put
+    arguments = store.Address.parse(":0"), store.Settings(nodes, SILENCE, True), bound.put
     threading.Thread(target=store.serve, args=arguments, daemon=True).start()
     return bound.get()
 
@@ -83,7 +83,7 @@ def found() -> dict[str, list[Any]]:
 
 
 @pytest.mark.parametrize("name", REPEATED)
-def test_repeated_calls_give_the_bits_of_an_ordinary_job(found: Any, name: str) -> None:
+def test_repeated_calls_are_bitwise_identical_to_an_ordinary_job(found: Any, name: str) -> None:
     assert found[name] == found[f"ordinary {name}"]
 
 

@@ -21,7 +21,7 @@ from benchmarks.common.launchers import ROOT
 from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
-from tests.elastic.training import SILENCE, Training, bits, break_links, until_told
+from tests.elastic.training import SILENCE, Training, break_links, checksum, until_told
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def watch_newcomer(node: Node) -> None:
     optimizer, weight = training.optimizer, training.model[0].weight
     for step in optimizer.steps(5, training.scheduler):
         if step == 4:
-            moments = bits(each["exp_avg"] for each in optimizer.state.values())
+            moments = checksum(each["exp_avg"] for each in optimizer.state.values())
             found = {"before": before, "weights": weight.flatten().tolist(), "moments": moments}
             node.say("met", rank=optimizer.transport.rank, **found)
         elif step == 0:
@@ -203,7 +203,7 @@ def error_of(site: Site, *arguments: Any) -> str:
     return site.wait(lambda: site.events("error", now))[0]["text"]
 
 
-def test_strangers_are_turned_away_and_nobody_notices(site: Site) -> None:
+def test_nodes_of_other_jobs_are_rejected_and_nobody_notices(site: Site) -> None:
     site.start_store(1, SILENCE)
     wait_for(site, 1, site.start(until_told, co.local_sgd(4)))
     assert "Every(period=8)' instead of" in error_of(site, 8, 10**6, {})
@@ -214,7 +214,7 @@ def test_strangers_are_turned_away_and_nobody_notices(site: Site) -> None:
     assert site.log(0).count("nodes now") == 1
 
 
-def test_who_comes_after_the_end_is_turned_away(site: Site) -> None:
+def test_who_comes_after_the_end_is_rejected(site: Site) -> None:
     site.start_store(1, SILENCE)
     site.start(try_to_train, 4, 4, {})
     site.finish()
@@ -268,7 +268,7 @@ def unfreeze_and_save(node: Node, disk: str) -> None:
         optimizer.step()
         if step > 2 and step % 2:
             size = optimizer.transport.size
-            node.say("state", size=size, step=step, own=bits(model.parameters()))
+            node.say("state", size=size, step=step, own=checksum(model.parameters()))
             time.sleep(0.1)
 
 

@@ -11,7 +11,7 @@ from benchmarks.elastic.nodes import Site
 from consensus_opt import local_sgd
 
 
-def test_all_living_nodes_have_the_same_bits_after_each_round() -> None:
+def test_all_living_nodes_are_bitwise_identical_after_each_round() -> None:
     cluster = nullcontext([]) if network.obstacle() else network.cluster(faults.PLACES + 1, 1e8)
     with cluster as namespaces, Site(namespaces) as site:
         found = faults.run(site, 6, 160, seed=0, method=local_sgd(4), batch=1)

@@ -28,7 +28,7 @@ from consensus_opt.elastic.transport import MemberTransport
 SILENCE = 100.0
 
 
-def bits(tensors: Iterable[Tensor]) -> str:
+def checksum(tensors: Iterable[Tensor]) -> str:
     return hashlib.sha1(b"".join(t.detach().numpy().tobytes() for t in tensors)).hexdigest()
 
 
@@ -43,7 +43,7 @@ class Training:
     """A small regression with BatchNorm, Adam and a schedule."""
 
     def __init__(self, method: Method, seed: int = 0, width: int = 8, **options: Any) -> None:
-        membership._CALM = 0.1
+        membership._LONGEST_PAUSE = 0.1
         torch.manual_seed(seed)
         layers = nn.Linear(4, width, bias=False), nn.BatchNorm1d(width), nn.Linear(width, 1)
         self.model: nn.Module = nn.Sequential(*layers)
@@ -64,7 +64,7 @@ class Training:
         return loss.item()
 
     def own(self) -> str:
-        return bits(self.model.parameters())
+        return checksum(self.model.parameters())
 
     def mean(self) -> str:
         self.optimizer.eval()
@@ -73,7 +73,7 @@ class Training:
         return found
 
     def state(self) -> dict[str, Any]:
-        """Return what all members have alike; a collective call."""
+        """Return what is identical on all members; a collective call."""
         optimizer = self.optimizer
         return {
             "mean": self.mean(),
@@ -86,7 +86,7 @@ class Training:
 
 
 def before_each_wait(action: Callable[[MemberTransport], object]) -> None:
-    """Call an action when a message is on its way, and this process has not waited for it yet."""
+    """Call an action when a message is in flight, and this process has not waited for it yet."""
     finish = MemberTransport._finish
 
     def disturbed(transport: MemberTransport, *arguments: Any) -> None:
