@@ -95,7 +95,12 @@ class Job:
         self._enter(2 * self.progress.commits + (1 if only_launches else 2))
         try:
             call()
-        except Interrupted:
+        except (KeyboardInterrupt, SystemExit):
+            self._close()  # before the caller rolls back tensors that messages still write to
+            raise
+        except PeerError as error:  # after such an exit from the loop, the guard refuses calls
+            if not (isinstance(error, Interrupted) or self.membership.record.has_stopped):
+                raise
             return self._is_complete(False)
         except (RankMismatchError, NotFiniteError) as error:
             if not error.ranks:
@@ -176,8 +181,7 @@ class Job:
         self._deadline, self._early_votes = time.monotonic() + self._timeout, []
         while not (answer := self.share(None if self.local.rank else self._answer())):
             pass
-        for level in self._levels:
-            level.close()
+        self._close()
         (kind, content), before = answer, self.roster
         self.roster, self.transport = None, self._alone
         if kind == "roster" and (roster := read_roster(content)):
@@ -282,8 +286,11 @@ class Job:
     def _leave(self, pid: int) -> None:
         if os.getpid() == pid:
             self.membership.leave()
-            for level in self._levels:
-                level.close()
+            self._close()
+
+    def _close(self) -> None:
+        for level in self._levels:
+            level.close()
 
 
 def _abandon(levels: list[MemberTransport]) -> None:

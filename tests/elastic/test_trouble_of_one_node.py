@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import signal
@@ -24,7 +25,7 @@ from consensus_opt.elastic.job import Job
 from consensus_opt.integrations import STORE
 from tests.elastic.test_broken_calls import new_store
 from tests.elastic.test_come_and_go import wait_for_newcomer
-from tests.elastic.training import SILENCE, Training, checksum, join_group
+from tests.elastic.training import SILENCE, Training, before_each_wait, checksum, join_group
 
 METHODS = {
     "streaming": co.streaming(),
@@ -32,16 +33,26 @@ METHODS = {
     "delay": co.diloco(4, delay=2),
     "gossip": co.gossip_sgd("one_peer_exponential", 2),
 }
-TROUBLES = ("nan", "nan in eval", "saves alone", "saves at the end", "break", "raise", "all break")
 STEPS, WHEN = 10, 5
 CASES = {
     1: [(method, trouble) for method in METHODS for trouble in ("nan", "saves alone", "break")]
     + [("streaming", "nan in eval"), ("streaming", "all break"), ("delay", "all break")]
-    + [("foreground", "saves at the end"), ("gossip", "raise")],
+    + [("foreground", "saves at the end"), ("gossip", "raise"), ("foreground", "interrupt")],
     2: [("streaming", trouble) for trouble in ("nan", "saves alone", "break", "all break")]
     + [("foreground", "nan"), ("delay", "raise")],
 }
 """By the ranks of a node: three nodes of one, and two nodes of two."""
+
+
+def interrupt_payload() -> None:
+    """Press Ctrl-C once, in the message after the next header."""
+    waits = itertools.count()
+
+    def interrupt(_: object) -> None:
+        if next(waits) == 1:
+            raise KeyboardInterrupt
+
+    before_each_wait(interrupt)
 
 
 def train(training: Training, trouble: str, folder: Path, found: dict[str, Any]) -> None:
@@ -52,6 +63,9 @@ def train(training: Training, trouble: str, folder: Path, found: dict[str, Any])
         own = trouble if found["is_odd"] and step == WHEN else ""
         if own == "raise":
             raise KeyError
+        if own == "interrupt":
+            found["before"] = next(model.parameters()).flatten().tolist()
+            interrupt_payload()
         if own == "nan":
             next(model.parameters()).data.fill_(math.nan)
         training.step()
@@ -71,7 +85,7 @@ def run_case(seed: int, ranks: int, method: str, trouble: str, folder: Path) -> 
     model, optimizer, found = training.model, training.optimizer, {"error": None}
     try:
         train(training, trouble, folder, found)
-    except (KeyError, co.NotFiniteError, co.RankMismatchError) as error:
+    except (KeyError, KeyboardInterrupt, co.NotFiniteError, co.RankMismatchError) as error:
         found["error"] = [type(error).__name__, str(error)[:100]]
     own = next(model.parameters()).flatten().tolist()
     saved = checkpoint.save(folder, model, optimizer)
@@ -121,7 +135,7 @@ def cases(*troubles: str) -> Any:
     return pytest.mark.parametrize("case", chosen, ids=str)
 
 
-@cases(*TROUBLES[:-1])
+@cases("nan", "nan in eval", "saves alone", "saves at the end", "break", "raise", "interrupt")
 def test_the_other_nodes_train_to_the_end_together(found: Any, case: Any) -> None:
     others = [event for event in found[case][0] if not event["is_odd"]]
     assert len(others) == 2
@@ -154,6 +168,13 @@ def test_a_node_that_has_left_saves_its_own_model_beside_the_members(found: Any,
             assert event["mean"] == event["own"]
     if case[2] == "break":
         assert states[f"step-{WHEN + 1:08d}"]["workers"] == 2 // case[0]
+
+
+@cases("interrupt")
+def test_a_node_interrupted_in_a_round_saves_no_half_averaged_model(found: Any, case: Any) -> None:
+    (event,) = (event for event in found[case][0] if event["is_odd"])
+    assert (event["error"][0], event["size"]) == ("KeyboardInterrupt", 1)
+    assert event["mean"] == pytest.approx(event["before"], abs=0.02)  # one step of Adam
 
 
 @cases("all break")
@@ -230,9 +251,9 @@ def test_a_dead_job_resumes_from_a_checkpoint_and_a_later_one_is_not_dropped_sil
         client.write("settings", store.Settings(1, 2.0, True))
         empty = site.start(resume, "empty")
         site.wait(lambda: "all nodes of the job" in site.log(empty))
-        client.write("settings", store.Settings(1, SILENCE, True))
         later = site.start(resume, "disk")
         site.wait(lambda: "joins as" in site.log(later))
+        client.write("settings", store.Settings(1, SILENCE, True))
         for number in later, empty:
             assert (steps_of(number)[0]["step"], steps_of(number)[0]["own"]) == (
                 40,
