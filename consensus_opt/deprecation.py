@@ -25,7 +25,7 @@ MOVED = {
     "integrations.deepspeed_config": "integrations.deepspeed._config",
     "integrations.deepspeed_engine": "integrations.deepspeed._engine",
     "integrations.deepspeed_export": "integrations.deepspeed._export",
-    "integrations.deepspeed_gathered": "integrations.deepspeed._gathered",
+    "integrations.deepspeed_gathered": "integrations.deepspeed._patches",
     "integrations.deepspeed_hook": "integrations.autopatch.deepspeed",
     "integrations.deepspeed_layout": "integrations.deepspeed._layout",
     "integrations.deepspeed_links": "integrations.deepspeed._legacy_links",
@@ -33,7 +33,7 @@ MOVED = {
     "integrations.deepspeed_optimizer": "integrations.deepspeed._optimizer",
     "integrations.deepspeed_replica": "integrations.deepspeed._replica",
     "integrations.deepspeed_surface": "integrations.deepspeed._patches",
-    "integrations.deepspeed_writes": "integrations.deepspeed._writes",
+    "integrations.deepspeed_writes": "integrations.deepspeed._weight_changes",
     "integrations.elastic": "elastic",
     "integrations.elastic.handover": "elastic.handover",
     "integrations.elastic.job": "elastic.job",
@@ -92,6 +92,8 @@ MOVED = {
     "integrations.deepspeed_engine.share_data": "integrations.deepspeed._patches:share_data",
     "integrations.deepspeed_replica.lent": "patching:patched",
     "integrations.engine_transport.EngineTransport": "backends.base:BackendTransport",
+    "integrations.failure_detection.RollCall": "backends.failure_detection:LivenessCheck",
+    "integrations.failure_detection.SignIn": "backends.failure_detection:StatusStore",
     "integrations.huggingface_hook.extend": "integrations.accelerate:extend",
 }
 """Old paths below ``consensus_opt``: of modules, and of names in them (``module:name`` now)."""
@@ -144,4 +146,4 @@ class _MovedModules:
         vars(module).update(contents, __getattr__=moved(module.__name__))
 
 
-sys.meta_path.append(_MovedModules())
+sys.meta_path.insert(0, _MovedModules())  # first: a clone may still have the old, empty folders

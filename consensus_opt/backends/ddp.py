@@ -2,8 +2,8 @@
 
 DDP averages gradients over all its ranks, so that workers never differ and there is nothing to
 average. A script may keep it all the same: ``ConsensusOptimizer(..., model=ddp_model)`` keeps
-gradients local, and ``replica_size=8`` averages them among 8 ranks that follow each other. Where
-the optimizer is made without ``model=``, write ``local_gradients(ddp_model)``.
+gradients local, and ``replica_size=8`` averages them among 8 consecutive ranks, or
+``"node"`` among those of a node. Without ``model=``, write ``local_gradients(ddp_model)``.
 
 DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
 or applied by ``replicate()``.
@@ -23,14 +23,15 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends import process_groups
+from consensus_opt.backends.launcher import local_rank
+from consensus_opt.backends.replica_size import ReplicaSize, divide, ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.errors import integer
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
 Model = TypeVar("Model", bound=nn.Module)
 
 _RANKS: WeakKeyDictionary[DDP, list[int] | None] = WeakKeyDictionary()
-"""Among which ranks our hook averages in each DDP: several optimizers may share one."""
+"""For each DDP, the ranks over which our hook averages. Several optimizers may share a DDP."""
 
 
 def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
@@ -38,16 +39,16 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 
     Args:
         model: A module that is or contains DistributedDataParallel.
-        group: Ranks that are one worker, and go on averaging gradients among themselves.
+        group: Ranks that are one worker, and keep averaging gradients among themselves.
 
     Raises:
         TypeError: If the model has no DistributedDataParallel.
-        RuntimeError: If it has another communication hook already; DDP takes one.
+        RuntimeError: If it has another communication hook already; DDP accepts only one.
     """
     found = _find(model)
     if not found:
         raise TypeError(
-            f"model is {type(model).__name__}, with no DistributedDataParallel in it; give the "
+            f"model is {type(model).__name__}, with no DistributedDataParallel in it; pass the "
             "wrapper and not its .module, or leave local_gradients() out"
         )
     for ddp, owner in found.items():
@@ -56,19 +57,19 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 
 
 def between_workers(
-    model: nn.Module | None, size: int | None, timeout: float | None
+    model: nn.Module | None, size: ReplicaSize, timeout: float | None
 ) -> HierarchicalTransport | None:
-    """Let DDP average gradients inside each worker alone; collective.
+    """Let DDP average gradients only inside each worker; collective.
 
     Returns:
         The transport between workers of ``size`` ranks; None where each rank is one.
     """
     found = {} if model is None else _find(model)
-    if size is not None:
-        size = integer(size, "replica_size", "replica_size=8 for machines with 8 GPUs")
+    by_node = divide(TorchTransport(None, timeout), size, local_rank()) if size == "node" else None
+    size = len(by_node[0]) if by_node else ranks_per_worker(size, dist.get_world_size())
     for ddp in found:
-        _warn_of_subgroup(ddp, size or 1)
-    if size is None or size == 1:
+        _warn_of_subgroup(ddp, size, by_node or [])
+    if size == 1:
         for ddp, owner in found.items():
             if ddp not in _RANKS and ddp.process_group.size() == dist.get_world_size():
                 try:
@@ -76,16 +77,24 @@ def between_workers(
                 except RuntimeError as error:  # the user's hook may keep gradients local itself
                     warnings.warn(str(error), stacklevel=2)
         return None
-    if model is None or not found or dist.get_world_size() % size:
+    if model is None or not found:
         raise ValueError(
-            f"replica_size is {size}, and model is {type(model).__name__}; the ranks must be a "
-            f"multiple of {size}, among which DistributedDataParallel averages gradients; write "
-            "model=DDP(model), and a replica_size that divides the number of ranks"
+            f"replica_size is {size}, and model is {type(model).__name__}; under torch.distributed "
+            "DistributedDataParallel averages the gradients of a worker; write model=DDP(model)"
         )
     _warn_of_parameters_outside(model, [*found])
-    inside, across = process_groups.of_replica(size, timeout)
+    if by_node:
+        inside, across = process_groups.of_worker(by_node, timeout)
+    else:
+        inside, across = process_groups.of_replica(size, timeout)
     local_gradients(model, inside)
     return HierarchicalTransport(TorchTransport(inside, timeout), TorchTransport(across, timeout))
+
+
+def job_timeout(model: nn.Module | None) -> float:
+    """Return the longest timeout of the default process group and of the model's DDP groups."""
+    found = {} if model is None else _find(model)
+    return process_groups.job_timeout(*(ddp.process_group for ddp in found))
 
 
 def averages_over_all(model: nn.Module) -> bool:
@@ -111,7 +120,7 @@ def _find(model: nn.Module) -> dict[DDP, Any]:
 
 
 def _mark_ignored(found: dict[DDP, Any]) -> None:
-    """Mark the layers that ``replicate()`` ignores as DDP marks a rank's own tensors."""
+    """Mark the layers that ``replicate()`` ignores as DDP marks rank-local tensors."""
     held = {id(p) for ddp in found for p in ddp.parameters()}
     owners = (owner for ddp, owner in found.items() if owner is not None and ddp not in _RANKS)
     for layer in (module for owner in owners for module in owner.modules()):
@@ -121,10 +130,12 @@ def _mark_ignored(found: dict[DDP, Any]) -> None:
                 vars(tensor)["_ddp_ignored"] = True
 
 
-def _warn_of_subgroup(ddp: DDP, size: int) -> None:
-    """Warn of DDP over other ranks than all, or than those of this worker."""
+def _warn_of_subgroup(ddp: DDP, size: int, by_node: list[list[int]]) -> None:
+    """Warn if DDP's process group is neither the whole job nor this worker."""
     ranks, first = dist.get_process_group_ranks(ddp.process_group), dist.get_rank() // size * size
-    if len(ranks) < dist.get_world_size() and ranks != [*range(first, first + size)]:
+    if len(ranks) < dist.get_world_size() and ranks not in (
+        by_node or [[*range(first, first + size)]]
+    ):
         warnings.warn(
             f"DistributedDataParallel spans only the ranks {ranks}, and rounds average over all "
             "ranks. If the others hold other parts of the model (tensor or pipeline parallelism), "
@@ -144,12 +155,12 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
     except RuntimeError as error:
         raise RuntimeError(
             "DistributedDataParallel has a communication hook already, and takes only one: that "
-            "hook goes on averaging gradients in every step, over the ranks that it was given. "
-            "Leave register_comm_hook() out (compress='bf16' of a method shrinks its rounds), "
+            "hook keeps averaging gradients in every step, over the ranks that it was given. "
+            "Leave register_comm_hook() out (to send less, pass compress='bf16' to the method), "
             "and give all optimizers of a model the same replica_size"
         ) from error
     _RANKS[ddp], ddp.broadcast_buffers = ranks, False
-    if group is None:  # or DDP asks all ranks in each step which parameters were used
+    if group is None:  # otherwise DDP asks all ranks in each step which parameters were used
         ddp.require_backward_grad_sync = ddp.static_graph
         if owner is not None:
             owner.set_requires_gradient_sync(ddp.static_graph)
@@ -157,7 +168,7 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
         warnings.warn(
             "find_unused_parameters=True lets DistributedDataParallel ask all ranks in each step "
             "which parameters were used, those of other workers too; leave it out, or write "
-            "static_graph=True, where the same parameters are unused in every step",
+            "static_graph=True, if the same parameters are unused in every step",
             stacklevel=3,
         )
 
@@ -172,7 +183,7 @@ def _warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
     if names:
         warnings.warn(
             f"{len(names)} parameters, such as {names[0]!r}, train outside of "
-            "DistributedDataParallel, so the ranks of one worker come to differ in them; with "
+            "DistributedDataParallel, so the ranks of one worker diverge in them; with "
             "replica_size, put DDP around the whole model, after adding adapters",
             stacklevel=2,
         )

@@ -1,14 +1,15 @@
-"""Process groups of our own, which only their members make, whatever groups those made before.
+"""Creates process groups with only their members taking part, and with the job's settings.
 
-torch names such a group after its ranks and how many groups this process has, and members look for
-each other in the store under that name: ranks with different numbers of groups never find each
-other. Here the name counts the groups over the same ranks, in the store itself.
+torch names such a group after its ranks and the number of groups in this process, and the members
+rendezvous in the store under that name. So ranks that have created different numbers of groups
+never find each other. Our names use a counter in the store, one for each set of ranks.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -18,64 +19,91 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
 
 _TORCH: Any = distributed_c10d
 _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
-"""False in torch 2.6, where freeing a gloo group may deadlock: unused ones stay until the end."""
+"""False in torch 2.6, where freeing a gloo group may deadlock: unused groups stay open."""
 
 
-def job_timeout() -> float:
-    """Return the seconds that the default process group waits for a peer."""
-    world: Any = dist.group.WORLD
-    backends = (world._get_backend(device) for device in world._device_types)
-    options = [backend.options for backend in backends if getattr(backend, "options", None)]
+def job_timeout(*groups: Any) -> float:
+    """Return the longest timeout of the default process group and of these, in seconds."""
+    options = (each for group in (dist.group.WORLD, *groups) if group for each in _options(group))
     return max((each._timeout.total_seconds() for each in options), default=TIMEOUT)
 
 
+def _options(group: Any) -> list[Any]:
+    """Return the options of a group's backends, which ``TORCH_DISTRIBUTED_DEBUG`` may wrap."""
+    backends = (group._get_backend(device) for device in group._device_types)
+    found = (getattr(getattr(each, "wrapped_pg", each), "options", None) for each in backends)
+    return [options for options in found if options is not None]
+
+
+def _nccl_options(group: Any, timeout: float) -> Any:
+    """Copy a group's stream priority and NCCL configuration; None if it does not use NCCL."""
+    for theirs in _options(group):
+        if hasattr(theirs, "is_high_priority_stream") and hasattr(theirs, "config"):
+            ours = type(theirs)(is_high_priority_stream=theirs.is_high_priority_stream)
+            ours.config, ours._timeout = theirs.config, timedelta(seconds=timeout)
+            return ours
+    return None
+
+
 def make(
-    ranks: Sequence[int], timeout: float | None = None, backend: str | None = None
+    ranks: Sequence[int], timeout: float | None = None, backend: str | None = None, like: Any = None
 ) -> tuple[Any, Any]:
-    """Make a process group over these ranks, of which this is one; collective over them.
+    """Create a process group over these ranks, which include this one; collective over them.
+
+    It inherits the NCCL options of the group ``like``, by default those of the default group.
 
     Returns:
-        The group, and a part of the store for it alone.
+        The group, and a PrefixStore that is private to it.
 
     Raises:
-        PeerError: If a rank does not come within ``timeout`` seconds.
+        PeerError: If a rank does not arrive within ``timeout`` seconds.
     """
-    timeout = job_timeout() if timeout is None else timeout
+    timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     with _fresh_store() as store:
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
         name = f"{digest}/{number}"
         own = distributed_c10d.PrefixStore(name, store)
-        _assemble(own, ranks, timeout)
-        with _naming(name):
+        _barrier(own, ranks, timeout)
+        with _group_name(name):
             group = dist.new_group(
                 list(ranks),
                 timeout=timedelta(seconds=timeout),
                 backend=backend,
+                pg_options=_nccl_options(like or dist.group.WORLD, timeout),
                 use_local_synchronization=True,
             )
-        # A rank that drops the group at once would break the connections that others still make.
-        _assemble(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
+        # A rank that drops the group at once would break connections that others still open.
+        _barrier(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
     return group, own
 
 
 def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
-    """Make the groups of this replica, and of the ranks with this one's place in all; collective.
+    """Return :func:`of_worker` for workers of ``size`` consecutive ranks; collective."""
+    if (local_size() or 1) % size == 0 and (dist.get_rank() - local_rank()) % size:
+        warnings.warn(
+            f"a worker is {size} consecutive ranks, and the launcher has spread these over several "
+            "nodes, so gradients cross the network in every step; start the job with mpirun "
+            "--map-by slot or srun --distribution=block",
+            stacklevel=2,
+        )
+    return of_worker([range(r, r + size) for r in range(0, dist.get_world_size(), size)], timeout)
 
-    The ``size`` ranks of a replica follow each other.
-    """
-    rank, world = dist.get_rank(), dist.get_world_size()
-    first, place = rank - rank % size, rank % size
-    inside = make(range(first, first + size), timeout)[0]
-    return inside, make(range(place, world, size), timeout)[0]
+
+def of_worker(workers: Sequence[Sequence[int]], timeout: float | None) -> tuple[Any, Any]:
+    """Create the groups of this rank's worker, and of its counterparts in all workers."""
+    own = next(ranks for ranks in workers if dist.get_rank() in ranks)
+    counterparts = [ranks[own.index(dist.get_rank())] for ranks in workers]
+    return make(own, timeout)[0], make(counterparts, timeout)[0]
 
 
 def release(group: Any, pid: int) -> None:
-    """Close a group that this process made and nobody uses any more, unless torch has done so."""
+    """Close an unused group that process ``pid`` created, unless torch has closed it."""
     if _ABORTS_GLOO and os.getpid() == pid and group in _TORCH._world.pg_map:
         abort(group)
 
@@ -85,7 +113,7 @@ def abort(group: Any) -> None:
     if not _ABORTS_GLOO:
         disconnect(group)
     if _ABORTS_GLOO or "nccl" in dist.get_backend_config(group):
-        _TORCH._abort_process_group(group)  # destroy_process_group() warns, of hooks
+        _TORCH._abort_process_group(group)  # destroy_process_group() would warn about hooks
 
 
 def disconnect(group: Any) -> None:
@@ -95,29 +123,29 @@ def disconnect(group: Any) -> None:
             group.recv([torch.empty(1, device="cpu")], peer, 1).wait(timedelta(milliseconds=1))
 
 
-def _assemble(store: Any, ranks: Sequence[int], timeout: float) -> None:
-    """Wait for all, and name those who do not come."""
-    places = [f"here/{rank}" for rank in ranks]
+def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
+    """Wait for all ranks in the store; the error names those that do not arrive."""
+    keys = [f"here/{rank}" for rank in ranks]
     store.set(f"here/{dist.get_rank()}", "")
     try:
-        store.wait(places, timedelta(seconds=timeout))
+        store.wait(keys, timedelta(seconds=timeout))
     except RuntimeError as error:
-        absent = [m for m, place in enumerate(places) if not store.check([place])]
+        absent = [m for m, key in enumerate(keys) if not store.check([key])]
         names = ", ".join(str(ranks[m]) for m in absent)
         raise PeerError(
             f"rank {dist.get_rank()} waited {timeout:g} s for rank {names} to join a process group "
-            f"of {len(ranks)} ranks; it is dead, stopped or busy elsewhere; make the optimizer (or "
-            "transport) on all ranks of the group, in the same order, or give a longer timeout=",
+            f"of {len(ranks)} ranks; it is dead, stopped or busy elsewhere; create the optimizer "
+            "(or transport) on all ranks of the group, in the same order, or set a longer timeout",
             tuple(absent),
         ) from error
 
 
 @contextmanager
 def _fresh_store() -> Iterator[Any]:
-    """Let new groups meet in a part of the default store that is this attempt's own.
+    """Let new groups rendezvous under a store prefix that is unique to this restart.
 
-    torchrun keeps the store when it restarts workers (``--max-restarts``), and in it the addresses
-    and the roll calls of processes that are gone, under the names that groups have again.
+    torchrun keeps the store when it restarts ranks (``--max-restarts``). It still holds addresses
+    and failure reports of the dead processes, under group names that will be used again.
     """
     groups = _TORCH._world.pg_map
     default = dist.group.WORLD
@@ -135,11 +163,11 @@ def _fresh_store() -> Iterator[Any]:
 
 
 @contextmanager
-def _naming(name: str) -> Iterator[None]:
-    """Let torch give this name to the next group."""
-    usual = _TORCH._process_group_name
+def _group_name(name: str) -> Iterator[None]:
+    """Patch torch to give this name to the next group."""
+    original = _TORCH._process_group_name
     _TORCH._process_group_name = lambda *args, **kwargs: name
     try:
         yield
     finally:
-        _TORCH._process_group_name = usual
+        _TORCH._process_group_name = original

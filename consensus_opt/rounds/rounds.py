@@ -61,7 +61,8 @@ class Rounds(Worker):
         self._measures = method.uses_gradients and self.context.has_rounds
         if self._measures and step.has_gradients:
             self._measure_gradients()
-        if self._flight and self.state.clock + 1 >= self._flight.plan.clock + method.delay:
+        flight = self._flight
+        if self._unread or (flight and self.state.clock + 1 >= flight.plan.clock + method.delay):
             self.apply_flight(before_step=True)
         if method.mix_first:
             self._mark_moved()
@@ -144,11 +145,9 @@ class Rounds(Worker):
         with record_function("consensus_opt::round"), torch.no_grad(), context.guard.hold():
             at = self.state._replace(clock=clock)
             agreed, x, sends, check = self._agree(call, at, may_go_ahead=background)
-            if agreed.call is not Call.STEP:
+            if agreed.call is not Call.STEP or agreed.is_void:
                 return agreed.call
             self.begin_period(agreed.clock, agreed.lr)
-            if agreed.is_void:
-                return Call.STEP
             start = self.state._replace(clock=agreed.clock, launched=None)
             needs_snapshot = background and context.method.delay > 1
             snapshot = start.buffers.copy_of("snapshot", x) if needs_snapshot else None
@@ -180,6 +179,7 @@ class Rounds(Worker):
         write_back = write_back_of(context.method, background)(x, snapshot, self._scratch)
         if context.is_elastic and not write_back.in_background:
             self._back_up(x, sends)
+        sent = context.traffic()[0]
         planned = plan(context, start, snapshot or x)
         for extension in self._extensions:
             extension.before_round(context, start)
@@ -187,6 +187,7 @@ class Rounds(Worker):
             has_arrived=start.has_arrived and "compressors" not in planned.changes
         )
         flight = Flight(context, start, planned, write_back)
+        flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches
         self._flight = flight if background else None
         self._unread = None if check is None else (check, flight)
         self._assign(**planned.changes, launched=start if background else None)
@@ -197,7 +198,6 @@ class Rounds(Worker):
     def _apply(self, flight: Flight, before_step: bool = False) -> None:
         """Let extensions correct the result of a committed round, and write the parameters."""
         context, self._backups = self.context, []
-        flight.wait()
         with self.workers.applying(flight.context.transport), flight.applying():
             for extension in self._extensions:
                 result = flight.write_back.x
@@ -227,6 +227,7 @@ class Rounds(Worker):
         flight.write_back.check_unchanged(flight.plan.clock)
         # An evaluation may call this in inference mode, and what is made here is written later.
         with torch.inference_mode(False), torch.no_grad(), self.context.guard.hold():
+            flight.wait()
             self._apply(flight, before_step)
         self.monitor.report(self.context, self.state, flight)
 
@@ -240,8 +241,6 @@ class Rounds(Worker):
             then = {name: getattr(launched, name) for name in names}
             at = self.state._replace(**then, clock=launched.clock)
             agreed, x, sends, _ = self._agree(Call.STEP, at, lr=launched.period.agreed_lr)
-            if agreed.is_void:
-                return
             now, then["period"] = self.state, launched.period._replace(agreed_lr=agreed.lr)
             start = now._replace(**then, clock=agreed.clock, launched=None)
             snapshot = now.buffers.get("snapshot", x) if self.context.method.delay > 1 else None

@@ -149,6 +149,9 @@ class Transport(ABC):
     def put_together(self, out: Tensor) -> None:  # noqa: B027 - most workers are one rank
         """All-gather the shards of :meth:`share` among the ranks of this worker."""
 
+    def attach(self, optimizer: object) -> None:  # noqa: B027 - most transports need no hooks
+        """Take note that an optimizer uses this transport from now on."""
+
     def give_up(self, reason: str) -> NoReturn:
         """Leave a round that others are in: raise, and make them raise soon too."""
         raise RankMismatchError(reason)

@@ -24,8 +24,11 @@ from consensus_opt import (
     quadratic_sync,
 )
 from consensus_opt.integrations.ddp import local_gradients
+from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.rounds.handshake import Header
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
+from consensus_opt.rounds.step_timer import StepTimer
+from consensus_opt.transports import HierarchicalTransport, SoloTransport
 from tests.support.harness import run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, stacked, train
 from tests.support.problems import random_rows as rows_of
@@ -110,9 +113,11 @@ def test_the_watch_ends_on_a_rank_that_stands_still_while_others_move() -> None:
     diagnostics, rows = Diagnostics(), [torch.ones(3)]
     diagnostics.watch(rows)
     here = Header(fingerprint=1, call=1, clock=4, exchanges=0, lr=0.1)
-    diagnostics.compare(0, here, {0: here, 1: here})  # nobody has moved: go on watching
+    diagnostics.compare(
+        0, here, {0: here, 1: here}, StepTimer()
+    )  # nobody has moved: go on watching
     assert diagnostics.watched is not None
-    diagnostics.compare(0, here, {0: here, 1: here._replace(sample=7)})
+    diagnostics.compare(0, here, {0: here, 1: here._replace(sample=7)}, StepTimer())
     assert diagnostics.watched is None
 
 
@@ -244,3 +249,24 @@ def plateaus_of_their_own(rank: int) -> list[int]:
 @pytest.mark.filterwarnings("ignore:ranks have different learning rates")
 def test_rounds_follow_the_rate_of_rank_0_where_others_have_theirs() -> None:
     assert run_ranks(2, plateaus_of_their_own) == [list(range(1, 41))] * 2
+
+
+def one_worker(rank: int) -> list[str]:
+    found = []
+    for options in (
+        {"transport": HierarchicalTransport(TorchTransport(), SoloTransport())},
+        {"transport": SoloTransport(), "shards": TorchTransport()},
+    ):
+        optimizer = ConsensusOptimizer(
+            torch.optim.SGD([nn.Parameter(torch.ones(2))]), local_sgd(4), **options
+        )
+        with pytest.warns(UserWarning, match="one worker") as caught:
+            optimizer.step()
+        found += [str(each.message) for each in caught]
+    return found
+
+
+def test_one_worker_of_several_ranks_is_told() -> None:
+    for texts in run_ranks(2, one_worker):
+        assert len(texts) == 2
+        assert all("all 2 ranks are one worker" in t and "replica_size=1" in t for t in texts)
