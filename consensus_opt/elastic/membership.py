@@ -73,7 +73,9 @@ class Membership:
 
     def stop(self) -> None:
         """Report that the script has left the loop; the node leaves if other members go on."""
-        self.report(has_stopped=True)
+        (step, _), done = self.record.position, self.record.progress
+        order = 2 * done.commits + bool(done.in_flight)  # not that of a call that has raised
+        self.report(has_stopped=True, position=(step, order))
         self._wake.set()
 
     def ask(self, wish: Wish) -> None:
