@@ -14,6 +14,7 @@ import yaml
 
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
+from benchmarks.nodes import __main__ as nodes
 from benchmarks.race import report as race
 from benchmarks.race.contenders import CONTENDERS, OURS
 from benchmarks.valley import tables as valley_tables
@@ -159,6 +160,11 @@ def test_the_tables_of_the_valley_are_those_of_the_results() -> None:
     """``python -m benchmarks.valley.tables`` prints them."""
     page = (ROOT / "docs" / "valley.md").read_text()
     assert [table for table in valley_tables.all_tables() if table not in page] == []
+
+
+def test_the_table_of_launchers_is_that_of_the_results() -> None:
+    measured = nodes.table(store.read(ROOT / "benchmarks" / "results" / "nodes.json"))
+    assert measured in (ROOT / "docs" / "speed.md").read_text()
 
 
 def test_each_page_is_in_the_navigation() -> None:

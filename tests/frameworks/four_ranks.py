@@ -9,6 +9,7 @@ import gc
 import json
 import sys
 import warnings
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -72,8 +73,14 @@ def by_node(name: str, folder: Path) -> set[tuple[int, float]]:
             made.add((group.size(), timeout.total_seconds() / JOB_TIMEOUT))
 
     model.register_forward_hook(record)
-    with pytest.MonkeyPatch.context() as environment:
-        if name != "lightning":  # which counts its devices, 4
+    is_one_node = name == "lightning"  # which counts its devices, 4
+    told = (
+        pytest.warns(UserWarning, match="all 4 ranks are one worker")
+        if is_one_node
+        else nullcontext()
+    )
+    with pytest.MonkeyPatch.context() as environment, told:
+        if not is_one_node:
             environment.setenv("LOCAL_WORLD_SIZE", "2")
         LOOPS[name](model, folder, method=local_sgd(PERIOD), consensus={"replica_size": "node"})
     return made
