@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from torch.torch_version import TorchVersion
 
 from consensus_opt import __version__
 from consensus_opt.backends.base import BackendTransport
@@ -27,7 +28,7 @@ _ENOUGH = 0.4
 
 
 class Rank(NamedTuple):
-    """What a rank reports about itself; ``gpu`` is a UUID, or empty."""
+    """What a rank reports about itself; ``gpu`` is a UUID, and without one GPU fields are empty."""
 
     rank: int
     host: str
@@ -35,6 +36,8 @@ class Rank(NamedTuple):
     gpu: str
     versions: str
     ordered_nccl: bool
+    nccl: str = ""
+    cuda: str = ""
 
 
 class Link(NamedTuple):
@@ -80,9 +83,25 @@ class Findings(NamedTuple):
         gpus = [each.gpu for each in ranks if each.gpu]
         if len({*gpus}) < len(gpus):
             yield "ranks share a GPU; start one rank for each GPU."
-        spans_gpus = self.backend == "nccl" and 1 < len(self.nodes) < len(ranks)
-        if spans_gpus and not all(each.ordered_nccl for each in ranks):
-            yield "with replica_size NCCL may hang; set NCCL_LAUNCH_ORDER_IMPLICIT=1 on all ranks."
+        if self.backend == "nccl" and 1 < len(self.nodes) < len(ranks):
+            yield from dict.fromkeys(filter(None, map(_nccl_fault, ranks)))
+
+
+def _nccl_fault(rank: Rank) -> str:
+    """Say why this rank cannot safely overlap a round with the collectives inside its node."""
+    if rank.nccl and TorchVersion(rank.nccl) < "2.26":
+        return (
+            f"with replica_size NCCL may hang: NCCL {rank.nccl} ignores "
+            "NCCL_LAUNCH_ORDER_IMPLICIT; install torch 2.7 or newer, which has NCCL 2.26."
+        )
+    if not rank.ordered_nccl:
+        return "with replica_size NCCL may hang; set NCCL_LAUNCH_ORDER_IMPLICIT=1 on all ranks."
+    if rank.cuda and TorchVersion(rank.cuda) < "12.3":
+        return (
+            f"with CUDA {rank.cuda}, the model's NCCL calls wait until a round has ended; install "
+            "a torch and a driver for CUDA 12.3 or newer."
+        )
+    return ""
 
 
 def examine(engine: str, timeout: float) -> Findings | None:
@@ -118,7 +137,7 @@ def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device:
     rings = [*zip(*nodes, strict=False)]
     own = [(ring, ring.index(transport.rank)) for ring in rings if transport.rank in ring]
 
-    def seconds(size: int, repetitions: int) -> list[float]:
+    def seconds(size: int, repetitions: int, device: str = device) -> list[float]:
         data, buffer = torch.zeros((2, size), dtype=torch.uint8, device=device)
         sends = [(ring[(i + 1) % len(ring)], data) for ring, i in own]
         receives = [(ring[i - 1], buffer) for ring, i in own]
@@ -131,7 +150,8 @@ def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device:
             times.append(time.perf_counter() - start)
         return gather_numbers(transport, times).amax(0).tolist()
 
-    latency, size = min(seconds(1, 10)), _SMALLEST
+    # Headers are sent from the host, which may use another network than NCCL.
+    latency, size = max(min(seconds(1, 10, each)) for each in sorted({device, "cpu"})), _SMALLEST
     while size < _LARGEST and seconds(size, 1)[0] < _ENOUGH + 2 * latency:
         size *= 2
     return Link(len(rings) * size / min(seconds(size, 5)), latency)
@@ -139,9 +159,14 @@ def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device:
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     gpu = torch.cuda.get_device_properties("cuda").uuid if torch.cuda.is_available() else ""
-    versions = f"torch {torch.__version__}, consensus-opt {__version__}"
+    has_nccl = gpu and torch.distributed.is_nccl_available()
+    nccl = ".".join(map(str, torch.cuda.nccl.version()[:3])) if has_nccl else ""  # type: ignore[no-untyped-call]
+    cuda = (torch.version.cuda or "") if gpu else ""
+    named = {"torch": torch.__version__, "NCCL": nccl, "CUDA": cuda, "consensus-opt": __version__}
+    versions = ", ".join(f"{name} {version}" for name, version in named.items() if version)
     ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"
-    own = Rank(transport.rank, socket.gethostname(), _node_id(), str(gpu), versions, ordered)
+    host = socket.gethostname()
+    own = Rank(transport.rank, host, _node_id(), str(gpu), versions, ordered, nccl, cuda)
     nodes: dict[str, list[Rank]] = {}
     for text in gather_texts(transport, json.dumps(own)):
         each = Rank(*json.loads(text))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from consensus_opt.cli import advice, check, meeting, planner, units
-from consensus_opt.cli.estimates import Cluster, estimate
+from consensus_opt.cli.estimates import BASELINES, Cluster
 
-_ENGINES = click.Choice(["torch", "deepspeed", "horovod", "mpi"])
+_ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
 
 
@@ -23,7 +23,7 @@ _MAX_NODES = 16_384
 def show_plan(
     machines: int | None, gpus: int | None, engine: str | None, workers: int | None, **texts: str
 ) -> None:
-    """Estimate the time to DDP's loss, and print the code to use; for at most 16,384 nodes."""
+    """Estimate the time to your present loss, and print the code; for at most 16,384 nodes."""
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
     size = texts.get("params")
     params = units.count("25.6M" if size is None else size)
@@ -36,10 +36,7 @@ def show_plan(
     elif workers and not (machines or gpus or engine):
         cluster = Cluster(workers, 1, *link)
         click.echo(planner.plan(cluster.all_reduce(4 * params), step))
-        click.echo(
-            f"\nWith --machines {workers} for --workers, plan counts the loss too, and says:"
-        )
-        click.echo(advice.verdict(estimate(cluster, params, step)))
+        click.echo(f"\nTo count the loss too, replace --workers by --machines {workers}.")
     else:
         raise click.UsageError(
             "Give either --machines, as in --machines 2 --gpus 8, or --workers without --machines, "
@@ -75,7 +72,7 @@ def show_check(params: str | None, step_time: str | None, engine: str | None, ti
 
 def _plan(found: check.Findings, engine: str, model: tuple[int, float] | None) -> str:
     if found.link is None:
-        return advice.ONE_NODE
+        return advice.one_node(engine)
     if not found.has_equal_blocks():
         return "There is no plan for this layout of ranks: see the warning."
     cluster = Cluster(len(found.nodes), len(found.nodes[0]), *found.link, engine)

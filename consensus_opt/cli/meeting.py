@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.launcher import Place, local_rank
+from consensus_opt.backends.launcher import LaunchInfo, local_rank
 from consensus_opt.backends.rendezvous import init_process_group
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
@@ -46,7 +46,7 @@ class Rendezvous:
         advice: What to try where the ranks do not connect.
     """
 
-    def __init__(self, here: Place, engine: str, timeout: float) -> None:
+    def __init__(self, here: LaunchInfo, engine: str, timeout: float) -> None:
         self._here, self._engine, self._timeout = here, engine, timeout
         self.backend, self.advice = "", interfaces.advice(engine)
 

@@ -52,7 +52,7 @@ def plan(communication: float, step: float) -> str:
     period, option = max(4, steps), "overlap=True" if steps <= 1 else f"delay={steps}"
     then = max(step, communication / period)
     return f"""{lost}
-DDP hides a part of that behind the backward pass. This line averages parameters instead, every
+A part of that can overlap with the backward pass. This line averages parameters instead, every
 {period} steps, while the GPUs compute:
 
     optimizer = ConsensusOptimizer(optimizer, local_sgd(period={period}, {option}), model=model)

@@ -98,11 +98,13 @@ def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> No
         ([[0], [1, 2, 3]], {}, "equally many"),
         ([[0, 1], [2, 3]], {"versions": "older"}, "versions differ"),
         ([[0, 1], [2, 3]], {"gpu": "GPU 2"}, "share a GPU"),
-        ([[0, 1], [2, 3]], {"ordered_nccl": False}, "NCCL_LAUNCH_ORDER_IMPLICIT"),
+        ([[0, 1], [2, 3]], {"ordered_nccl": False}, "set NCCL_LAUNCH_ORDER_IMPLICIT"),
+        ([[0, 1], [2, 3]], {"nccl": "2.21.5"}, "NCCL 2.21.5 ignores"),
+        ([[0, 1], [2, 3]], {"cuda": "11.8"}, "CUDA 12.3 or newer"),
     ],
 )
 def test_each_fault_gets_its_own_warning(layout: list[list[int]], last: dict, warning: str) -> None:
-    ranks = [Rank(m, "host", "", f"GPU {m}", "same", True) for m in range(4)]
+    ranks = [Rank(m, "host", "", f"GPU {m}", "same", True, "2.26.2", "12.10") for m in range(4)]
     ranks[3] = ranks[3]._replace(**last)
     shown = Findings("nccl", [[ranks[m] for m in each] for each in layout], None).describe()
     (found,) = re.findall("Warning: .*", shown)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from textwrap import dedent
 
 import pytest
@@ -16,7 +17,7 @@ from benchmarks.race.losses import SHORTER, by_seed, steps_needed
 from consensus_opt import streaming
 from consensus_opt.cli import estimates, main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.estimates import Cluster, estimate
+from consensus_opt.cli.estimates import INT8, STREAMING, Cluster, estimate
 
 PARAMS = 10**8
 
@@ -37,12 +38,61 @@ def code(text: str) -> str:
         (cluster(0.25), "Stay with DDP: nothing"),
         (cluster(0.8), "Stay with DDP, and send gradients in fp16"),
         (cluster(4), "Use streaming():"),
-        (cluster(8), 'Use streaming(compress="int8"):'),
-        (cluster(4, engine="horovod"), "Stay with DDP, and send gradients in fp16"),
+        (cluster(8), "Use streaming():"),
+        (cluster(4, engine="horovod"), "Use streaming():"),
+        (cluster(4, engine="mpi"), "Use streaming():"),
+        (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
+        (cluster(0.25, engine="deepspeed"), "Stay with DeepSpeed's all-reduce: nothing"),
+        (cluster(4, nodes=1, engine="mpi"), "Stay with MPI's all-reduce: all ranks"),
     ],
 )
 def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -> None:
-    assert verdict in advise(where, PARAMS, 1.0)
+    shown = advise(where, PARAMS, 1.0)
+    (only,) = re.findall(r"^(?:Use|Stay with) .*", shown, re.M)
+    assert only.startswith(verdict)
+    assert ("DDP" in shown) == (where.engine == "torch")
+
+
+def test_int8_is_shown_with_its_price_and_not_recommended() -> None:
+    assert "3.8 copies" in " ".join(advise(cluster(16), PARAMS, 1.0).split())
+    assert "copies" not in advise(cluster(4), PARAMS, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "engine", "name", "seconds"),
+    [
+        (2, "torch", STREAMING, 0.5 + 0.01),
+        (4, "torch", STREAMING, 0.75 + 2 * 0.01),
+        (128, "torch", STREAMING, 127 * 0.01),  # the header takes longest
+        (2, "torch", INT8, 0.25 + 2 * 24 * 0.01),  # 200 MB are 24 buckets
+        (2, "mpi", STREAMING, 0.5 + 6 * 0.01),
+        (2, "horovod", STREAMING, 0.5 + 3 * 24 * 0.01),
+    ],
+)
+def test_a_round_pays_latency_for_each_message_in_sequence(
+    nodes: int, engine: str, name: str, seconds: float
+) -> None:
+    where = replace(cluster(2, nodes, engine=engine), latency=0.01)
+    assert where.round(name, PARAMS) == pytest.approx(seconds)
+
+
+def test_latency_is_free_while_the_round_fits_into_a_step() -> None:
+    near, far, too_far = (
+        estimate(replace(cluster(2), latency=latency), PARAMS, 1.0)[2].seconds
+        for latency in (0.0, 0.5, 0.75)
+    )
+    assert (far, too_far) == pytest.approx((near, near + 0.25))
+
+
+def test_a_second_phase_holds_up_early_collectives_under_nccl() -> None:
+    assert "it takes 1.45 s" in " ".join(advise(cluster(2, nodes=4), PARAMS, 1.001).split())
+    for where in cluster(4), cluster(2, 4, gpus=1), cluster(2, 4, engine="horovod"):
+        assert "FSDP" not in advise(where, PARAMS, 1.0)
+
+
+def test_workers_gives_one_answer(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", "--workers=16", "--bandwidth=1Gbit", "--step-time=300ms"]) == 0
+    assert "streaming" not in capsys.readouterr().out
 
 
 def test_a_faster_step_is_refused_where_it_costs_more_steps(
@@ -54,15 +104,18 @@ def test_a_faster_step_is_refused_where_it_costs_more_steps(
     assert estimates.steps_to_loss(32) == pytest.approx(4.0)
 
 
-@pytest.mark.parametrize(("link", "options"), [(4, {}), (8, {"compress": "int8"})])
-def test_the_lines_and_the_json_block_give_the_method(link: float, options: dict) -> None:
+@pytest.mark.parametrize("engine", ["torch", "mpi"])
+def test_the_lines_give_the_method(engine: str) -> None:
     model = torch.nn.Linear(2, 1)
     script = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
-    exec(lines := code(advise(cluster(link), PARAMS, 1.0)), script)
-    assert script["optimizer"].method == streaming(**options)
-    assert "replica_size=8" in lines
-    block = json.loads("{" + code(advise(cluster(link, engine="deepspeed"), PARAMS, 1.0)) + "}")
-    assert block == {"consensus": {"method": "streaming", "replica_size": 8, **options}}
+    exec(lines := code(advise(cluster(4, engine=engine), PARAMS, 1.0)), script)
+    assert script["optimizer"].method == streaming()
+    assert 'replica_size="node"' in lines
+
+
+def test_the_json_block_gives_the_method() -> None:
+    block = json.loads("{" + code(advise(cluster(4, engine="deepspeed"), PARAMS, 1.0)) + "}")
+    assert block == {"consensus": {"method": "streaming", "replica_size": "node"}}
 
 
 @pytest.mark.parametrize("given", ["", "--gpus 8", "-n 16 --gpus 8", "-n 2 --machines 2"])
