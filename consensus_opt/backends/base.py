@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -10,8 +11,60 @@ from torch import Tensor
 from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.errors import TIMEOUT, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
-from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.point_to_point import Message, PointToPoint
 from consensus_opt.transports.transport import Then, arithmetic_dtype
+
+
+class HostStaging:
+    """Host buffers for the GPU tensors of one operation; ``staging[tensor]`` is what to pass on.
+
+    Buffers are pinned and copies asynchronous, on the current stream. The host waits once, and for
+    that stream alone: in a background round it is the side stream, so the model goes on computing.
+
+    Args:
+        inputs: Tensors that the operation reads; they are copied to the host now.
+        outputs: Tensors that it writes; :meth:`copy_back` fills them.
+        needs_host: Tells which of them the backend cannot use directly.
+    """
+
+    def __init__(
+        self,
+        inputs: Sequence[Tensor],
+        outputs: Sequence[Tensor],
+        needs_host: Callable[[Tensor], bool],
+    ) -> None:
+        read = {_address(t): t for t in inputs if needs_host(t)}  # gossip sends one to many peers
+        self._written = {_address(t): t for t in outputs if needs_host(t)}
+        self._buffers = {
+            address: torch.empty(t.shape, dtype=t.dtype, device="cpu", pin_memory=t.is_cuda)
+            for address, t in (read | self._written).items()
+        }
+        for tensor in read.values():
+            self[tensor].copy_(tensor, non_blocking=tensor.is_cuda)
+        for device in {tensor.device for tensor in read.values() if tensor.is_cuda}:
+            torch.cuda.current_stream(device).synchronize()
+
+    @classmethod
+    def of_messages(
+        cls,
+        sends: Sequence[Message],
+        receives: Sequence[Message],
+        needs_host: Callable[[Tensor], bool],
+    ) -> HostStaging:
+        """Stage the tensors of point-to-point messages."""
+        return cls([data for _, data in sends], [target for _, target in receives], needs_host)
+
+    def __getitem__(self, tensor: Tensor) -> Tensor:
+        return self._buffers.get(_address(tensor), tensor)
+
+    def copy_back(self) -> None:
+        """Queue the copies to the outputs; torch reuses no pinned buffer before they are done."""
+        for tensor in self._written.values():
+            tensor.copy_(self[tensor], non_blocking=tensor.is_cuda)
+
+
+def _address(tensor: Tensor) -> tuple[int, int]:
+    return tensor.data_ptr(), tensor.nbytes
 
 
 class BackendTransport(PointToPoint):
@@ -52,6 +105,16 @@ class BackendTransport(PointToPoint):
             rows = torch.empty((self.size, *own.shape), dtype=own.dtype, device="cpu")
         self.start_gather(own, rows).wait()
         return rows
+
+    def all_gather(self, flat: Tensor) -> None:
+        """Stage the tensor once, and not for each rank's broadcast."""
+        host = HostStaging([flat], [flat], self._needs_host)
+        super().all_gather(host[flat])
+        host.copy_back()
+
+    def _needs_host(self, tensor: Tensor) -> bool:
+        """Tell whether a tensor has to be staged in host memory for this backend."""
+        return not tensor.is_cpu
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(rank {self.rank} of {self.size})"

@@ -3,6 +3,9 @@
 Horovod has no point-to-point messages, so gossip is an alltoall whose splits are zero except for
 the neighbours. It matches operations by name and negotiates cached names faster, so names are
 reused as soon as they are free. It has no timeout for an operation, so every wait polls.
+
+An alltoall of GPU tensors synchronises the default stream to allocate its output, and a Horovod
+without NCCL copies results on that stream. Either would end the overlap, so both are staged here.
 """
 
 from __future__ import annotations
@@ -20,10 +23,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError
-from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
@@ -93,7 +95,6 @@ class HorovodTransport(BackendTransport):
         _check(self.process_set)
         self.rank, self.size = self.process_set.rank(), self.process_set.size()
         self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
-        self._empty = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._prefix, self._names = "consensus_opt", set[str]()
         self._liveness: LivenessCheck | None = None
         if self.size > 1:
@@ -105,33 +106,50 @@ class HorovodTransport(BackendTransport):
         return HorovodTransport(next(each for each in sets if each.included()), self.timeout)
 
     def start_sum(self, flat: Tensor) -> Pending:
-        return self._start("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
-
-    def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
-        """Start one alltoall, in which all ranks take part."""
-        self._empty = flat.new_empty(0, dtype=torch.uint8)
-        return super().start_exchange(flat, mixing, out)
+        return self._in_place("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         """Start one alltoall; ranks without neighbours take part with an empty tensor."""
         splits = torch.zeros(self.size, dtype=torch.int32, device="cpu")
         for peer, data in sends:
             splits[peer] = data.numel()
-        parts = [data for _, data in sends]
-        wire = parts[0] if len(parts) == 1 else torch.cat(parts or [self._empty])
+        host = HostStaging.of_messages(sends, receives, super()._needs_host)
+        parts = [host[data] for _, data in sends] or [splits.new_empty(0, dtype=torch.uint8)]
+        wire = parts[0] if len(parts) == 1 else torch.cat(parts)
         started = self._start("alltoall", hvd.alltoall_async, wire, splits)
 
         def distribute() -> None:
             sizes = [target.numel() for _, target in receives]
             parts = torch.split(started.result[0], sizes)
             for (_, target), part in zip(receives, parts, strict=True):
-                target.copy_(part)
+                host[target].copy_(part)
+            host.copy_back()
 
         return Then(started, distribute)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self._start_broadcast(flat, source).wait()
+
+    def all_gather(self, flat: Tensor) -> None:
+        """Start all broadcasts at once, so that Horovod negotiates them in one cycle."""
+        host = HostStaging([flat], [flat], self._needs_host)
+        chunks = enumerate(host[flat].tensor_split(self.size))
+        for started in [self._start_broadcast(chunk, m) for m, chunk in chunks if chunk.numel()]:
+            started.wait()
+        host.copy_back()
+
+    def _start_broadcast(self, flat: Tensor, source: int) -> Pending:
         root = self.process_set.ranks[source]
-        self._start("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root).wait()
+        return self._in_place("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root)
+
+    def _needs_host(self, tensor: Tensor) -> bool:
+        return not (tensor.is_cpu or hvd.nccl_built())
+
+    def _in_place(
+        self, kind: str, call: Callable[..., int], tensor: Tensor, *arguments: Any, **options: Any
+    ) -> Pending:
+        host = HostStaging([tensor], [tensor], self._needs_host)
+        return Then(self._start(kind, call, host[tensor], *arguments, **options), host.copy_back)
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         if self.process_set.process_set_id == 0:  # hvd.join() concerns only the global set
@@ -150,8 +168,9 @@ class HorovodTransport(BackendTransport):
         While a rank waits there, Horovod 0.28 overruns its buffers in every operation except an
         all-reduce with a cached name.
         """
+        device = self.device if hvd.nccl_built() else "cpu"
         while True:
-            present = torch.ones(1, dtype=torch.float32, device=self.device)
+            present = torch.ones(1, dtype=torch.float32, device=device)
             self._start("count", hvd.allreduce_async_, present, op=hvd.Sum).wait()
             if present.item() == self.size:
                 return

@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
-from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError, RankMismatchError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
@@ -30,6 +30,9 @@ from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
+_ALL_GATHER = (
+    "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+)
 _LIVE: WeakSet[TorchTransport] = WeakSet()
 
 
@@ -104,10 +107,9 @@ class TorchTransport(BackendTransport):
         return super().start_exchange(flat, mixing, out)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        if self.takes_threads and any(data.is_cuda for _, data in (*sends, *receives)):
-            return self._through_host(sends, receives)
-        operations = [self._message(dist.irecv, *message) for message in receives]
-        operations += [self._message(dist.isend, *message) for message in sends]
+        host = HostStaging.of_messages(sends, receives, self._needs_host)
+        operations = [self._message(dist.irecv, peer, host[target]) for peer, target in receives]
+        operations += [self._message(dist.isend, peer, host[data]) for peer, data in sends]
         if not operations:
             return _Work(self, [])
         peers: list[int | None] = [peer for peer, _ in (*receives, *sends)]
@@ -115,18 +117,19 @@ class TorchTransport(BackendTransport):
             works = dist.batch_isend_irecv(operations)
         if len(works) != len(peers):  # NCCL coalesces them into one
             peers = [None] * len(works)
-        return _Work(self, list(zip(works, peers, strict=True)))
+        return Then(_Work(self, list(zip(works, peers, strict=True))), host.copy_back)
 
-    def _through_host(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        """Stage GPU tensors in host memory, because gloo cannot send them directly."""
-        staged = [(peer, torch.empty_like(target, device="cpu")) for peer, target in receives]
-        pending = self.post([(peer, data.cpu()) for peer, data in sends], staged)
+    def _needs_host(self, tensor: Tensor) -> bool:
+        return tensor.is_cuda and not self.waits_on_device
 
-        def copy_to_device() -> None:
-            for (_, target), (_, buffer) in zip(receives, staged, strict=True):
-                target.copy_(buffer)
-
-        return Then(pending, copy_to_device)
+    def all_gather(self, flat: Tensor) -> None:
+        """With NCCL and equal chunks, make one call, in place."""
+        if not (self.waits_on_device and flat.is_cuda) or flat.numel() % self.size:
+            super().all_gather(flat)
+            return
+        data = flat.view(torch.uint8)
+        with self.naming():
+            getattr(dist, _ALL_GATHER)(data, data.chunk(self.size)[self.rank], group=self._group)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         with self.naming():

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.backends.mpi.runtime import (
     EXITS,
@@ -29,6 +29,7 @@ from consensus_opt.backends.mpi.runtime import (
 )
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
+from consensus_opt.transports.transport import Then
 
 _DATA, _FAILED = 0, 32767  # Tags. The second is unusual: it may be used on the user's comm.
 _MAX_STATUS_BYTES = 1024
@@ -97,42 +98,36 @@ class MPITransport(BackendTransport):
 
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()
-        wire = flat if flat.device.type == "cpu" else _host_buffer(flat, fill=True)
+        host = HostStaging([flat], [flat], self._needs_host)
         EXITS.count(self._world_ranks)
-        request = self._comm.Iallreduce(MPI.IN_PLACE, wire.numpy())
-        return _Messages(self, [request], [None], [(flat, wire)])
+        request = self._comm.Iallreduce(MPI.IN_PLACE, host[flat].numpy())
+        return Then(_Messages(self, [request], [None]), host.copy_back)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         check_thread()
-        staged: dict[int, Tensor] = {}
-        requests, copies = [], []
-        for peer, target in receives:
-            buffer = target if self._is_direct(target) else _host_buffer(target)
-            requests.append(self._comm.Irecv(self._buffer(buffer), peer, _DATA))
-            copies.append((target, buffer))
-        for peer, data in sends:
-            if data.data_ptr() not in staged:
-                is_direct = self._is_direct(data)
-                staged[data.data_ptr()] = data if is_direct else _host_buffer(data, fill=True)
-            wire = staged[data.data_ptr()]
-            requests.append(self._comm.Isend(self._buffer(wire), peer, _DATA))
+        host = HostStaging.of_messages(sends, receives, lambda tensor: not self._is_direct(tensor))
+        # MPI knows no streams, so GPU memory has to be ready.
+        for device in {t.device for _, t in (*sends, *receives) if not host[t].is_cpu}:
+            torch.get_device_module(device).current_stream(device).synchronize()
+        requests = [self._comm.Irecv(_buffer(host[t]), peer, _DATA) for peer, t in receives]
+        requests += [self._comm.Isend(_buffer(host[t]), peer, _DATA) for peer, t in sends]
         peers = [peer for peer, _ in (*receives, *sends)]
         EXITS.count([self._world_ranks[peer] for peer in peers])
-        return _Messages(self, requests, peers, copies)
+        return Then(_Messages(self, requests, peers), host.copy_back)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         check_thread()
         data = flat.view(torch.uint8)
-        wire = data if data.device.type == "cpu" else _host_buffer(data, fill=True)
+        host = HostStaging([data] if source == self.rank else [], [data], self._needs_host)
         EXITS.count(self._world_ranks)
-        self.complete([self._comm.Ibcast([wire.numpy(), MPI.BYTE], source)])
-        _copy_back(wire, data)
+        self.complete([self._comm.Ibcast([host[data].numpy(), MPI.BYTE], source)])
+        host.copy_back()
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         check_thread()
         send, receive = ([t.view(torch.uint8).numpy(), MPI.BYTE] for t in (values, out))
         EXITS.count(self._world_ranks)
-        return _Messages(self, [self._comm.Iallgather(send, receive)], [None], [])
+        return _Messages(self, [self._comm.Iallgather(send, receive)], [None])
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
         """Wait for requests up to the timeout; MPI makes progress only while it is polled."""
@@ -175,12 +170,6 @@ class MPITransport(BackendTransport):
     def _is_direct(self, tensor: Tensor) -> bool:
         return tensor.device.type == "cpu" or self.gpu_aware
 
-    def _buffer(self, tensor: Tensor) -> Any:
-        if tensor.device.type == "cpu":
-            return [tensor.numpy(), MPI.BYTE]
-        torch.accelerator.current_stream(tensor.device).synchronize()  # MPI knows no streams
-        return [tensor, MPI.BYTE]
-
     def __del__(self) -> None:
         with suppress(Exception):  # the interpreter may be shutting down
             ours = self._owns and os.getpid() == self._pid and not MPI.Is_finalized()
@@ -189,22 +178,15 @@ class MPITransport(BackendTransport):
 
 
 class _Messages:
-    """Started operations; ``wait()`` copies staged data to the GPU."""
+    """Started operations, each with the peer that it waits for."""
 
     def __init__(
-        self,
-        transport: MPITransport,
-        requests: list[MPI.Request],
-        peers: Sequence[int | None],
-        copies: Sequence[tuple[Tensor, Tensor]],
+        self, transport: MPITransport, requests: list[MPI.Request], peers: Sequence[int | None]
     ) -> None:
         self._transport, self._requests, self._peers = transport, requests, peers
-        self._copies = copies
 
     def wait(self) -> None:
         self._transport.complete(self._requests, self._peers)
-        for target, buffer in self._copies:
-            _copy_back(buffer, target)
 
 
 class _LivenessCheck(LivenessCheck):
@@ -242,16 +224,8 @@ class _StatusMessages:
         return self._texts[key]
 
 
-def _host_buffer(tensor: Tensor, fill: bool = False) -> Tensor:
-    """Return a host buffer of the tensor's shape, pinned if there is a GPU."""
-    pinned = torch.cuda.is_available()
-    buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=pinned)
-    return buffer.copy_(tensor) if fill else buffer
-
-
-def _copy_back(wire: Tensor, target: Tensor) -> None:
-    if wire is not target:
-        target.copy_(wire, non_blocking=True)
+def _buffer(tensor: Tensor) -> Any:
+    return [tensor.numpy() if tensor.is_cpu else tensor, MPI.BYTE]
 
 
 def _ranks_in_world(comm: MPI.Intracomm) -> list[int]:
