@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -40,11 +39,11 @@ def start_count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> Callable
     on_host = count(others, [probe for probe in probes if not probe.is_cuda])
     largest = _norms(on_gpu, math.inf)
     found = (largest.isnan() * _NAN + largest.isinf()).sum().to("cpu", non_blocking=True)
-    stream: Any = torch.cuda.current_stream(largest.device)
-    is_copied = stream.record_event()
+    is_copied = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+    is_copied.record(torch.cuda.current_stream(largest.device))
 
     def result() -> int:
-        is_copied.synchronize()
+        is_copied.synchronize()  # a blocking event sleeps; any other would spin for a whole step
         return on_host + int(found)
 
     return result

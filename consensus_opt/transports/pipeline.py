@@ -134,6 +134,7 @@ class Pipeline:
         _THREAD.is_awaited = self._is_awaited
         if device.type == "cuda":
             torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
+            torch.cuda.set_stream(_side_stream(device))  # Horovod's header uses the GPU too
         if preamble is not None:
             preamble.start()
         if not self._is_complete:
