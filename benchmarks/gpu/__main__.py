@@ -1,9 +1,10 @@
-"""Does all work on this machine's GPUs? Ranks over NCCL, and trainings by every engine.
+"""Does all work on this node's GPUs? Ranks over NCCL, and trainings by every engine.
 
     make gpu
 
 There are four ranks, or two on a single GPU. Each check has its own processes and a time limit;
 one that fails is reported, and the others go on. ``--device cpu`` runs them over gloo.
+The last lines are a table for a report: whether the round is hidden under each launcher.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import sys
 import tempfile
 import threading
@@ -32,6 +34,7 @@ from torch.optim import SGD
 import consensus_opt as co
 from benchmarks.common import launchers
 from benchmarks.common.measuring import among_ranks, command_line, medians, write_json
+from benchmarks.gpu import hidden
 from benchmarks.parity.runs import METHODS, against_stacked
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
@@ -39,7 +42,7 @@ from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
-TIME = 480.0
+TIME = 720.0
 """Seconds for all checks together."""
 LIMIT = 90.0
 Findings = dict[str, Any]
@@ -50,6 +53,7 @@ def methods(worker: Worker) -> Findings:
     every = METHODS | {
         "overlap": co.gossip_sgd("ring", overlap=True),
         "delay, bf16": co.local_sgd(4, delay=2, compress="bf16"),
+        "streaming": co.streaming(),
     }
     return differences(every, worker)
 
@@ -59,7 +63,7 @@ def replicas(worker: Worker) -> Findings:
     if worker.size < 4:
         return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
     every = {"overlap": co.local_sgd(4, overlap=True), "delay": co.local_sgd(4, delay=2)}
-    return differences(every, worker, "node")
+    return differences(every | {"streaming": co.streaming()}, worker, "node")
 
 
 def differences(
@@ -119,7 +123,7 @@ def dead_rank(worker: Worker) -> Findings:
 
 
 def elastic(worker: Worker) -> Findings:
-    """Let each rank be a machine of an elastic job; the last one dies with a round in flight."""
+    """Let each rank be a node of an elastic job; the last one dies with a round in flight."""
     bound: SimpleQueue[store.Address] = SimpleQueue()
     if worker.first:
         arguments = store.Address.parse(":0"), store.Settings(worker.size, 5.0, True), bound.put
@@ -136,8 +140,8 @@ def elastic(worker: Worker) -> Findings:
         model(torch.randn(16, 33, device=worker.device)).square().mean().backward()
         optimizer.step()
     optimizer.synchronize()
-    found = {"machines": optimizer.transport.size, "rounds": optimizer.rounds}
-    assert found == {"machines": worker.size - 1, "rounds": 7}, found
+    found = {"nodes": optimizer.transport.size, "rounds": optimizer.rounds}
+    assert found == {"nodes": worker.size - 1, "rounds": 7}, found
     assert optimizer.consensus_distance() < 1e-5
     time.sleep(worker.first)  # the others may need its store for their last vote
     return found
@@ -150,6 +154,7 @@ def waits(worker: Worker) -> Findings:
     allowed = {  # one wait of each round checks that the parameters are finite
         "local SGD": (co.local_sgd(2), 1),
         "gossip": (co.gossip_sgd("ring", 2), 1),
+        "streaming": (co.streaming(), 0),
         "DPPF": (co.dppf(2), 2),
         "control": (co.consensus_control("ring", period=2), 3),
     }
@@ -179,6 +184,7 @@ def overlap(worker: Worker) -> Findings:
     contenders = {
         "no round": co.local_sgd(1 << 20),
         "a round": co.local_sgd(4),
+        "streaming()": co.streaming(),
         "overlap=True": co.local_sgd(4, overlap=True),
         "delay=4": co.local_sgd(4, delay=4),
         "delay=4, bf16": co.local_sgd(4, delay=4, compress="bf16"),
@@ -255,12 +261,18 @@ def train_by(engine: str, device: str, ranks: int, timeout: float) -> Findings:
 
 def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     """Run one check in processes of its own, and return what came out, or what went wrong."""
-    if name in ENGINES and not find_spec(ENGINES[name][0]):
-        return {"left out": f"{ENGINES[name][0]} is not installed"}
+    package, kind, _ = (ENGINES | hidden.LAUNCHERS).get(name, ("torch", "torchrun", None))
+    if not find_spec(package):
+        return {"left out": f"{package} is not installed"}
+    if kind == "mpirun" and not shutil.which(kind):
+        return {"left out": "mpirun is not installed"}
     begun = time.monotonic()
     try:
         if name in ENGINES:
             found = train_by(name, device, ranks, timeout)
+        elif name in hidden.LAUNCHERS:
+            line = [name, f"--device={device}"]
+            found = among_ranks(kind, ranks, hidden.__name__, line, timeout)
         else:
             line = [f"--device={device}", f"--check={name}"]
             found = among_ranks("torchrun", ranks, "benchmarks.gpu", line, timeout)
@@ -272,7 +284,7 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
     parser = command_line("gpu", __doc__)
-    everything = [*CHECKS, *ENGINES]
+    everything = [*hidden.LAUNCHERS, *CHECKS, *ENGINES]
     parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")
@@ -295,7 +307,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         results[name] = check(name, options.device, ranks, timeout)
         print(f"{name}: {json.dumps(results[name], indent=1)}", flush=True)
         write_json(options.json, results)
-    return int(any("failed" in results[name] for name in options.checks))
+    failed = [name for name in options.checks if "failed" in results[name]]
+    print(f"\n{hidden.setting(options.device)}; failed checks: {', '.join(failed) or 'none'}\n")
+    print(hidden.table({name: results[name] for name in hidden.LAUNCHERS if name in results}))
+    return int(bool(failed))
 
 
 if __name__ == "__main__":

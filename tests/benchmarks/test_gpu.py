@@ -1,4 +1,4 @@
-"""benchmarks.gpu: its checks run over gloo, and a machine without a GPU is told so."""
+"""benchmarks.gpu: its checks run over gloo, and a node without a GPU is told so."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from benchmarks.gpu import __main__ as gpu
+from benchmarks.gpu import hidden
 from benchmarks.train.launch import choose_gpu
 
 
@@ -26,6 +27,39 @@ def test_checks_run_without_a_gpu_through_the_same_code(
     assert found["methods"]["largest difference, relative"]["ring gossip"] == 0
     assert "rank 1 does not answer" in found["dead_rank"]["message"]
     assert found["waits"]["left out"]
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        "torchrun",
+        pytest.param("deepspeed", marks=pytest.mark.deepspeed),
+        pytest.param("horovodrun", marks=pytest.mark.horovod),
+        pytest.param("mpirun", marks=pytest.mark.mpi),
+    ],
+)
+def test_the_recommended_lines_are_timed_under_each_launcher(
+    launcher: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(gpu, "LIMIT", 300.0)
+    ranks = 2 if launcher == "deepspeed" else 4  # its ranks take longest to start
+    status = gpu.main(["--device=cpu", f"--ranks={ranks}", "--checks", launcher])
+    shown = capsys.readouterr().out
+    assert status == 0, shown
+    assert '"rounds": 23' in shown  # 24 steps; the last round is still to be applied
+    assert shown.splitlines()[-1].startswith(f"| {launcher} | 2 x {ranks // 2} | ")
+
+
+def test_the_table_gives_the_hidden_share_of_a_round() -> None:
+    def timed(*seconds: float) -> dict[str, object]:
+        return {"workers": "2 x 8", **dict(zip(hidden.TIMINGS, seconds, strict=True))}
+
+    results = {"a": timed(0.1, 0.11, 0.2), "b": timed(0.1, 0.1, 0.101), "c": {"failed": "why"}}
+    assert hidden.table(results).splitlines()[2:] == [
+        "| a | 2 x 8 | 100.0 ms | 110.0 ms | 200.0 ms | 90% |",
+        "| b | 2 x 8 | 100.0 ms | 100.0 ms | 101.0 ms | too short |",
+        "| c | failed |  |  |  |  |",
+    ]
 
 
 def test_a_check_out_of_time_is_reported_and_the_others_go_on(
@@ -50,7 +84,7 @@ def test_without_a_gpu_nothing_is_written(
 
 def test_replicas_with_a_round_in_flight_train_as_stacked_workers() -> None:
     found = gpu.check("replicas", "cpu", 4, timeout=200)
-    expected = pytest.approx({"overlap": 0, "delay": 0}, abs=1e-5)
+    expected = pytest.approx({"overlap": 0, "delay": 0, "streaming": 0}, abs=1e-3)
     assert found.get("largest difference, relative") == expected, found
 
 

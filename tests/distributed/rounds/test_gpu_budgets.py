@@ -1,114 +1,71 @@
-"""How often a step would make the host wait for a GPU, and what it adds there: two processes whose
-tensors claim to lie on one."""
+"""Real Horovod and MPI under the simulated GPU: four ranks stage their messages in host memory.
+
+Neither library could read a fake tensor, so a message that is not staged fails.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import sys
+from functools import partial
 from typing import Any
 
 import pytest
-import torch
-from torch import Tensor, nn
 
-from consensus_opt import (
-    ConsensusOptimizer,
-    Method,
-    consensus_control,
-    dppf,
-    gossip_sgd,
-    local_sgd,
+from consensus_opt import ConsensusOptimizer, streaming
+from tests.support.launchers import launch, report
+from tests.support.simulated_cluster import (
+    LATENCY,
+    NETWORK,
+    Steps,
+    model_and_optimizer,
+    resnet50,
+    time_host_messages,
+    train,
 )
-from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.rounds import step_timer as pace
-from consensus_opt.transports import Pending
-from consensus_opt.transports.point_to_point import Message
-from tests.support.harness import run_ranks
-from tests.support.pretend import PretendGPU, place
+from tests.support.simulated_gpu import DEVICE, SimulatedGPU
 
-METHODS: dict[str, tuple[Method, int, int]] = {
-    "none": (local_sgd(100), 0, 0),
-    "local_sgd": (local_sgd(4), 0, 1),
-    "gossip": (gossip_sgd("ring", 4), 0, 1),
-    "dppf": (dppf(4), 0, 2),
-    "paper": (dppf(4, lam=0.001), 0, 2),
-    "control": (consensus_control("ring", period=4, during=(0.0, 1.0)), 0, 2),
-    "quasi_global": (local_sgd(4, state="quasi_global"), 0, 1),
-    "compressed": (local_sgd(4, compress="int8"), 0, 1),
-}
-"""Waits that are allowed in a step without a round, and in one with; one is the check for NaN."""
+STEP, BUCKETS = 0.1, 9
+"""Seconds of ResNet-50's passes, of which a round needs 82%; the buckets of its larger half."""
 
 
-class LikeNCCL(TorchTransport):
-    """gloo underneath; it reads and writes tensors on the GPU without the host's help."""
+def main(backend: str) -> None:
+    wrap: Any = ConsensusOptimizer
+    if backend == "horovod":
+        import consensus_opt.integrations.horovod as hvd
 
-    def __init__(self, gpu: PretendGPU) -> None:
-        self._gpu = gpu
-        with gpu.off():
-            super().__init__(timeout=60)
-
-    def start_sum(self, flat: Tensor) -> Pending:
-        with self._gpu.off():
-            return super().start_sum(flat)
-
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        with self._gpu.off():
-            return super().post(sends, receives)
-
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        with self._gpu.off():
-            super().broadcast(flat, source)
+        hvd.init()
+        wrap = hvd.DistributedOptimizer
+    gpu, found = SimulatedGPU(), {}
+    for replica_size, shapes in (2, resnet50()), (1, [(96, 64)]):
+        model, inner = model_and_optimizer(gpu, shapes)
+        options = {"model": model, "replica_size": replica_size, "broadcast": False}
+        options["timeout"] = 60
+        optimizer = wrap(inner, method=streaming(), **options)
+        time_host_messages(gpu, optimizer.transport.levels()[-1], LATENCY / 10, NETWORK / 2)
+        found[replica_size] = train(gpu, partial(gpu.run, STEP, model), [optimizer])
+    report(optimizer.transport.rank, {size: vars(steps) for size, steps in found.items()})
+    optimizer.mean_of(0.0)  # no rank leaves before the others are done
 
 
-class Unfinished:
-    """An event of a GPU that has not come to it yet."""
-
-    def __init__(self, device: object) -> None: ...
-
-    def query(self) -> bool:
-        return False
-
-
-def count(rank: int) -> dict[str, Any]:
-    found = {}
-    pace._event = Unfinished  # type: ignore[assignment]
-    for name, (method, _, _) in METHODS.items():
-        torch.manual_seed(rank)
-        model = nn.Sequential(*(nn.Linear(16, 16) for _ in range(10)))
-        with PretendGPU() as gpu:
-            place(list(model.parameters()))
-            inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-            optimizer = ConsensusOptimizer(inner, method, transport=LikeNCCL(gpu), total_steps=100)
-            steps = []
-            for _ in range(12):
-                for parameter in model.parameters():
-                    parameter.grad = place(torch.randn(parameter.shape))
-                gpu.waits.clear()
-                before = gpu.operations
-                optimizer.step()
-                steps.append((dict(gpu.waits), gpu.operations - before))
-        found[name] = steps
-    return found
+@pytest.mark.parametrize(
+    ("launcher", "backend"),
+    [
+        pytest.param("horovodrun-gloo", "horovod", marks=pytest.mark.horovod),
+        pytest.param("mpirun", "mpi", marks=pytest.mark.mpi),
+    ],
+)
+def test_a_round_is_staged_while_the_gpu_computes(launcher: str, backend: str) -> None:
+    for found in launch(launcher, 4, __name__, [backend], timeout=200):
+        by_node, by_rank = Steps(**found[2]), Steps(**found[1])
+        for steps in by_node, by_rank:
+            assert STEP <= steps.seconds <= 1.05 * STEP
+            assert steps.most("host wait", "training") == 0
+            assert steps.most("use of the compute stream") == 0
+            assert (steps.races, steps.selected) == (set(), {DEVICE.index})
+        assert by_node.most("blocking copy") == 0
+        assert by_node.most("host wait") <= 2 * BUCKETS + 1  # send, all-gather; the NaN flag
+        assert by_rank.most("host wait") <= 5  # not one for each peer
 
 
-@pytest.fixture(scope="module")
-def ranks() -> list[dict[str, Any]]:
-    return run_ranks(2, count)
-
-
-@pytest.mark.parametrize("name", METHODS)
-def test_the_host_waits_for_a_gpu_no_more_often_than_that(
-    ranks: list[dict[str, Any]], name: str
-) -> None:
-    _, without, with_one = METHODS[name]
-    for found in ranks:
-        for step, (waits, _) in enumerate(found[name][4:], start=5):  # the first round is longer
-            allowed = with_one if step % 4 == 0 and name != "none" else without
-            assert sum(waits.values()) <= allowed, (step, waits)
-
-
-@pytest.mark.parametrize("name", ["local_sgd", "gossip", "dppf"])
-def test_a_step_without_a_round_adds_nothing_on_the_gpu(
-    ranks: list[dict[str, Any]], name: str
-) -> None:
-    for found in ranks:
-        assert found[name][6][1] == found["none"][6][1]
+if __name__ == "__main__":
+    main(sys.argv[1])

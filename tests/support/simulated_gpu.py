@@ -1,0 +1,309 @@
+"""A GPU for a process that has none: torch's fake CUDA tensors, and streams that are clocks.
+
+The package's CUDA branches run at full model size, with torch's own device checks. Tensors have no
+values. Each stream and host thread has a simulated time, and a vector clock that finds data races.
+The caching allocator and the sharing of a GPU between kernels are not simulated.
+
+``SimulatedGPU()`` patches torch for good: create it only in a child process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from consensus_opt.transports import pipeline
+
+DEVICE = torch.device("cuda", 3)
+LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9
+"""Host time of a launch; bytes/s of a kernel, and of a copy between the host and the GPU."""
+_ATEN: Any = torch.ops.aten
+_PACKAGE = str(Path(pipeline.__file__).parents[1])
+
+
+class Timeline:
+    """A simulated time, and how many operations of each timeline are known to be complete."""
+
+    def __init__(self) -> None:
+        self.time, self.known = 0.0, Counter[Timeline]()
+
+    def follow(self, other: Timeline) -> None:
+        self.time, self.known = max(self.time, other.time), self.known | other.known
+
+
+class Host(Timeline):
+    """A host thread. As in CUDA, it begins on GPU 0 and on the default stream."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name, self.device_index = name, 0
+        self.streams: dict[int, Stream] = {}
+        self.downloads = Counter[Timeline]()
+
+
+class Stream(Timeline):
+    """``torch.cuda.Stream``."""
+
+    def __init__(self, gpu: SimulatedGPU, device: Any = DEVICE, **_: Any) -> None:
+        super().__init__()
+        self._gpu, self.device = gpu, device
+
+    def wait_stream(self, other: Timeline) -> None:
+        self.follow(other)
+
+    def wait_event(self, event: Timeline) -> None:
+        self.follow(event)
+
+    def record_event(self, event: Event | None = None) -> Event:
+        return (event or Event(self._gpu)).record(self)
+
+    def synchronize(self) -> None:
+        self._gpu.wait_for(self)
+
+
+class Event(Stream):
+    """``torch.cuda.Event``."""
+
+    def record(self, stream: Stream | None = None) -> Event:
+        self.follow(stream or self._gpu.current_stream())
+        self.follow(self._gpu.host)
+        return self
+
+    def query(self) -> bool:
+        return self.time <= self._gpu.host.time
+
+    def elapsed_time(self, end: Event) -> float:
+        return 1000 * (end.time - self.time)
+
+
+class SimulatedGPU:
+    """Takes the place of ``torch.cuda`` in this process.
+
+    Attributes:
+        log: Counts by thread ("training" or "round"), kind of event, and line of the package.
+        races: Lines of the package that touch memory in no defined order with another stream.
+        selected: The GPUs that any thread has selected, and so has a CUDA context on.
+    """
+
+    def __init__(self) -> None:
+        self.log, self.races, self.selected = (
+            Counter[tuple[str, str, str]](),
+            set[str](),
+            set[int](),
+        )
+        self.host, self.compute_stream = Host("training"), Stream(self)
+        self._threads: list[Callable[[], Any]] = []
+        self._fakes = FakeTensorMode(allow_non_fake_inputs=True)
+        self._install()
+        self.set_device(DEVICE)
+        _Dispatch(self).__enter__()
+
+    def _install(self) -> None:
+        library = ctypes.CDLL(str(next(Path(torch.__file__).parent.glob("lib/libc10.*"))))
+        symbol = "_ZN3c104impl26device_guard_impl_registryE"
+        guards, cuda, meta = (ctypes.c_void_p * 21).in_dll(library, symbol), 1, 14
+        guards[cuda] = guards[meta]  # torch needs a device guard, and this one does nothing
+        replaced = {
+            "Stream": partial(Stream, self),
+            "Event": partial(Event, self),
+            "current_stream": self.current_stream,
+            "set_stream": self.set_stream,
+            "set_device": self.set_device,
+            "_get_device_index": lambda *_: self.host.device_index,
+            "_lazy_init": lambda: None,
+        }
+        vars(torch.cuda).update(replaced)
+        fake: Any = FakeTensor
+        fake.record_stream = lambda *_: None
+        fake.data_ptr = lambda tensor: (id(tensor.untyped_storage()) << 36) + _span(tensor).start
+        executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
+        vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
+
+    def set_device(self, device: torch.device) -> None:
+        self.host.device_index = device.index
+        self.selected.add(device.index)
+
+    def set_stream(self, stream: Stream) -> None:
+        self.set_device(stream.device)
+        self.host.streams[stream.device.index] = stream
+
+    def current_stream(self, device: torch.device | None = None) -> Stream:
+        index = self.host.device_index if device is None else device.index
+        if index != DEVICE.index:
+            return Stream(self, torch.device("cuda", index))
+        return self.host.streams.get(index, self.compute_stream)
+
+    def count(self, kind: str) -> None:
+        self.log[self.host.name, kind, _line()] += 1
+
+    def wait_for(self, timeline: Timeline) -> None:
+        """Block the host."""
+        self.count("host wait")
+        self.host.follow(timeline)
+
+    def run(
+        self,
+        seconds: float,
+        reads: Iterable[Any] = (),
+        writes: Iterable[Any] = (),
+        stream: Stream | None = None,
+    ) -> None:
+        """Queue a kernel, by default on the current stream."""
+        stream = stream or self.current_stream(DEVICE)
+        if stream is self.compute_stream and self.host.name == "round":
+            self.count("use of the compute stream")
+        self.host.time += LAUNCH_SECONDS
+        stream.follow(self.host)
+        stream.time += seconds
+        stream.known[stream] += 1
+        for tensors, is_write in (reads, False), (writes, True):
+            for tensor in _fakes(tensors):
+                self._access(stream, tensor, is_write)
+
+    def _access(self, stream: Stream, tensor: Tensor, is_write: bool) -> None:
+        span, history = _span(tensor), vars(tensor.untyped_storage()).setdefault("history", {})
+        for (other, theirs, has_written), number in history.items():
+            overlaps = max(span.start, theirs.start) < min(span.stop, theirs.stop)
+            if overlaps and (is_write or has_written) and stream.known[other] < number:
+                self.races.add(_line())
+        history[stream, span, is_write] = stream.known[stream]
+
+    def copy(self, source: Tensor, target: Tensor, non_blocking: bool) -> None:
+        """Copy between the host and the GPU; only pinned memory lets the host go on."""
+        stream, is_download = self.current_stream(DEVICE), isinstance(source, FakeTensor)
+        self.run(source.nbytes / HOST_COPY_SPEED, [source], [target])
+        storage = vars((target if is_download else source).untyped_storage())
+        if is_download:
+            _invent_values(target)
+            storage["download"] = Counter({stream: stream.known[stream]})
+            self.host.downloads |= storage["download"]
+        if not (non_blocking and "pinned" in storage):
+            self.count("blocking copy")
+            self.wait_for(stream)
+
+    def check_downloads(self, downloads: Counter[Timeline]) -> None:
+        """Note a race if the host reads the results of copies that it has not waited for."""
+        if downloads - self.host.known:
+            self.races.add(_line())
+
+    def _submit(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Start a thread in simulated time now, and in real time when any thread is joined.
+
+        So only one runs at a time, and finds the next step queued on the compute stream.
+        """
+        host, outcome = Host("round"), []
+        host.follow(self.host)
+
+        def in_thread() -> Any:
+            with _Dispatch(self):
+                return function(*arguments)
+
+        def run() -> None:
+            caller, self.host = self.host, host
+            with ThreadPoolExecutor(1) as pool:
+                outcome.append(pool.submit(in_thread))
+            self.host = caller
+
+        def result() -> Any:
+            while self._threads and threading.current_thread() is threading.main_thread():
+                self._threads.pop(0)()
+            self.host.follow(host)
+            return outcome[0].result()
+
+        self._threads.append(run)
+        return SimpleNamespace(result=result)
+
+
+class _Dispatch(TorchDispatchMode):
+    """Turns each operation on the GPU into a kernel, a copy or a view."""
+
+    def __init__(self, gpu: SimulatedGPU) -> None:
+        super().__init__()
+        self._gpu = gpu
+
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        gpu, kwargs = self._gpu, dict(kwargs or {})
+        if op is torch.ops.prim.device.default:
+            return args[0].fake_device
+        leaves = tree_leaves((args, kwargs))
+        inputs, device = _fakes(leaves), kwargs.get("device")
+        if op is _ATEN._local_scalar_dense.default and inputs:
+            return self._moved(args[0], torch.device("cpu"), args[0].dtype, False).item()
+        if op is _ATEN._to_copy.default and device and (device.type == "cuda") != bool(inputs):
+            return self._moved(args[0], device, kwargs.get("dtype"), kwargs.get("non_blocking"))
+        if op is _ATEN.copy_.default and len(inputs) == 1:
+            gpu.copy(args[1], args[0], any(args[2:]))
+            return args[0]
+        if not inputs and (device is None or device.type != "cuda"):
+            return self._on_host(op, args, kwargs, leaves)
+        with gpu._fakes:
+            result = op(*args, **kwargs)
+        if not op.is_view and "empty" not in op.__name__ and op.namespace == "aten":
+            pairs = zip(op._schema.arguments, args, strict=False)
+            written = [value for a, value in pairs if a.alias_info and a.alias_info.is_write]
+            outputs = _fakes(tree_leaves((written, result)))
+            gpu.count("launch")
+            gpu.run(sum(t.nbytes for t in (*inputs, *outputs)) / MEMORY_SPEED, inputs, outputs)
+        return result
+
+    def _on_host(self, op: Any, args: Any, kwargs: dict[str, Any], leaves: list[Any]) -> Any:
+        for tensor in leaves:
+            if isinstance(tensor, Tensor) and not op.is_view:
+                self._gpu.check_downloads(vars(tensor.untyped_storage()).get("download", Counter()))
+        is_pinned = kwargs.pop("pin_memory", False)
+        result = op(*args, **kwargs)
+        if is_pinned:
+            vars(result.untyped_storage())["pinned"] = True
+        return result
+
+    def _moved(self, tensor: Tensor, device: torch.device, dtype: Any, non_blocking: Any) -> Tensor:
+        options = {"dtype": dtype or tensor.dtype, "device": device}
+        if device.type == "cuda":
+            with self._gpu._fakes:
+                target = torch.empty(tensor.shape, **options)
+        else:  # torch pins the result of a non-blocking copy
+            options["pin_memory"] = non_blocking
+            target = self._on_host(torch.empty, [tensor.shape], options, [])
+        self._gpu.copy(tensor, target, bool(non_blocking))
+        return target
+
+
+def _invent_values(tensor: Tensor) -> None:
+    """Fill in what a healthy training would read: tests hold, counts are 0, and numbers change."""
+    if tensor.is_floating_point() and tensor.numel() < 1 << 16:
+        tensor.uniform_(1, 2)
+    else:
+        tensor.fill_(tensor.dtype == torch.bool)
+
+
+def _fakes(values: Iterable[Any]) -> list[Tensor]:
+    return [value for value in values if isinstance(value, FakeTensor)]
+
+
+def _span(tensor: Tensor) -> range:
+    """Return the bytes of its storage from a tensor's first element to its last."""
+    first = int(tensor.storage_offset())
+    last = first + sum((n - 1) * s for n, s in zip(tensor.shape, tensor.stride(), strict=True))
+    return range(first * tensor.itemsize, (last + 1) * tensor.itemsize * bool(tensor.numel()))
+
+
+def _line() -> str:
+    """Return the innermost line of the package on this thread's stack."""
+    frame: Any = sys._getframe()
+    while frame and not frame.f_code.co_filename.startswith(_PACKAGE):
+        frame = frame.f_back
+    return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" if frame else "the script"

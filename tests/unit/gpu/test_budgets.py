@@ -1,0 +1,200 @@
+"""What a step costs on the simulated GPU, as rank 3 of nodes with 8 GPUs behind 2.5 Gbit/s.
+
+Times are simulated, and so exact. A round of ``streaming()`` for GPT-2 fills the link for 398 ms.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+
+from consensus_opt import (
+    ConsensusOptimizer,
+    Method,
+    consensus_control,
+    dppf,
+    gossip_sgd,
+    local_sgd,
+    streaming,
+)
+from consensus_opt.backends.base import HostStaging
+from tests.support.harness import run_ranks
+from tests.support.simulated_cluster import (
+    NVLINK,
+    PCIE,
+    Cluster,
+    Shapes,
+    Steps,
+    gpt2,
+    model_and_optimizer,
+    resnet50,
+    train,
+)
+from tests.support.simulated_gpu import DEVICE, SimulatedGPU, Stream
+
+STEP = 0.4
+SMALL: Shapes = [(96, 64), (96,), (33, 7)]
+METHODS: dict[str, tuple[Method, int]] = {
+    "local_sgd": (local_sgd(2), 1),
+    "gossip": (gossip_sgd("ring", 2), 1),
+    "dppf": (dppf(2), 2),
+    "paper": (dppf(2, lam=0.001), 2),
+    "control": (consensus_control("ring", period=2, during=(0.0, 1.0)), 2),
+    "quasi_global": (local_sgd(2, state="quasi_global"), 1),
+    "int8": (local_sgd(2, compress="int8"), 1),
+    "int8, overlap": (local_sgd(2, compress="int8", overlap=True), 1),
+    "bf16, delay": (gossip_sgd("ring", 2, compress="bf16", delay=2), 1),
+}
+"""The host waits that a round may have; one is the check for NaN."""
+
+
+class Job(Cluster):
+    """The passes of DDP and FSDP, as kernels and NCCL calls, around real optimizers."""
+
+    def __init__(self, nodes: int = 2, backend: str = "like_nccl") -> None:
+        super().__init__(SimulatedGPU(), nodes, backend)
+        self.theirs, self.parameters = Stream(self.gpu), list[Any]()
+
+    def wrap(self, shapes: Shapes, method: Method, kind: Any = None, **options: Any) -> Any:
+        model, inner = model_and_optimizer(self.gpu, shapes, kind or torch.optim.AdamW)
+        self.parameters = [*model]
+        options = {"broadcast": False, "total_steps": 100} | options
+        options["transport"] = options.get("transport") or self.by_node()
+        return ConsensusOptimizer(inner, method, model=model, **options)
+
+    def ddp(self, all_reduce: float = 0.005) -> None:
+        """Twelve buckets are averaged inside the node during the backward pass."""
+        self.gpu.run(STEP / 3, self.parameters)
+        for _ in range(12):
+            self.gpu.run(STEP / 18)
+            work = self.nccl(self.theirs, all_reduce / 12)
+        work.wait()
+
+    def fsdp(self) -> None:
+        """Parameters are gathered before anything is computed."""
+        self.nccl(self.theirs, 1e-4, self.parameters).wait()
+        self.gpu.run(STEP)
+
+    def stream(self, shapes: Shapes, **options: Any) -> Steps:
+        return train(self.gpu, self.ddp, [self.wrap(shapes, streaming(), **options)])
+
+
+def two_nodes(_: int) -> dict[str, Steps]:
+    job = Job()
+    gpu, found = job.gpu, {"ResNet-50": job.stream(resnet50())}
+    on_pcie = partial(job.ddp, 0.12)
+    optimizer = job.wrap(gpt2(), streaming())
+    found["DDP on NVLink"] = train(gpu, job.ddp, [optimizer])
+    found["DDP on PCIe"] = train(gpu, on_pcie, [optimizer], warm_up=1)
+    job.set_speed(optimizer.transport.inside, PCIE)
+    found["all on PCIe"] = train(gpu, on_pcie, [optimizer], warm_up=1)
+    inside, across = job.transports()
+    shards: Shapes = [(sum(map(math.prod, gpt2())) // 8 // 12,)] * 12
+    optimizer = job.wrap(shards, streaming(), transport=across, shards=inside)
+    found["FSDP2"] = train(gpu, job.fsdp, [optimizer])
+    matrices = [shape for shape in gpt2()[2:] if len(shape) == 2]
+    both = [job.wrap(shapes, streaming()) for shapes in (matrices, gpt2()[:2])]
+    found["two optimizers"] = train(gpu, job.ddp, both)
+    delayed = job.wrap([(math.prod(shape),) for shape in shards] * 8, local_sgd(4, delay=4))
+    found["delay=4"] = train(gpu, job.ddp, [delayed], warm_up=8, steps=4)
+    optimizer = job.wrap(SMALL, streaming())
+    for _ in range(3):
+        optimizer.add_param_group({"params": [torch.nn.Parameter(torch.empty(8, device=DEVICE))]})
+    for group in optimizer.param_groups:
+        group["lr"], *group["betas"] = (torch.empty((), device=DEVICE) for _ in range(3))
+    found["tensor settings"] = train(gpu, job.ddp, [optimizer])
+    return found
+
+
+def four_nodes(_: int) -> dict[str, Steps]:
+    job, sgd = Job(4), partial(torch.optim.SGD, momentum=0.9)
+    found = {"ResNet-50 on 4 nodes": job.stream(resnet50())}
+    for name, (method, _) in METHODS.items():
+        found[name] = train(job.gpu, job.ddp, [job.wrap(SMALL, method, sgd)], warm_up=6)
+    return found
+
+
+def over_gloo(_: int) -> dict[str, Steps]:
+    return {"gloo": Job(backend="like_gloo").stream(resnet50())}
+
+
+def with_faults(_: int) -> dict[str, Any]:
+    job, found = Job(), dict[str, Any]()
+    try:
+        torch.cat([torch.empty(0), torch.empty(3, device=DEVICE)])
+    except RuntimeError as error:
+        found["device"] = str(error)
+    tensor = torch.empty(8, device=DEVICE)
+    vars(job.gpu.compute_stream)["synchronize"] = lambda: None
+    HostStaging([tensor], [], lambda _: True)[tensor].sum()
+    found["host"], job.gpu.races = job.gpu.races, set()
+    vars(job.gpu.compute_stream)["wait_event"] = lambda _: None
+    return found | {"stream": job.stream(SMALL).races}
+
+
+@pytest.fixture(scope="module")
+def runs() -> dict[str, Steps]:
+    jobs = (run_ranks(1, job, timeout=300)[0] for job in (two_nodes, four_nodes, over_gloo))
+    return {name: steps for job in jobs for name, steps in job.items()}
+
+
+@pytest.mark.parametrize(("name", "calls"), [("ResNet-50", 2), ("ResNet-50 on 4 nodes", 3)])
+def test_a_streamed_step_waits_for_nothing(runs: dict[str, Steps], name: str, calls: int) -> None:
+    assert runs[name].most("host wait", "training") == 0
+    assert runs[name].most("blocking message", "training") == 0
+    assert runs[name].most("NCCL call") == calls
+    assert runs[name].most("unaligned message") == 0
+    assert runs[name].most("launch") <= 50
+
+
+@pytest.mark.parametrize(
+    "name", ["DDP on NVLink", "DDP on PCIe", "FSDP2", "two optimizers", "delay=4", "gloo"]
+)
+def test_a_round_is_hidden_behind_the_next_step(runs: dict[str, Steps], name: str) -> None:
+    assert STEP <= runs[name].seconds <= 0.42
+
+
+def test_only_the_all_gather_inside_a_node_is_exposed(runs: dict[str, Steps]) -> None:
+    gathered = 7 / 8 * sum(map(math.prod, gpt2()))  # bytes: half of the model in half precision
+    slower = runs["all on PCIe"].seconds - runs["DDP on PCIe"].seconds
+    assert slower == pytest.approx(gathered / PCIE - gathered / NVLINK, rel=0.01)
+
+
+def test_gloo_is_staged_off_the_compute_stream(runs: dict[str, Steps]) -> None:
+    assert runs["gloo"].most("host wait", "training") == 0
+    assert runs["gloo"].most("blocking message", "training") == 0
+    assert runs["gloo"].most("blocking copy") == 0
+
+
+def test_settings_on_the_gpu_are_read_once_in_a_step(runs: dict[str, Steps]) -> None:
+    assert runs["tensor settings"].most("host wait", "training") == 1
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_only_a_round_makes_the_host_wait(runs: dict[str, Steps], name: str) -> None:
+    without, with_round = sorted(runs[name].counts("host wait", "training"))
+    assert (without, with_round) <= (0, METHODS[name][1])
+
+
+@pytest.mark.parametrize("name", ["local_sgd", "gossip", "dppf"])
+def test_a_step_without_a_round_launches_nothing(runs: dict[str, Steps], name: str) -> None:
+    assert runs[name].counts("launch")[0] == 0
+
+
+def test_streams_never_race_and_threads_keep_to_their_own(runs: dict[str, Steps]) -> None:
+    for name, steps in runs.items():
+        assert not steps.races, name
+        assert steps.selected == {DEVICE.index}, name
+        assert steps.most("use of the compute stream") == 0, name
+
+
+def test_the_simulation_notices_removed_waits_and_a_wrong_device() -> None:
+    (found,) = run_ranks(1, with_faults)
+    assert "cpu" in found["device"]
+    assert "cuda:3" in found["device"]
+    assert found["host"]
+    assert any(line.startswith("write_back.py") for line in found["stream"])
