@@ -46,7 +46,7 @@ def test_the_recommended_lines_are_timed_under_each_launcher(
     status = gpu.main(["--device=cpu", f"--ranks={ranks}", "--checks", launcher])
     shown = capsys.readouterr().out
     assert status == 0, shown
-    assert '"rounds": 23' in shown  # 24 steps; the last round is still to be applied
+    assert '"rounds": 24' in shown  # one in each step of streaming()
     assert shown.splitlines()[-1].startswith(f"| {launcher} | 2 x {ranks // 2} | ")
 
 

@@ -114,7 +114,10 @@ def four_nodes(_: int) -> dict[str, Steps]:
     job, sgd = Job(4), partial(torch.optim.SGD, momentum=0.9)
     found = {"ResNet-50 on 4 nodes": job.stream(resnet50())}
     for name, (method, _) in METHODS.items():
-        found[name] = train(job.gpu, job.ddp, [job.wrap(SMALL, method, sgd)], warm_up=6)
+        optimizer = job.wrap(SMALL, method, sgd)
+        for parameter in job.parameters:
+            parameter.grad = torch.empty_like(parameter)
+        found[name] = train(job.gpu, job.ddp, [optimizer], warm_up=6)
     return found
 
 
