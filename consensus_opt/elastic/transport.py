@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.backends import process_groups
-from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.elastic import store
 from consensus_opt.elastic.waiter import Interrupted, Waiter
 from consensus_opt.transports.point_to_point import Message
@@ -79,7 +79,8 @@ class MemberTransport(BackendTransport):
 
     def start_sum(self, flat: Tensor) -> Pending:
         if self._needs_host(flat):
-            return Then(self.start_sum(host := flat.cpu()), partial(_copy, [flat], [host]))
+            host = HostStaging([flat], [flat], self._needs_host)
+            return Then(self.start_sum(host[flat]), host.copy_back)
         return self._start(flat, lambda group: [group.allreduce([flat])])
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
@@ -87,9 +88,9 @@ class MemberTransport(BackendTransport):
             return Done()
         _, like = (sends or receives)[0]
         if self._needs_host(like):
-            staged = [(peer, torch.empty_like(data, device="cpu")) for peer, data in receives]
-            pending = self.post([(peer, data.cpu()) for peer, data in sends], staged)
-            return Then(pending, partial(_copy, [t for _, t in receives], [t for _, t in staged]))
+            host = HostStaging.of_messages(sends, receives, self._needs_host)
+            staged = ([(peer, host[data]) for peer, data in each] for each in (sends, receives))
+            return Then(self.post(*staged), host.copy_back)
 
         def start(group: Any) -> list[Any]:
             if like.is_cuda:  # one after the other, NCCL's messages would wait for each other
@@ -101,10 +102,10 @@ class MemberTransport(BackendTransport):
         return self._start(like, start, is_collective=False)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        sent = flat.cpu() if self._needs_host(flat) else flat
+        host = HostStaging([flat] if source == self.rank else [], [flat], self._needs_host)
+        sent = host[flat]
         self._start(sent, lambda group: [group.broadcast(sent.view(torch.uint8), source)]).wait()
-        if sent is not flat:
-            flat.copy_(sent)
+        host.copy_back()
 
     def gather(self, values: Tensor) -> Tensor:
         own = values.detach().cpu().contiguous()
@@ -172,11 +173,6 @@ class MemberTransport(BackendTransport):
         self._waiter.thread.join()
         self._groups.clear()
         self._works.clear()
-
-
-def _copy(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    for target, source in zip(targets, sources, strict=True):
-        target.copy_(source)
 
 
 def _wait(work: Any, on_gpu: bool) -> None:

@@ -1,6 +1,6 @@
-"""Real Horovod and MPI under the simulated GPU: four ranks stage their messages in host memory.
+"""Real Horovod, MPI and elastic transports stage the simulated GPU's messages in host memory.
 
-Neither library could read a fake tensor, so a message that is not staged fails.
+None of their libraries could read a fake tensor, so a message that is not staged fails.
 """
 
 from __future__ import annotations
@@ -10,8 +10,11 @@ from functools import partial
 from typing import Any
 
 import pytest
+import torch.distributed as dist
 
 from consensus_opt import ConsensusOptimizer, streaming
+from consensus_opt.elastic.transport import MemberTransport
+from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.simulated_cluster import (
     LATENCY,
@@ -65,6 +68,22 @@ def test_a_round_is_staged_while_the_gpu_computes(launcher: str, backend: str) -
         assert by_node.most("blocking copy") == 0
         assert by_node.most("host wait") <= 2 * BUCKETS + 1  # send, all-gather; the NaN flag
         assert by_rank.most("host wait") <= 5  # not one for each peer
+
+
+def as_a_member(rank: int) -> Steps:
+    gpu, transport = SimulatedGPU(), MemberTransport(rank, 2, 60)
+    transport._groups["cpu"] = dist.group.WORLD  # gloo alone, as with several GPUs in a node
+    time_host_messages(gpu, transport, LATENCY, NETWORK)
+    model, inner = model_and_optimizer(gpu, [(96, 64)])
+    optimizer = ConsensusOptimizer(inner, streaming(), model=model, transport=transport)
+    return train(gpu, partial(gpu.run, STEP, model), [optimizer])
+
+
+def test_the_transport_of_elastic_jobs_is_staged_too() -> None:
+    for steps in run_ranks(2, as_a_member):
+        assert STEP <= steps.seconds <= 1.05 * STEP
+        assert steps.most("blocking copy") == steps.most("use of the compute stream") == 0
+        assert not steps.races
 
 
 if __name__ == "__main__":
