@@ -20,6 +20,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.network import __main__ as study
+from benchmarks.nodes import __main__ as nodes
 from consensus_opt.topology import OnePeerExponential, Ring, Star
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -153,3 +154,17 @@ def test_an_exchange_is_predicted_from_the_messages_of_the_busiest_worker() -> N
     for graph, messages in ((Ring(), 2), (OnePeerExponential(), 1), (Star(), 63)):
         seconds = study.exchange_seconds(graph.mixing(64), 102_400_000, 1.25e9, 50e-6)
         assert seconds == pytest.approx(50e-6 + messages * 0.08192)
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        pytest.param("horovodrun", marks=pytest.mark.horovod),
+        pytest.param("mpirun", marks=pytest.mark.mpi),
+    ],
+)
+@pytest.mark.usefixtures("as_root")
+def test_a_resnet_trains_between_two_nodes_with_a_node_as_one_worker(launcher: str) -> None:
+    run = nodes.measure(launcher, steps=8, turns=1)
+    assert run["workers"] == 2
+    assert run["loss"] == pytest.approx(2.2004, abs=0.002)  # as with DDP inside each node
