@@ -37,6 +37,7 @@ class Worker:
         context: Method, tensors and transports.
         state: All that a checkpoint holds.
         workers: Runs each collective call; an elastic job substitutes its own implementation.
+        last_call: The call of this rank's last handshake.
     """
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
@@ -44,6 +45,7 @@ class Worker:
         self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
         self._extensions = extensions_of(method)
         self.state, self.workers = State(BufferStore()), FixedWorkers()
+        self.last_call = Call.START
         self._flight: Flight | None = None
         self._deferred_check: tuple[Check, Flight] | None = None  # sent with the round in flight
         self._to_broadcast: list[Tensor] = []  # the next round sends rank 0's values
@@ -85,7 +87,9 @@ class Worker:
         is_ahead = is_ahead and ahead.can_go_ahead(context, at, parameters.x)
         lr = context.engine.lr() if lr is None else lr
         check = Check(context, at, call, parameters, text, sends, lr, is_ahead)
+        self.last_call = call
         if is_ahead:
+            check.on_end = self.workers.after_payload
             parameters.x.load()
             return agreement([check.own]), parameters.x, [], check
         mixing = neighbourhood(context, at) if is_routine else None

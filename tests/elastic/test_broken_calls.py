@@ -11,11 +11,11 @@ import pytest
 import torch
 
 import consensus_opt as co
-from benchmarks.elastic.machines import Machine, Site
+from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
-from tests.elastic.training import SILENCE, Training, bits, break_links, join_group
+from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group
 
 REPEATED = {
     "local SGD": co.local_sgd(2, state="average"),
@@ -23,7 +23,7 @@ REPEATED = {
     "gossip": co.gossip_sgd("one_peer_exponential", 2),
     "EASGD": co.easgd(period=2),
 }
-"""Rounds in the foreground, with no memory of the other workers."""
+"""Rounds in the foreground, with no state about the other workers."""
 OTHERS = {
     "streaming": co.streaming(compress="int8"),
     "DPPF": co.dppf(2),
@@ -33,7 +33,7 @@ OTHERS = {
 }
 
 
-def train(machine: Machine, method: co.Method) -> dict[str, Any]:
+def train(node: Node, method: co.Method) -> dict[str, Any]:
     training, seen = Training(method, total_steps=24), []
     optimizer = training.optimizer
     for step in optimizer.steps(24, training.scheduler):
@@ -41,31 +41,31 @@ def train(machine: Machine, method: co.Method) -> dict[str, Any]:
         loss = training.step()
         if step % 9 == 4:
             seen += [training.state(), optimizer.mean_of(loss), optimizer.consensus_distance()]
-            seen.append(bits([optimizer.ensemble(torch.randn(3))]))
+            seen.append(checksum([optimizer.ensemble(torch.randn(3))]))
         if step == 16:
             optimizer.synchronize()
-            checkpoint.save(machine.folder, training.model, optimizer)
+            checkpoint.save(node.folder, training.model, optimizer)
     return {"rank": optimizer.transport.rank, "own": training.own(), "seen": seen}
 
 
-def both_ways(machine: Machine) -> None:
-    join_group(machine, 3)
+def both_ways(node: Node) -> None:
+    join_group(node, 3)
     for name, method in REPEATED.items():
-        machine.say(f"ordinary {name}", **train(machine, method))
-    addresses = [new_store() if machine.number == 0 else None for _ in REPEATED | OTHERS]
+        node.say(f"ordinary {name}", **train(node, method))
+    addresses = [new_store() if node.number == 0 else None for _ in REPEATED | OTHERS]
     torch.distributed.broadcast_object_list(addresses)
     torch.distributed.barrier()
     torch.distributed.destroy_process_group()
-    break_links(machine, apart=45)
+    break_links(node, apart=45)
     for address, (name, method) in zip(addresses, (REPEATED | OTHERS).items(), strict=True):
         os.environ[STORE] = str(address)
-        machine.say(name, **train(machine, method))
+        node.say(name, **train(node, method))
     threading.Event().wait()  # the stores are in this process
 
 
-def new_store() -> store.Address:
+def new_store(nodes: int = 3) -> store.Address:
     bound: SimpleQueue[store.Address] = SimpleQueue()
-    arguments = store.Address.parse(":0"), store.Settings(3, SILENCE, True), bound.put
+    arguments = store.Address.parse(":0"), store.Settings(nodes, SILENCE, True), bound.put
     threading.Thread(target=store.serve, args=arguments, daemon=True).start()
     return bound.get()
 
@@ -83,7 +83,7 @@ def found() -> dict[str, list[Any]]:
 
 
 @pytest.mark.parametrize("name", REPEATED)
-def test_repeated_calls_give_the_bits_of_an_ordinary_job(found: Any, name: str) -> None:
+def test_repeated_calls_are_bitwise_identical_to_an_ordinary_job(found: Any, name: str) -> None:
     assert found[name] == found[f"ordinary {name}"]
 
 

@@ -163,7 +163,7 @@ def test_models_that_are_loaded_while_a_round_travels_are_not_lost() -> None:
             with torch.no_grad():
                 optimizer.param_groups[0]["params"][0].copy_(ROWS)
 
-    with pytest.raises(RuntimeError, match=r"changed after step 5.*in flight.*delay=2"):
+    with pytest.raises(RuntimeError, match=r"changed after step 5.*in flight.*delay of 2"):
         train(local_sgd(3, overlap=True), visit=visit)
     train(local_sgd(3, delay=2), visit=visit)
 
