@@ -76,6 +76,8 @@ class BackendTransport(PointToPoint):
         bucket_bytes: Size of a message.
     """
 
+    starts_in_thread = True
+
     def __init__(self, timeout: float | None, bucket_bytes: int) -> None:
         super().__init__()
         self.timeout = max(TIMEOUT, job_timeout()) if timeout is None else seconds(timeout)
@@ -100,6 +102,7 @@ class BackendTransport(PointToPoint):
 
     def gather(self, values: Tensor) -> Tensor:
         """Run :meth:`start_gather`, which each backend implements, and wait for it."""
+        self.wait_for_round()
         own = values.detach().cpu().contiguous()
         with torch.inference_mode(False):  # the backend's own thread may write to it
             rows = torch.empty((self.size, *own.shape), dtype=own.dtype, device="cpu")

@@ -128,6 +128,7 @@ class HorovodTransport(BackendTransport):
         return Then(started, distribute)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self.wait_for_round()
         self._start_broadcast(flat, source).wait()
 
     def all_gather(self, flat: Tensor) -> None:

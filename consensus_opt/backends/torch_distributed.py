@@ -132,6 +132,7 @@ class TorchTransport(BackendTransport):
             getattr(dist, _ALL_GATHER)(data, data.chunk(self.size)[self.rank], group=self._group)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self.wait_for_round()
         with self.naming():
             dist.broadcast(flat.view(torch.uint8), self._ranks[source], group=self._group)
 

@@ -102,6 +102,7 @@ class MemberTransport(BackendTransport):
         return self._start(like, start, is_collective=False)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self.wait_for_round()
         host = HostStaging([flat] if source == self.rank else [], [flat], self._needs_host)
         sent = host[flat]
         self._start(sent, lambda group: [group.broadcast(sent.view(torch.uint8), source)]).wait()

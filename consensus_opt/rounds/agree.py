@@ -57,6 +57,7 @@ class Check:
         own: The header of this rank.
         period: The period before the call, which a discarded round restores.
         headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
+        not_finite: Returns what ``finite.count`` says of this rank's parameters.
         on_end: Sends what follows the check's last message.
     """
 
@@ -80,11 +81,11 @@ class Check:
         self.on_end: Callable[[], None] = lambda: None
         self._difference: Difference | None = None
         self._their_texts: list[str] = []
-        self._not_finite = finite.start_count([], [])
+        self.not_finite = finite.start_count([], [])
         if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
             sent = list(chain(*sends))
             searched = parameters.probes + probes(sent)
-            self._not_finite = finite.start_count(parameters.x.tensors + sent, searched)
+            self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
         diagnostics, is_step = context.diagnostics, call is Call.STEP
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
         self.own = Header(
@@ -95,6 +96,7 @@ class Check:
             sample=diagnostics.changed(parameters.x.rows) if is_watched else 0,
             step_time=context.timer.seconds if is_step else 0.0,
             is_ahead=is_ahead,
+            buffers=diagnostics.learning_buffers[1],
             fingerprint=fingerprint(parameters.text),
             extra=fingerprint(extra),
             replica=fingerprint(self._texts["replica"]),
@@ -109,7 +111,7 @@ class Check:
         )
 
     def _own_row(self) -> Tensor:
-        self.own = self.own._replace(not_finite=self._not_finite())
+        self.own = self.own._replace(not_finite=self.not_finite())
         return torch.tensor(self.own, dtype=torch.float64, device="cpu")
 
     def start(self) -> None:

@@ -42,7 +42,11 @@ def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
     agreed, transports = context.transport.agreed, (context.transport, context.shards)
     if agreed is None or agreed.x is not x or list(agreed.compressors) != list(state.compressors):
         return False
-    has_thread = all(t.takes_threads or t.waits_on_device for t in transports if t.size > 1)
+    has_thread = all(
+        t.starts_in_thread and (t.takes_threads or t.waits_on_device)
+        for t in transports
+        if t.size > 1
+    )
     needs_headers_now = context.diagnostics.watched is not None or context.timer.given is not None
     return has_thread and context.transport.size > 1 and not needs_headers_now
 

@@ -61,6 +61,7 @@ class Header(NamedTuple):
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
         replica: Hash of what must be identical on the ranks of one worker.
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
+        buffers: Checksum of the buffers that change in training, for the diagnostics.
     """
 
     fingerprint: int
@@ -74,6 +75,7 @@ class Header(NamedTuple):
     not_finite: int = 0
     replica: int = 0
     is_ahead: bool = False
+    buffers: int = 0
 
 
 class Agreement(NamedTuple):

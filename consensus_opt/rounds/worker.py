@@ -97,7 +97,9 @@ class Worker:
         if call in FILE_CALLS:
             return agreed, parameters.x, [], None
         self._apply_agreement(agreed, at.clock)
-        self._has_agreed = not agreed.is_void
+        # Only a round shows whose turn it is: another worker may still hold one that this one lost.
+        knows_turn = agreed.call is Call.STEP or not context.write_back.adds_differences
+        self._has_agreed = (self._has_agreed or knows_turn) and not agreed.is_void
         if agreed.is_void and not may_go_ahead:  # the others repeat the round in their next step
             self.workers.commit(lambda: None, background=False)
             at = at._replace(clock=agreed.clock, exchanges=agreed.exchanges)
@@ -230,6 +232,8 @@ class Worker:
 
     def save(self) -> dict[str, Any]:
         """Return the state for a checkpoint; other ranks need not call it."""
+        if self._deferred_check is not None and self._deferred_check[0].not_finite():
+            self.drain()  # it raises, before NaN replaces the last good checkpoint
         launched = self.state.launched
         if self._flight is not None and launched is not None:
             launched = self._flight.saved(launched)

@@ -38,6 +38,7 @@ class HierarchicalTransport(Transport):
         self.inside, self.across = inside, across
         super().__init__()
         self.takes_threads = inside.takes_threads and across.takes_threads
+        self.starts_in_thread = inside.starts_in_thread and across.starts_in_thread
         self.waits_on_device = inside.waits_on_device and across.waits_on_device
         self.rank, self.size = across.rank, across.size
         for one, other, name in ((inside, across, "inside"), (across, inside, "across")):
@@ -66,11 +67,13 @@ class HierarchicalTransport(Transport):
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         """Send the values of node ``source`` to all; each rank sends one shard."""
+        self.wait_for_round()
         self.across.broadcast(self._shard(flat), source)
         self.put_together(flat)
 
     def gather(self, values: Tensor) -> Tensor:
         """All-gather values of all nodes: those of the first rank in each."""
+        self.wait_for_round()
         rows = self.across.gather(values)
         first: Tensor = self.inside.gather(rows.flatten())[0]
         return first.view_as(rows)

@@ -91,8 +91,11 @@ class Pipeline:
         # An evaluation may drain in inference mode, and what is made then is written later.
         transport.drain = torch.inference_mode(False)(self.wait)
         is_queued = transport.waits_on_device and device.type == "cuda"
-        allows_thread = transport.takes_threads or transport.waits_on_device
+        starts_there = transport.starts_in_thread
+        allows_thread = transport.takes_threads or (transport.waits_on_device and starts_there)
         has_thread = preamble is not None or (allows_thread and not is_queued)
+        if not is_queued and not (has_thread and starts_there):
+            self.launch()
         if device.type == "cuda" and (is_queued or has_thread):
             _side_stream(device).wait_stream(torch.cuda.current_stream(device))
             for tensor in used:
@@ -104,11 +107,11 @@ class Pipeline:
             thread = ThreadPoolExecutor(1)
             self._join = thread.submit(self._run_thread, device, preamble).result
             thread.shutdown(wait=False)  # it ends with its work, for which Python waits
-        elif not is_queued:
-            self.launch()
 
     def wait(self) -> None:
         """Wait until all buckets are complete; on a GPU the current stream waits for them."""
+        if getattr(_THREAD, "is_awaited", None) is self._is_awaited:  # from its own thread
+            return
         begun = time.perf_counter()
         if not self.settle():
             self._complete()

@@ -62,6 +62,8 @@ class Transport(ABC):
             count.
         wait_seconds: Time that this process has spent waiting for others.
         takes_threads: Whether another thread may wait for a started operation.
+        starts_in_thread: Whether that thread may also start a round's first operations, because
+            they cannot be confused with the script's own.
         waits_on_device: Whether ``wait()`` blocks only the current CUDA stream, as with NCCL.
         bucket_bytes: Size of a communication bucket: the largest message, in bytes.
         window: Number of buckets in flight at the same time.
@@ -74,6 +76,7 @@ class Transport(ABC):
     size: int
     batch: tuple[int, ...] = ()
     takes_threads: bool = False
+    starts_in_thread: bool = False
     waits_on_device: bool = False
     bucket_bytes: int = 32 << 20
     window: int = 4
@@ -125,6 +128,11 @@ class Transport(ABC):
             if chunk.numel():
                 self.broadcast(chunk, source)
 
+    def wait_for_round(self) -> None:
+        """Wait for a background round; a blocking call would be matched with its messages."""
+        if self.drain is not None:
+            self.drain()
+
     def levels(self) -> list[Transport]:
         """Return transports that together reach every rank; the last one connects the workers."""
         return [self]
@@ -135,10 +143,12 @@ class Transport(ABC):
 
     def mean(self, flat: Tensor) -> None:
         """Run :meth:`start_mean`, and wait for it."""
+        self.wait_for_round()
         self.start_mean(flat, flat).wait()
 
     def exchange(self, flat: Tensor, mixing: MixingMatrix) -> None:
         """Run :meth:`start_exchange` in place, bucket by bucket, and wait for it."""
+        self.wait_for_round()
         for part in torch.split(flat, max(1, self.bucket_bytes // flat.element_size()), dim=-1):
             self.start_exchange(part, mixing, part).wait()
 

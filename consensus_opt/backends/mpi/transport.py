@@ -116,6 +116,7 @@ class MPITransport(BackendTransport):
         return Then(_Messages(self, requests, peers), host.copy_back)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self.wait_for_round()
         check_thread()
         data = flat.view(torch.uint8)
         host = HostStaging([data] if source == self.rank else [], [data], self._needs_host)

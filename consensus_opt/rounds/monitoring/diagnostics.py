@@ -39,10 +39,12 @@ class Diagnostics:
 
     Attributes:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
+        learning_buffers: Names of the buffers that change in training, and a checksum of them.
     """
 
     def __init__(self) -> None:
         self.watched: int | None = None
+        self.learning_buffers: tuple[list[str], int] = [], 0
         self._warned: set[str] = set()
         self._slow = SlowRanks()
         self._last_lr, self._rounds_at_peak = 0.0, 0
@@ -75,9 +77,16 @@ class Diagnostics:
             self.watch(None)
             if len(samples) == 1:
                 warnings.warn(_same_parameters(rank, own, list(peers)), stacklevel=2)
+        if any(other.buffers != own.buffers for other in peers.values()):
+            self.warn_of_buffers(self.learning_buffers[0])
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
             self.warn_once("rates", _different_rates(own, rates))
+
+    def warn_of_buffers(self, names: Sequence[str]) -> None:
+        """Warn that these buffers are updated independently on each worker."""
+        if names:
+            self.warn_once("learning buffers", _learning_buffers(names))
 
     def check_schedules(
         self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]
@@ -182,4 +191,14 @@ def _large_radius(pull: float, push: float, norm: float) -> str:
         f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a fifth of it, "
         "the mean of many networks is a poor model. Leave lam out, and the radius fits yours; "
         f"or choose a lam below {_MAX_RADIUS * norm * pull:.2g}"
+    )
+
+
+def _learning_buffers(names: Sequence[str]) -> str:
+    return (
+        f"{len(names)} buffers of the model change in training: {', '.join(names[:5])}. DDP "
+        "keeps buffers identical on all ranks; here each worker learns its own, and their mean "
+        "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
+        "an option such as sync_codebook=True), or train it as a parameter. To evaluate with "
+        "each worker's own buffers, write optimizer.eval(buffers='local')"
     )

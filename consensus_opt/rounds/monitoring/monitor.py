@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Sequence
+from multiprocessing.util import Finalize
 
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
@@ -29,7 +29,8 @@ class Monitor:
         self.log, self.waited = RunLog(), 0.0
         self.expected_steps: int | None = None
         self._norms = Named()
-        weakref.finalize(self, self.log.finish)
+        # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
+        Finalize(self, self.log.finish, exitpriority=0)
 
     def start(self, context: Context, state: State) -> None:
         """Check the settings in the first step, and in the first one after a load."""

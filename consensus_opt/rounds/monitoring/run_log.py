@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import time
+import warnings
 
 from quantiphy import Quantity
 
@@ -39,6 +39,9 @@ class RunLog:
         bytes_sent: Payload of all rounds.
     """
 
+    _mean_formed_at = 0.0
+    """By any optimizer of this process: a GAN's discriminator is never evaluated."""
+
     def __init__(self) -> None:
         self.bytes_sent = self._ddp_bytes = self._ddp_step_bytes = 0
         self._steps = self._rounds = self._exchanges = self._clock = self._workers = 0
@@ -46,15 +49,17 @@ class RunLog:
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
         self._printed_at, self._finished_at = -_INTERVAL, 0
-        self._is_rank_0 = self._has_mean = self._awaits_push = False
-        self._advice, self._pid = "", os.getpid()
+        self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
+        self._advice = ""
 
     def start(self, context: Context, state: State) -> None:
         """Print the start line, once."""
         self._update_sizes(context, context.participants(state.moved).x)
         if self._began:
             return
-        self._began, self._awaits_push = time.monotonic(), context.method.pushes
+        self._began, self._is_resumed = time.monotonic(), state.rounds > 0
+        self._awaits_push = context.method.pushes and context.total_steps is None
+        self._mixes_first = context.method.mix_first
         self._advice = context.engine.spell("total_steps", 10000)
         across = context.transport.levels()[-1]
         ranks, workers = context.ranks_per_node * context.shards.size, self._workers
@@ -104,14 +109,14 @@ class RunLog:
 
     def note_mean_model(self) -> None:
         """Print a summary for an evaluation, unless there was one in the last minute."""
-        self._has_mean |= self._steps > 0
+        RunLog._mean_formed_at = time.monotonic()
         if self._steps and time.monotonic() - self._printed_at >= _INTERVAL:
             self._printed_at = time.monotonic()
             self._print(logging.INFO, f"step {self._clock}: {self._summary()}")
 
     def finish(self) -> None:
         """Print the final summary; warn if there was no round, no push or no mean model."""
-        if self._steps == self._finished_at or os.getpid() != self._pid:
+        if self._steps == self._finished_at:
             return
         self._finished_at = self._steps
         self._print(logging.INFO, f"ended at step {self._clock}: {self._summary()}")
@@ -138,18 +143,18 @@ class RunLog:
 
     def _final_warnings(self) -> list[str]:
         last, texts = self._last, []
-        if last is None:
+        if last is None and not self._is_resumed:
             texts.append(
                 f"no round came in {self._steps} steps, so each worker trained alone; choose a "
                 "shorter period"
             )
-        elif self._awaits_push:
+        elif last is not None and self._awaits_push:
             texts.append(
                 "DPPF never pushed the workers apart; give the length of training, as in "
                 + self._advice
             )
         are_equal = last is not None and (last.distance_source, last.step) == ("exact", self._clock)
-        if not self._has_mean and not are_equal:
+        if self._mean_formed_at < self._began and (self._mixes_first or not are_equal):
             texts.append(
                 "the mean model was never formed, so what this run evaluated or saved is one "
                 "worker's model; call eval() of the ConsensusOptimizer on all ranks before you "
@@ -158,5 +163,7 @@ class RunLog:
         return texts
 
     def _print(self, level: int, text: str) -> None:
-        if self._is_rank_0:
+        if self._is_rank_0 and LOG.disabled and level == logging.WARNING:  # as by dictConfig()
+            warnings.warn(text, stacklevel=1)
+        elif self._is_rank_0:
             LOG.log(level, "consensus_opt: %s", text)

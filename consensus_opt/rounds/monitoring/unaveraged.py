@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
+from torch import nn
 
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import fingerprint
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.tensors import has_mean, local
-
-_HAVE_A_MEAN = ("running_mean", "running_var", "_u", "_v")
-"""Name suffixes of buffers that the mean model handles: norm statistics, spectral norm vectors."""
 
 
 @torch.no_grad()
@@ -35,11 +32,17 @@ def other_buffers(context: Context) -> Named:
         if not type(module).__module__.startswith("torch.ao.")
         for name, buffer in module.named_buffers(recurse=False)
         if name not in getattr(module, "_non_persistent_buffers_set", ())
-        and not name.endswith(_HAVE_A_MEAN)
+        and not _is_handled(module, name)
     ]
     batch = context.transport.batch
     found = [b for b in found if has_mean(b) and b.shape[len(batch) :].numel() > 1]
     return context.inventory.named(found) if found else {}
+
+
+def _is_handled(module: nn.Module, name: str) -> bool:
+    """Tell whether the mean model gets a buffer right: norm statistics, spectral norm's vectors."""
+    is_spectral = name in ("_u", "_v") or hasattr(module, f"{name[:-2]}_orig")
+    return is_spectral or name.endswith(("running_mean", "running_var"))
 
 
 def check(context: Context, before: Named) -> Named:
@@ -54,7 +57,9 @@ def check(context: Context, before: Named) -> Named:
     differ = (new - old).abs().gt(0).tolist()
     changed = [name for name, differs in zip(names, differ, strict=True) if differs]
     buffers = other_buffers(context) if changed else {}
-    warn_of_buffers(context, [name for name in changed if name in buffers])
+    if learning := [name for name in changed if name in buffers]:  # the next header compares them
+        rounded = " ".join(f"{now[name].item():.5g}" for name in learning)
+        context.diagnostics.learning_buffers = learning, fingerprint(rounded)
     if parameters := [name for name in changed if name not in buffers]:
         context.diagnostics.warn_once(
             "unaveraged",
@@ -64,16 +69,3 @@ def check(context: Context, before: Named) -> Named:
             "rank's own experts parameter.allreduce = False",
         )
     return now
-
-
-def warn_of_buffers(context: Context, names: Sequence[str]) -> None:
-    """Warn that these buffers are updated independently on each worker."""
-    if names and context.transport.size > 1:
-        context.diagnostics.warn_once(
-            "learning buffers",
-            f"{len(names)} buffers of the model change in training: {', '.join(names[:5])}. DDP "
-            "keeps buffers identical on all ranks; here each worker learns its own, and their mean "
-            "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
-            "an option such as sync_codebook=True), or train it as a parameter. To evaluate with "
-            "each worker's own buffers, write optimizer.eval(buffers='local')",
-        )

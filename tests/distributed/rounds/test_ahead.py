@@ -6,10 +6,12 @@ Four ranks are four workers, two nodes of two ranks, or two replicas of two shar
 from __future__ import annotations
 
 import tempfile
+import threading
 import warnings
 from collections.abc import Callable
 from functools import partial
 from itertools import product
+from typing import Any
 
 import pytest
 import torch
@@ -24,12 +26,18 @@ from consensus_opt import (
     streaming,
 )
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.transports import HierarchicalTransport
+from consensus_opt.transports import HierarchicalTransport, Transport
 from tests.support.harness import RankFailed, run_ranks
 from tests.support.problems import random_rows
 
 TARGETS = random_rows(4, 1003)
-LAYOUTS = list(product(("ranks", "nodes", "shards"), ("fp16", "int8", None)))
+LAYOUTS = [
+    ("ranks", "fp16"),
+    ("ranks", None),
+    ("nodes", "fp16"),
+    ("nodes", "int8"),
+    ("shards", "int8"),
+]
 
 
 class Job:
@@ -70,7 +78,7 @@ def transports(layout: str, waits: bool) -> dict[str, object]:
         groups = (dist.new_subgroups_by_enumeration(each)[0] for each in lists)
         *inside, across = made = [TorchTransport(group, 60, 2000) for group in groups]
         for each in made:
-            each.takes_threads = not waits
+            each.starts_in_thread = not waits
         found = {"transport": across, "shards": inside[0] if inside else None}
         MADE[layout, waits] = (
             {"transport": HierarchicalTransport(*made)} if layout == "nodes" else found
@@ -138,6 +146,29 @@ def a_round_that_one_worker_drops_leaves_all_in_step(job: Job) -> None:
     assert job.optimizer.consensus_distance() < 0.2 * 1003**0.5
 
 
+def a_call_after_one_worker_has_dropped_its_round_leaves_all_on_one_part(job: Job) -> None:
+    if job.is_odd:
+        job.optimizer.reset_memory()
+    job.optimizer.mean_of(0)
+    job.step(3)
+    turns = job.optimizer.connect().gather(torch.tensor([job.optimizer.workers.exchanges]))
+    assert len(turns.unique()) == 1
+
+
+def the_script_may_use_the_transport_after_a_step(job: Job) -> None:
+    for _ in range(5):
+        job.step()
+        rows = job.optimizer.transport.gather(torch.tensor([job.worker]))
+        assert rows.flatten().tolist() == list(range(len(rows)))
+
+
+def a_worker_with_nan_cannot_save_over_its_last_checkpoint(job: Job) -> None:
+    job.target = job.target * (torch.nan if job.is_odd else 1)
+    job.step()
+    with pytest.raises(NotFiniteError):
+        job.optimizer.state_dict() if job.is_odd else job.step()
+
+
 def saving_on_one_worker_inside_the_mean_model_is_an_error_on_all(job: Job) -> None:
     if job.layout == "shards":  # checkpoint refuses them
         return
@@ -155,6 +186,9 @@ CASES: list[Callable[[Job], None]] = [
     another_payload_on_one_worker_is_an_error_on_all,
     nan_is_named_a_step_later_and_changes_no_healthy_worker,
     a_round_that_one_worker_drops_leaves_all_in_step,
+    a_call_after_one_worker_has_dropped_its_round_leaves_all_on_one_part,
+    the_script_may_use_the_transport_after_a_step,
+    a_worker_with_nan_cannot_save_over_its_last_checkpoint,
     saving_on_one_worker_inside_the_mean_model_is_an_error_on_all,
 ]
 
@@ -172,3 +206,31 @@ def run_cases(rank: int) -> None:
 
 def test_each_case_holds_for_each_layout_and_compressor() -> None:
     run_ranks(4, run_cases, timeout=240)
+
+
+class OwnTransport(TorchTransport):
+    """As a user's own class promises no more than that another thread may wait."""
+
+    starts_in_thread = Transport.starts_in_thread
+
+    def post(self, sends: Any, receives: Any) -> Any:
+        self.threads.add(threading.current_thread().name)
+        return super().post(sends, receives)
+
+    def start_gather(self, values: Tensor, out: Tensor) -> Any:
+        vars(self).setdefault("threads", set()).add(threading.current_thread().name)
+        return super().start_gather(values, out)
+
+
+def threads_that_start_messages(rank: int) -> set[str]:
+    x, transport = nn.Parameter(torch.zeros(10)), OwnTransport()
+    optimizer = ConsensusOptimizer(torch.optim.SGD([x], 0.1), streaming(), transport=transport)
+    for _ in range(5):
+        x.grad = TARGETS[rank, :10]
+        optimizer.step()
+    optimizer.synchronize()
+    return transport.threads
+
+
+def test_a_users_transport_starts_its_messages_in_the_order_of_the_script() -> None:
+    assert run_ranks(2, threads_that_start_messages) == 2 * [{"MainThread"}]

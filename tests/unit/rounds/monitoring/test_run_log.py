@@ -119,6 +119,7 @@ def test_evaluations_print_a_summary_at_most_once_a_minute(
         (local_sgd(4), 8, False, []),  # the last step has averaged
         (local_sgd(4), 9, False, ["the mean model was never formed"]),
         (gossip_sgd("ring"), 8, False, ["the mean model was never formed"]),
+        (local_sgd(4, overlap=True), 8, False, ["the mean model was never formed"]),
         (diloco(), 8, True, ["no round came in 8 steps"]),
         (dppf(), 8, True, ["DPPF never pushed"]),
     ],
@@ -166,3 +167,15 @@ def test_a_record_says_pushed_only_with_a_push() -> None:
         trained(dppf(), 40, telemetry=records.append)
     assert {(record.push, record.pushed) for record in records} == {(0.0, False)}
     assert min(record.radius for record in records) > 0
+
+
+def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    resumed = trained(local_sgd(8), 0)
+    resumed.load_state_dict((first := trained(local_sgd(8), 17)).state_dict())
+    resumed.step()
+    stopped_early = trained(dppf(4), 4, total_steps=1000)
+    critic, generator = trained(streaming(), 4), trained(streaming(), 4)
+    generator.eval()
+    for optimizer in first, resumed, stopped_early, critic, generator:
+        optimizer.log_summary()
+    assert [each.message for each in caplog.records if each.levelno > logging.INFO] == []
