@@ -17,6 +17,7 @@ Using an adapter or backend changes more:
   ``HOROVOD_DYNAMIC_PROCESS_SETS`` is set, because ``replica_size`` adds process sets after
   ``hvd.init()``. ``TorchState`` gets handlers that know the mean model, through its registry.
 - MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
+  A handler of ``SIGURG``, if there is none, shows whether a rank still runs after another's exit.
 - DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the
   whole job. At ZeRO stage 3 ``GatheredParameters``, so that ``modifier_rank`` reaches all workers.
 

@@ -6,6 +6,9 @@ A rank that exits waits in ``MPI_Finalize`` for all others, which may be waiting
 - A rank that exits in any other way notifies the others, whatever its status. They may work on for
   as long as they like, for example on a checkpoint. A call of a transport that needs the exited
   rank raises ``PeerError``; if that ends the program, the job has the exited rank's status.
+- They may also wait for it in a blocking MPI call of the script. So a watchdog thread pings the
+  main thread after an exit, and aborts the job if that does not return to Python within the
+  timeout.
 """
 
 from __future__ import annotations
@@ -17,12 +20,12 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Collection
-from threading import Lock
+from threading import Event, Lock, Thread, current_thread, main_thread
 from typing import Any
 
 import numpy as np
 
-from consensus_opt.errors import PeerError
+from consensus_opt.errors import TIMEOUT, PeerError
 
 _EXITED = 32766  # an unusual tag, because it is used on COMM_WORLD
 _SEND_SECONDS, _FINALIZE_SECONDS = 2.0, 30
@@ -36,13 +39,18 @@ class Exits:
 
     Args:
         mpi: The module ``mpi4py.MPI``.
+
+    Attributes:
+        timeout: The longest of all transports, in seconds.
     """
 
     def __init__(self, mpi: Any) -> None:
         self._mpi, self._pid, self._lock = mpi, os.getpid(), Lock()
         self._started: Counter[int] = Counter()
         self._receives: dict[int, Any] = {}
-        self._has_announced = self._misses_peer = False
+        self._has_announced, self._misses_peer = Event(), False
+        self.timeout, self._unanswered = 0.0, 0  # pings, one a second
+        self._watchdog = Thread(target=self._watch, name="consensus-opt exits", daemon=True)
         atexit.register(self._announce)
         self.listen()
 
@@ -58,6 +66,34 @@ class Exits:
             self._receives[peer] = world.Irecv(self._theirs[peer], peer, _EXITED)
         # MPI_Finalize begins by deleting the attributes of this communicator.
         mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=self._announce), None)
+        can_ping = os.name == "posix" and signal.getsignal(signal.SIGURG) == signal.SIG_DFL
+        is_main = current_thread() is main_thread()
+        if can_ping and is_main and mpi.Query_thread() == mpi.THREAD_MULTIPLE:
+            signal.signal(signal.SIGURG, self._note_alive)
+            self._watchdog.start()
+
+    def _note_alive(self, *_: object) -> None:
+        self._unanswered = 0
+
+    def _watch(self) -> None:
+        while not self._has_announced.wait(1):
+            with self._lock:
+                exited = self._exited()
+            if not exited or signal.getsignal(signal.SIGURG) != self._note_alive:
+                continue
+            self._unanswered += 1
+            signal.pthread_kill(main_thread().ident or 0, signal.SIGURG)
+            if self._unanswered > (limit := (self.timeout or TIMEOUT) + 2):
+                rank = self._mpi.COMM_WORLD.rank
+                text = (
+                    f"rank {exited[0]} has exited, and rank {rank} has been blocked for {limit:g} s"
+                )
+                print(f"consensus_opt: {text}, as in an MPI call", file=sys.stderr, flush=True)
+                self._mpi.COMM_WORLD.Abort(1)
+
+    def _exited(self) -> list[int]:
+        self._mpi.Request.Testsome(list(self._receives.values()))
+        return [peer for peer, request in self._receives.items() if not request]
 
     def count(self, peers: Collection[int]) -> None:
         """Count one started operation with each of these ranks."""
@@ -67,9 +103,7 @@ class Exits:
     def check(self, peers: Collection[int]) -> None:
         """Raise ``TimeoutError`` if one of these ranks has exited before a started operation."""
         with self._lock:
-            self._mpi.Request.Testsome(list(self._receives.values()))
-            exited = (peer for peer, request in self._receives.items() if not request)
-            for peer in exited:
+            for peer in self._exited():
                 if self._started[peer] > self._theirs[peer, 0] and peer in peers:
                     self._misses_peer = True
                     raise TimeoutError(f"rank {peer} of the job has exited")
@@ -96,10 +130,13 @@ class Exits:
         return bool(runs and mpi.COMM_WORLD.size > 1)
 
     def _announce(self, *_: object) -> None:
-        if self._has_announced or not self._has_peers():
+        if self._has_announced.is_set() or not self._has_peers():
             return
         self.listen()
-        self._has_announced, deadline = True, time.monotonic() + _SEND_SECONDS
+        self._has_announced.set()
+        if self._watchdog.is_alive():
+            self._watchdog.join()
+        deadline = time.monotonic() + _SEND_SECONDS
         self._ours[:, 0] = [self._started[peer] for peer in range(len(self._ours))]
         sends = [self._mpi.COMM_WORLD.Isend(self._ours[p], p, _EXITED) for p in self._receives]
         while not self._mpi.Request.Testall(sends) and time.monotonic() < deadline:

@@ -80,6 +80,7 @@ class MPITransport(BackendTransport):
         check_thread()
         self.takes_threads = _is_thread_multiple()
         self._world_ranks = _ranks_in_world(comm)
+        EXITS.timeout = max(EXITS.timeout, self.timeout)
         EXITS.listen()
         EXITS.count(self._world_ranks)
         duplicate, request = self._comm.Idup()

@@ -142,13 +142,21 @@ def system_exit_on_rank_1() -> None:
 
 
 @FAILURES.add
+def exit_before_the_users_barrier() -> None:
+    MPITransport(timeout=2)
+    if WORLD.rank == 1:
+        raise SystemExit(85)
+    WORLD.Barrier()
+
+
+@FAILURES.add
 def rank_0_works_on_alone() -> None:
     """Rank 1 ends well. Rank 0 outlasts the timeout, and its wildcards see no exit notice."""
     MPITransport(timeout=2)
     if RANK == 1:
         WORLD.send("a result", 0)
         return
-    time.sleep(3)
+    time.sleep(7)
     received = WORLD.recv()
     assert not any(WORLD.iprobe() for _ in range(100))
     print("rank 0 got", received)

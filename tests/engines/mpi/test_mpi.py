@@ -240,6 +240,7 @@ def test_R036_mpi4py_horovod_and_ours_share_mpi_in_any_order(order: str) -> None
 
 
 ENDS = {
+    "exit_before_the_users_barrier": (1, "rank 1 has exited, and rank 0 has been blocked for 4 s"),
     "rank_0_works_on_alone": (0, "rank 0 got a result"),
     "no_data_on_rank_1": (1, "FileNotFoundError: no data"),
     "wrong_option_on_rank_1": (1, "wrong option"),
