@@ -155,7 +155,8 @@ def fine_tune(rank: int, model: str, out: str, arguments: Sequence[str]) -> tupl
 
 
 def accuracies(output: str) -> list[float]:
-    return [float(value) / 100 for value in re.findall(r"([\d.]+)%", output)]
+    found = re.findall(r"(?:accuracy|mean model|its EMA) ([\d.]+)%", output)
+    return [float(value) / 100 for value in found]
 
 
 def losses(output: str) -> list[float]:

@@ -70,8 +70,9 @@ class RecordOracle:
             before = torch.cat([s.rows for s in starts], 1) if starts else rows
             radius = float((before - rows).square().sum(1).mean().sqrt())
             assert record.radius == pytest.approx(radius, rel=1e-4, abs=2 * noise)
-            if isinstance(self.method.average, AllReduce):
-                assert record.distance == pytest.approx(radius, rel=1e-4, abs=2 * noise)
+            if isinstance(self.method.average, AllReduce):  # a control measures after the exchange
+                distance = 0.0 if self._is_controlled(record.step) else radius
+                assert record.distance == pytest.approx(distance, rel=1e-4, abs=2 * noise)
         elif isinstance(self.method.average, AllReduce) and record.distance_source == "exact":
             assert record.distance == 0.0
         if record.distance_source == "sketch" and isinstance(self.method.control, KeepBelow):
