@@ -15,9 +15,7 @@ Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the to
 
 from __future__ import annotations
 
-import os
-
-from consensus_opt.elastic.store import STORE
+from consensus_opt.elastic.store import configured_address
 from consensus_opt.methods import Method
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
@@ -26,7 +24,7 @@ from consensus_opt.rounds.rounds import Rounds
 def find_rounds(inventory: Inventory, method: Method) -> Rounds:
     """Return rounds, among the members of an elastic job where the environment names a store."""
     rounds = Rounds(inventory, method)
-    if address := os.environ.get(STORE):
+    if address := configured_address():
         from consensus_opt.elastic.workers import ElasticWorkers
 
         rounds.workers = ElasticWorkers(rounds, address)

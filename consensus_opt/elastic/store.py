@@ -7,6 +7,7 @@ Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are
 from __future__ import annotations
 
 import json
+import os
 import socket
 import threading
 import time
@@ -25,6 +26,11 @@ STORE = "CONSENSUS_OPT_STORE"
 """The environment variable that makes a job elastic: the address of its store."""
 PORT = 29511
 _DIST: Any = dist
+
+
+def configured_address() -> str | None:
+    """Return the store's address from the environment; without one the job is not elastic."""
+    return os.environ.get(STORE)
 
 
 class Address(NamedTuple):
