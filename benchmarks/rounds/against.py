@@ -34,6 +34,8 @@ def rounds_of(tree: Path, parameters: list[Any]) -> dict[str, Action]:
     """Import the package of a tree anew, and return a round of each method."""
     for name in [name for name in sys.modules if name.partition(".")[0] == "consensus_opt"]:
         del sys.modules[name]
+    # The other tree's import hooks would redirect modules that have moved there, and not here.
+    sys.meta_path[:] = [h for h in sys.meta_path if not h.__module__.startswith("consensus_opt.")]
     sys.path.insert(0, str(tree))
     package, steps = import_module("consensus_opt"), {}
     assert Path(package.__file__).is_relative_to(tree), package.__file__

@@ -13,6 +13,9 @@ from benchmarks.rounds import against
 from benchmarks.rounds.__main__ import main
 
 COUNTING = """
+import sys
+assert sum(hook.__module__ == "consensus_opt.deprecation" for hook in sys.meta_path) == 1
+
 class ConsensusOptimizer(ConsensusOptimizer):
     def step(self):
         with open({file!r}, "a") as file:
