@@ -9,8 +9,10 @@ import os
 import pickle
 import tempfile
 import traceback
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -92,6 +94,12 @@ def attempt(function: Callable[[], Any]) -> tuple[bool, Any]:
         return True, function()
     except Exception:
         return False, traceback.format_exc()
+
+
+def run_checks(rank: int, checks: dict[str, Callable[[int], Any]]) -> dict[str, tuple[bool, Any]]:
+    """Attempt each check on this rank; a warning of the package fails it."""
+    warnings.filterwarnings("error", module="consensus_opt")
+    return {name: attempt(partial(check, rank)) for name, check in checks.items()}
 
 
 def _read(place: Path) -> Any:

@@ -6,8 +6,6 @@ One job of four ranks runs all checks; each asserts on every rank.
 from __future__ import annotations
 
 import copy
-import warnings
-from functools import partial
 from typing import Any
 
 import pytest
@@ -26,7 +24,7 @@ from consensus_opt import (
 )
 from tests.support.four_workers import wrap
 from tests.support.harness import run_ranks
-from tests.support.launchers import Checks, attempt
+from tests.support.launchers import Checks, run_checks
 from tests.support.problems import flat, mlp, train
 
 CHECKS = Checks()
@@ -64,14 +62,9 @@ def in_gossip_all_ranks_hear_of_a_worker_that_is_not_finite(rank: int) -> None:
     assert flat(model).isfinite().all() == (rank != 2)
 
 
-def run_checks(rank: int) -> dict[str, tuple[bool, Any]]:
-    warnings.filterwarnings("error", module="consensus_opt")
-    return {name: attempt(partial(check, rank)) for name, check in CHECKS.items()}
-
-
 @pytest.fixture(scope="module")
 def ranks() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(4, run_checks, timeout=300)
+    return run_ranks(4, run_checks, dict(CHECKS), timeout=300)
 
 
 @pytest.mark.parametrize("name", CHECKS)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import copy
 import tempfile
-import warnings
-from functools import partial
 from typing import Any
 
 import pytest
@@ -25,7 +23,7 @@ from consensus_opt import (
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.four_workers import of_all, step_all, wrap
 from tests.support.harness import run_ranks
-from tests.support.launchers import Checks, attempt
+from tests.support.launchers import Checks, run_checks
 from tests.support.problems import flat, mlp, same, train
 
 CHECKS = Checks()
@@ -199,14 +197,9 @@ def writes_to_the_mean_model_are_not_undone_silently(rank: int) -> None:
         model.load_state_dict(mean)
 
 
-def run_checks(rank: int) -> dict[str, tuple[bool, Any]]:
-    warnings.filterwarnings("error", module="consensus_opt")
-    return {name: attempt(partial(check, rank)) for name, check in CHECKS.items()}
-
-
 @pytest.fixture(scope="module")
 def ranks() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(4, run_checks, timeout=300)
+    return run_ranks(4, run_checks, dict(CHECKS), timeout=300)
 
 
 @pytest.mark.parametrize("name", CHECKS)
