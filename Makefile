@@ -36,7 +36,7 @@ lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
 format: $(STAMPS)/lint ## rewrite the code as ruff formats it
 	@$(IN_ENV) ruff check --fix . ; ruff format .
 
-bench: $(STAMPS)/report ## time single rounds against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
+bench: $(STAMPS)/report ## time rounds of controlled_streaming() and others against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
 	@$(IN_ENV) python -m benchmarks.rounds --json runs/rounds.json $(ARGS)
 
 gpu: ## check on GPUs that rounds are right, and hidden under each launcher (at most 12 minutes); does nothing without one

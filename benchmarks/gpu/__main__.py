@@ -221,7 +221,7 @@ def stepper(worker: Worker, method: co.Method, transport: Any = None) -> Callabl
 
 def cost(worker: Worker) -> Findings:
     """Time rounds of ResNet-50's size beside a bare all-reduce, with the memory that they take."""
-    return rounds_runs.measure(9, worker.device)
+    return rounds_runs.measure(rounds_runs.resnet50_shapes(), 9, device=worker.device)
 
 
 _CHECKS = (methods, replicas, compiled, dead_rank, elastic, waits, overlap, cost)

@@ -4,14 +4,19 @@
 
 All contenders run interleaved, in the same processes, on ResNet-50's parameter shapes; each figure
 is the median over the repetitions of the slowest rank's time. Beside time stand the bytes that were
-sent, with the formula that they must equal, and the memory that a first round took on top of the
-model's own. With ``--bandwidth 1Gbit``, as root, each rank is in a network namespace of its own and
-behind a link of that speed (see :mod:`benchmarks.network`), as if it were a machine; otherwise all
-of them share this one's loopback.
+sent, with the formula that they must equal, and the memory that the first rounds took on top of the
+model's own. A streamed step includes an update by plain SGD, which moves the workers apart, and the
+wait for its round in the background.
+
+With ``--bandwidth 1Gbit``, as root, each rank is in a network namespace of its own and behind a
+link of that speed (see :mod:`benchmarks.network`), as if it were a machine; otherwise all of them
+share this one's loopback.
 """
 
 from __future__ import annotations
 
+import math
+import sys
 import tempfile
 from collections.abc import Sequence
 from functools import partial
@@ -24,6 +29,8 @@ from benchmarks.common.measuring import among_ranks, be_a_rank, command_line, wr
 from benchmarks.rounds import against, runs
 from benchmarks.train.options import positive_int
 from consensus_opt.cli import units
+
+TIMEOUT = 3600.0
 
 
 def cells(name: str, row: dict[str, Any]) -> dict[str, str]:
@@ -40,14 +47,16 @@ def cells(name: str, row: dict[str, Any]) -> dict[str, str]:
     return found | {"extra memory, models": f"{row['memory']:.2f}"}
 
 
-def measure(ranks: int, line: Sequence[str], bandwidth: float | None) -> dict[str, Any]:
+def measure(ranks: int, line: Sequence[str], bandwidth: float | None, model: str) -> dict[str, Any]:
     """Start the ranks, and print and return what they measured."""
     if bandwidth is None:
-        found = among_ranks("torchrun", ranks, "benchmarks.rounds", line)
+        found = among_ranks("torchrun", ranks, "benchmarks.rounds", line, TIMEOUT)
     else:
-        found = network.among(ranks, bandwidth, "benchmarks.rounds", line)
+        found = network.among(ranks, bandwidth, "benchmarks.rounds", line, TIMEOUT)
     over = f"links of {units.scaled(8 * bandwidth, 'bit/s')}" if bandwidth else "loopback"
-    title = f"A round of ResNet-50's 25.6 M parameters, {ranks} ranks, gloo, {over}"
+    title = f"A round of {model}, {ranks} ranks, gloo, {over}"
+    if not found:
+        sys.exit("the commit has none of these methods; write a later one, or leave --only out")
     rows = [cells(name, row) for name, row in found.items()]
     report.show(report.table(title, list(rows[0]), [row.values() for row in rows]))
     return found
@@ -61,20 +70,27 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add("--ranks", type=positive_int, nargs="+", help="default: 2 4, or 2 with --against")
     add("--repetitions", type=positive_int, help="default: 9, or 80 with --against")
     add("--bandwidth", type=units.bandwidth, help="of links between namespaces, as 1Gbit")
+    add("--only", metavar="TEXT", default="", help="time the methods with this in their names")
+    add("--tensors", type=positive_int, default=161, help="take only the first ones of ResNet-50")
     options = parser.parse_args(arguments)
+    shapes = runs.resnet50_shapes()[: options.tensors]
     if options.rank_of:  # its --against is the exported folder
         job = partial(against.measure, Path(options.against)) if options.against else runs.measure
-        be_a_rank(options.rank_of, partial(job, options.repetitions))
+        be_a_rank(options.rank_of, partial(job, shapes, options.repetitions, options.only))
         return
+    if not runs.methods(only=options.only):
+        parser.error(f"--only is {options.only!r}; write a part of one of {list(runs.RECIPES)}")
     if options.bandwidth and (reason := network.obstacle()):
         parser.error(reason)
-    ranks, repetitions = ([2], 80) if options.against else ([2, 4], 9)
-    line = [f"--repetitions={options.repetitions or repetitions}"]
+    ranks = options.ranks or ([2] if options.against else [2, 4])
+    repetitions = options.repetitions or (80 if options.against else 9)
+    line = [f"--repetitions={repetitions}", f"--only={options.only}", f"--tensors={len(shapes)}"]
+    model = f"{sum(map(math.prod, shapes)) / 1e6:.1f} M parameters of ResNet-50"
     with tempfile.TemporaryDirectory() as folder:
         if options.against:
             against.export(options.against, folder)
             line.append(f"--against={folder}")
-        found = {n: measure(n, line, options.bandwidth) for n in options.ranks or ranks}
+        found = {n: measure(n, line, options.bandwidth, model) for n in ranks}
     write_json(options.json, found)
 
 

@@ -1,7 +1,8 @@
 """A round by this tree against one by the package of another commit, in the same processes.
 
-Both step the same parameters, in pairs whose order alternates, so that neither the place in memory
-nor the machine's load favours one of them.
+They step in pairs whose order alternates, so that the machine's load favours neither. They share
+the parameters, and so their place in memory, unless the method is streamed: it would take the other
+one's steps for a script's writes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,15 @@ import numpy as np
 
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.measuring import Action, slowest
-from benchmarks.rounds.runs import make_parameters, methods, wrap
+from benchmarks.rounds.runs import (
+    STREAMED,
+    WARM_UP,
+    Shapes,
+    make_parameters,
+    methods,
+    take_steps,
+    wrap,
+)
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
 
@@ -30,34 +39,30 @@ def export(commit: str, folder: str) -> None:
         sys.exit(f"--against is {commit!r}, no commit that has the package; write one like HEAD~1")
 
 
-def rounds_of(tree: Path, parameters: list[Any]) -> dict[str, Action]:
-    """Import the package of a tree anew, and return a round of each method."""
+def rounds_of(tree: Path, shared: list[Any], only: str) -> dict[str, Action]:
+    """Import the package of a tree anew, and return a step of each method that it has."""
     for name in [name for name in sys.modules if name.partition(".")[0] == "consensus_opt"]:
         del sys.modules[name]
     # The other tree's import hooks would redirect modules that have moved there, and not here.
     sys.meta_path[:] = [h for h in sys.meta_path if not h.__module__.startswith("consensus_opt.")]
     sys.path.insert(0, str(tree))
-    package, steps = import_module("consensus_opt"), {}
+    package = import_module("consensus_opt")
     assert Path(package.__file__).is_relative_to(tree), package.__file__
-    for name in ("hard averaging", "ring gossip", "DPPF"):
-        steps[name] = wrap(parameters, methods(package)[name], package).step
-        steps[name]()  # allocates buffers, and imports the rest from this tree
-    if hasattr(package, "streaming"):  # since 0.2.0
-        steps["streaming"] = partial(step_and_wait, wrap(parameters, package.streaming(), package))
-        steps["streaming"]()
+    shapes = [each.shape for each in shared]
+    steps = {}
+    for name, method in methods(package, only).items():
+        parameters = make_parameters(shapes, with_gradients=True) if name in STREAMED else shared
+        steps[name] = partial(take_steps, wrap(parameters, method, package))
+        steps[name](WARM_UP)  # also imports the rest from this tree
     return steps
 
 
-def step_and_wait(optimizer: Any) -> None:
-    """Wait for the round that a step launches, or it would run in the other tree's time."""
-    optimizer.step()
-    optimizer._rounds.drain()
-
-
-def measure(other: Path, pairs: int) -> dict[str, Any]:
+def measure(other: Path, shapes: Shapes, pairs: int, only: str = "") -> dict[str, Any]:
     """Return median seconds, the median ratio of the pairs and its 95 % interval; collective."""
-    transport, parameters, found = TorchTransport(), make_parameters(), {}
-    trees = [rounds_of(tree, parameters) for tree in (other, ROOT)]
+    transport = TorchTransport()
+    parameters = make_parameters(shapes)
+    trees = [rounds_of(tree, parameters, only) for tree in (other, ROOT)]
+    found = {}
     for name in trees[0]:
         seconds = np.zeros((2, pairs))
         for pair in range(pairs):

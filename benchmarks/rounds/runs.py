@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,17 +13,38 @@ from torch import nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
 import consensus_opt
-from benchmarks.common.measuring import medians
+from benchmarks.common.measuring import Action, medians
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
+Shapes = Sequence[tuple[int, ...]]
+BACKGROUND = "controlled_streaming(), in the background"
+WAITING = "controlled_streaming(), waiting"
+STREAMED = {
+    BACKGROUND: ("controlled_streaming", {"share": 0.25, "delay": 1}),
+    WAITING: ("controlled_streaming", {"share": 2}),
+    "streaming()": ("streaming", {}),
+}
+"""The shares that control usually chooses with Adam and with SGD; fixed, so that timings repeat.
 
-def methods(package: Any = consensus_opt) -> dict[str, Any]:
-    """Return the methods that are timed, each with a round in every step."""
+With ``delay=1`` no message is still in flight when a timing ends.
+"""
+RECIPES = STREAMED | {
+    "hard averaging": ("local_sgd", {"period": 1}),
+    "one-peer gossip": ("gossip_sgd", {"topology": "one_peer_exponential"}),
+    "ring gossip": ("gossip_sgd", {"topology": "ring"}),
+    "DPPF": ("dppf", {"alpha": 0.1, "lam": 0.5, "period": 1}),
+}
+"""The function and the arguments of each method that is timed; all have a round in every step."""
+WARM_UP = 3
+"""Steps until a streamed method has its buffers, and sends its whole share."""
+
+
+def methods(package: Any = consensus_opt, only: str = "") -> dict[str, Any]:
+    """Return the methods that a version of the package has, if their names contain ``only``."""
     return {
-        "hard averaging": package.local_sgd(1),
-        "one-peer gossip": package.gossip_sgd("one_peer_exponential"),
-        "ring gossip": package.gossip_sgd("ring"),
-        "DPPF": package.dppf(alpha=0.1, lam=0.5, period=1),
+        name: getattr(package, recipe)(**arguments)
+        for name, (recipe, arguments) in RECIPES.items()
+        if only in name and hasattr(package, recipe)
     }
 
 
@@ -40,35 +62,46 @@ def resnet50_shapes() -> list[tuple[int, ...]]:
     return [*shapes, (1000, 2048), (1000,)]
 
 
-def make_parameters() -> list[nn.Parameter]:
-    """One model's worth of parameters, with memory that has been touched."""
-    return [nn.Parameter(torch.randn(shape)) for shape in resnet50_shapes()]
+def make_parameters(shapes: Shapes, with_gradients: bool = False) -> list[nn.Parameter]:
+    """One model's worth of parameters, with memory that has been touched; each rank's differ."""
+    torch.manual_seed(dist.get_rank())
+    parameters = [nn.Parameter(torch.randn(shape)) for shape in shapes]
+    for parameter in parameters if with_gradients else ():
+        parameter.grad = torch.randn_like(parameter)
+    return parameters
 
 
-def formula(name: str, size: int, values: int) -> int:
-    """Return the payload bytes that a rank sends in a round."""
-    model = 4 * values
-    neighbours = {"one-peer gossip": 1, "ring gossip": min(2, size - 1)}
-    return neighbours[name] * model if name in neighbours else 2 * (size - 1) * model // size
+def formula(name: str, size: int, values: int) -> float:
+    """Return the payload bytes that a rank sends in a step."""
+    bytes_per_value = {BACKGROUND: 0.25 * 34 / 256, WAITING: 2 * 34 / 256, "streaming()": 1}
+    messages = {"one-peer gossip": 1, "ring gossip": min(2, size - 1)}
+    return values * bytes_per_value.get(name, 4) * messages.get(name, 2 * (size - 1) / size)
 
 
 def wrap(parameters: list[nn.Parameter], method: Any, package: Any = consensus_opt) -> Any:
-    """Return an optimizer whose step is only a round: without gradients, SGD does nothing."""
-    optimizer = package.ConsensusOptimizer(torch.optim.SGD(parameters, lr=0.1), method)
-    with torch.no_grad():  # replicas that never differ are compared in each round
-        parameters[0].add_(dist.get_rank())
+    """Return an optimizer around plain SGD; without gradients its step is only a round."""
+    optimizer = package.ConsensusOptimizer(torch.optim.SGD(parameters, lr=1e-3), method)
+    if parameters[0].grad is None:
+        with torch.no_grad():  # replicas that never differ are compared in each round
+            parameters[0].add_(dist.get_rank())
     return optimizer
 
 
-def baselines(values: int) -> dict[str, Callable[[], Any]]:
-    """Return what torch has for a round."""
-    flat, theirs = torch.randn(values), make_parameters()
-    averager = PeriodicModelAverager(period=1)
-    for parameter in theirs:  # it averages parameters that have a gradient
-        parameter.grad = torch.zeros(1).expand_as(parameter)
+def take_steps(optimizer: Any, steps: int = 1) -> None:
+    """Step, and wait for the round in the background, or it would run in another one's time."""
+    for _ in range(steps):
+        optimizer.step()
+        optimizer.connect()
+
+
+def baselines(shapes: Shapes) -> dict[str, Action]:
+    """Return what torch has for a round, and the update that streamed steps include."""
+    theirs = make_parameters(shapes, with_gradients=True)
+    flat = torch.randn(sum(each.numel() for each in theirs))
     return {
-        "bare all-reduce": lambda: dist.all_reduce(flat),
-        "torch PeriodicModelAverager": lambda: averager.average_parameters(theirs),
+        "bare all-reduce": partial(dist.all_reduce, flat),
+        "torch PeriodicModelAverager": partial(PeriodicModelAverager(1).average_parameters, theirs),
+        "SGD's update alone": torch.optim.SGD(theirs, lr=1e-3).step,
     }
 
 
@@ -93,22 +126,29 @@ def _status(key: str) -> int:
     return next(1024 * int(line.split()[1]) for line in lines if line.startswith(key))
 
 
-def measure(repetitions: int, device: torch.device | str = "cpu") -> dict[str, Any]:
+def measure(
+    shapes: Shapes, repetitions: int, only: str = "", device: torch.device | str = "cpu"
+) -> dict[str, Any]:
     """Time all contenders, interleaved; a collective call."""
-    values = sum(torch.Size(shape).numel() for shape in resnet50_shapes())
+    values = sum(torch.Size(shape).numel() for shape in shapes)
     with torch.device(device):
-        actions = baselines(values)
-        ours = {name: wrap(make_parameters(), method) for name, method in methods().items()}
-    for action in actions.values():  # what torch allocates once is not counted
+        theirs = baselines(shapes)
+        ours = {
+            name: wrap(make_parameters(shapes, name in STREAMED), method)
+            for name, method in methods(only=only).items()
+        }
+    for action in theirs.values():  # what torch allocates once is not counted
         action()
-    actions |= {name: optimizer.step for name, optimizer in ours.items()}
-    memory = {name: peak_growth(action) for name, action in actions.items()}
+    first = {name: partial(take_steps, optimizer, WARM_UP) for name, optimizer in ours.items()}
+    memory = {name: peak_growth(action) for name, action in (first | theirs).items()}
+    before = {name: optimizer.bytes_sent for name, optimizer in ours.items()}
+    actions = {name: partial(take_steps, optimizer) for name, optimizer in ours.items()} | theirs
     seconds = medians(TorchTransport(), actions, repetitions)
     return {
         name: {
             "seconds": seconds[name],
             "ratio": seconds[name] / seconds["bare all-reduce"],
-            "bytes": ours[name].bytes_sent // ours[name].rounds if name in ours else None,
+            "bytes": (ours[name].bytes_sent - before[name]) / repetitions if name in ours else None,
             "formula": formula(name, dist.get_world_size(), values) if name in ours else None,
             "memory": memory[name] / (4 * values),
         }

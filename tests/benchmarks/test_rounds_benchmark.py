@@ -1,4 +1,4 @@
-"""benchmarks.rounds against the package of a commit."""
+"""benchmarks.rounds, alone and against the package of a commit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rounds import against
+from benchmarks.rounds import against, runs
 from benchmarks.rounds.__main__ import main
 
 COUNTING = """
@@ -21,7 +21,20 @@ class ConsensusOptimizer(ConsensusOptimizer):
         with open({file!r}, "a") as file:
             file.write(".")
         super().step()
+
+del streaming  # as in 0.1.0
 """
+
+
+def test_the_recommended_method_comes_first_and_all_send_the_bytes_of_their_formulas(
+    tmp_path: Path,
+) -> None:
+    file = tmp_path / "rounds.json"
+    main(["--ranks=3", "--tensors=40", "--repetitions=4", f"--json={file}"])
+    rows = json.loads(file.read_text())["3"]
+    assert list(rows)[:3] == [runs.BACKGROUND, runs.WAITING, "streaming()"]
+    for name in runs.RECIPES:  # one-bit messages pad the last block of each tensor
+        assert rows[name]["bytes"] == pytest.approx(rows[name]["formula"], rel=0.02), name
 
 
 def test_half_of_the_rounds_are_those_of_the_commit(
@@ -34,9 +47,11 @@ def test_half_of_the_rounds_are_those_of_the_commit(
     line = "git init -q && git add . && git write-tree"
     tree = subprocess.check_output(line, shell=True, cwd=tmp_path, text=True).strip()
     monkeypatch.setattr(against, "ROOT", tmp_path)
-    main([f"--against={tree}", "--repetitions=1", f"--json={file}"])
-    rows = json.loads(file.read_text())["2"].values()
-    assert len(steps.read_text()) == 2 * 4 * 2  # ranks, methods, a first round and a timed one
+    main([f"--against={tree}", "--repetitions=1", "--tensors=4", f"--json={file}"])
+    found = json.loads(file.read_text())["2"]
+    assert list(found) == [name for name in runs.RECIPES if name != "streaming()"]
+    assert len(steps.read_text()) == 2 * len(found) * (runs.WARM_UP + 1)
+    rows = found.values()
     assert [r["ratio"] for r in rows] == pytest.approx([r["seconds"] / r["against"] for r in rows])
 
 
