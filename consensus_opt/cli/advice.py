@@ -5,16 +5,7 @@ from __future__ import annotations
 from textwrap import fill, indent
 
 from consensus_opt.cli import estimates
-from consensus_opt.cli.estimates import (
-    ADAM,
-    BASELINES,
-    RECIPE,
-    SGD,
-    SLOWEST_LINK,
-    WORKERS,
-    Cluster,
-    Option,
-)
+from consensus_opt.cli.estimates import ADAM, BASELINES, RECIPE, SGD, Cluster, Option
 from consensus_opt.cli.units import scaled
 
 _FP16 = {
@@ -115,8 +106,8 @@ def _source(cluster: Cluster, params: int, step: float) -> str:
         f"The step counts and bytes come from our worst benchmark ({cluster.measured_as} workers, "
         "small models). docs/speed.md has the measurements, also of other libraries."
     )
-    if cluster.nodes > max(WORKERS):
+    if cluster.nodes > max(estimates.WORKERS):
         text += f" For {cluster.nodes} they are a guess: no run had more."
-    if cluster.link(params, step) > SLOWEST_LINK:
+    if cluster.link(params, step) > estimates.SLOWEST_LINK:
         text += " No run had a link as slow as yours."
     return f"{text} Compare the loss of your own model in a short run."

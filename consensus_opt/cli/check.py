@@ -105,11 +105,7 @@ def _nccl_fault(rank: Rank) -> str:
 
 
 def examine(engine: str, timeout: float) -> Findings | None:
-    """Connect the ranks and measure the link; return the findings on rank 0. Collective.
-
-    Raises:
-        ValueError: If no launcher started several processes.
-    """
+    """Connect the ranks and measure the link; return the findings on rank 0. Collective."""
     here = place()
     if here is None or here.size == 1:
         raise ValueError(

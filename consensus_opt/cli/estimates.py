@@ -70,11 +70,6 @@ class Cluster:
     engine: str = "torch"
 
     @property
-    def baseline(self) -> str:
-        """What averages the gradients today."""
-        return BASELINES[self.engine]
-
-    @property
     def uses_nccl(self) -> bool:
         """Whether rounds go over NCCL; under Horovod and MPI they are staged in host memory."""
         return self.engine in ("torch", "deepspeed")
@@ -118,9 +113,10 @@ class Option(NamedTuple):
 
 def estimate(cluster: Cluster, params: int, step: float) -> list[Option]:
     """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node."""
-    widths = {cluster.baseline: 4}
+    baseline = BASELINES[cluster.engine]
+    widths = {baseline: 4}
     if cluster.engine != "mpi":  # MPI has no standard sum in half precision
-        widths[f"{cluster.baseline}, fp16 gradients"] = 2
+        widths[f"{baseline}, fp16 gradients"] = 2
     found = []
     for name, width in widths.items():
         sending = cluster.all_reduce(width * params)
@@ -134,12 +130,7 @@ def estimate(cluster: Cluster, params: int, step: float) -> list[Option]:
 
 
 def choose(found: list[Option], recipe: str) -> Option:
-    """Return the simplest option that is nearly as fast as the fastest.
-
-    Args:
-        found: What :func:`estimate` returned.
-        recipe: ``ADAM`` or ``SGD``, for the user's optimizer.
-    """
+    """Return the simplest option that is nearly as fast as the fastest, for ``ADAM`` or ``SGD``."""
     possible = [option for option in found if option.name == recipe or option.name not in PRICES]
     fastest = min(option.time for option in possible)
     return next(option for option in possible if fastest >= WORTH_IT * option.time)

@@ -31,16 +31,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 2
 
 
-@click.group(no_args_is_help=False)
+@click.group(commands=[show_check, show_plan, show_report], no_args_is_help=False)
 @click.version_option(__version__, message="consensus-opt %(version)s")
 @click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:
     """Train a PyTorch model on many nodes without averaging gradients in every step."""
-
-
-command.add_command(show_check)
-command.add_command(show_plan)
-command.add_command(show_report)
 
 
 @command.command("store")

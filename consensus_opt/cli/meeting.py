@@ -54,14 +54,15 @@ class Rendezvous:
         """Initialize the backend, and return a transport over all ranks."""
         if gpus := torch.cuda.device_count():
             torch.cuda.set_device(local_rank() % gpus)
-        start = {"horovod": self._horovod, "mpi": self._mpi}.get(self._engine, self._torch)
-        if start == self._torch and {"MASTER_ADDR", "MASTER_PORT"} <= {*os.environ}:
+        if self._engine not in ("horovod", "mpi") and {"MASTER_ADDR", "MASTER_PORT"} <= {
+            *os.environ
+        }:
             last = self._wait_for_ranks()
             advice = self.advice = interfaces.advice(self._engine, last)
         else:
             advice = f"Either a rank has not started, or the network is wrong.\n{self.advice}"
         with self.stage("connect to the other ranks", advice):
-            transport = start()
+            transport = self._start_backend()
         if transport.size != self._here.size:
             raise ValueError(
                 f"{self._here.launcher} started {self._here.size} ranks, and {self.backend} sees "
@@ -120,23 +121,21 @@ class Rendezvous:
                 time.sleep(0.1)
             return str(self._store.get(f"check/{self._here.size - 1}").decode())
 
-    def _torch(self) -> BackendTransport:
+    def _start_backend(self) -> BackendTransport:
+        if self._engine == "horovod":
+            from consensus_opt.backends.horovod import HorovodTransport, hvd
+
+            self.backend = "Horovod"
+            hvd.init()
+            return HorovodTransport(timeout=self._timeout)
+        if self._engine == "mpi":
+            from consensus_opt.backends.mpi.transport import MPITransport
+
+            self.backend = "MPI"
+            return MPITransport(timeout=self._timeout)
         self.backend = "nccl" if torch.cuda.is_available() else "gloo"
         init_process_group(self.backend, self._timeout)
         return TorchTransport(timeout=self._timeout)
-
-    def _horovod(self) -> BackendTransport:
-        from consensus_opt.backends.horovod import HorovodTransport, hvd
-
-        self.backend = "Horovod"
-        hvd.init()
-        return HorovodTransport(timeout=self._timeout)
-
-    def _mpi(self) -> BackendTransport:
-        from consensus_opt.backends.mpi.transport import MPITransport
-
-        self.backend = "MPI"
-        return MPITransport(timeout=self._timeout)
 
     def close(self) -> None:
         """Shut down; under Horovod, a rank that exits first fails the others' last call."""

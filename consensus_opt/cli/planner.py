@@ -35,12 +35,7 @@ def all_reduce_seconds(n: int, size: float, bandwidth: float, latency: float) ->
 
 
 def plan(communication: float, step: float) -> str:
-    """Say what an all-reduce in every step costs, and what to use instead.
-
-    Args:
-        communication: Seconds of the all-reduce.
-        step: Seconds of a step without it.
-    """
+    """Say what to use instead of an all-reduce, given its seconds and those of a step without."""
     now = step + communication
     lost = (
         f"Averaging gradients costs up to {communication / now:.0%} of the time: "

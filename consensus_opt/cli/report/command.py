@@ -45,7 +45,8 @@ def _save_picture(joined: run.Run, path: Path) -> str:
     except ImportError as error:
         return f"None ({error}). To get one: pip install matplotlib"
     try:
-        picture.save(joined, path)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        picture.draw(joined).savefig(path, dpi=100)
     except OSError as error:
         raise ValueError(
             f"cannot write the picture to {path} ({error}); give --out a path that you can write"

@@ -16,7 +16,7 @@ import sys
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -57,11 +57,7 @@ class File(NamedTuple):
 
 
 def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
-    """Return the files with records among paths, folders and patterns, and what was left out.
-
-    Raises:
-        ValueError: If an argument names no file, or no file has a record.
-    """
+    """Return the files with records among paths, folders and patterns, and what was left out."""
     paths = {path.resolve(): path for each in given for path in _find(each)}
     files, unused = [], []
     for path in paths.values():
@@ -105,10 +101,7 @@ def read(path: Path) -> File:
     skipped: list[int] = []
     with open(path, "rb") as raw:
         data: Any = gzip.GzipFile(fileobj=raw) if raw.peek(2)[:2] == b"\x1f\x8b" else raw
-        rows, parts = _rows(_lines(data), skipped), [np.empty(0, _COLUMNS)]
-        while part := [*islice(rows, 10_000)]:
-            parts.append(np.array(part, _COLUMNS))
-    table = np.concatenate(parts)
+        table = np.fromiter(_rows(_lines(data), skipped), _COLUMNS)
     for name in _NUMBERS:
         table[name][np.isinf(table[name])] = np.nan
     return File(str(path), table, skipped)
@@ -135,17 +128,13 @@ def _while_promising(text: io.TextIOBase) -> Iterator[str]:
 
 def _rows(lines: Iterable[str], skipped: list[int]) -> Iterator[tuple[Any, ...]]:
     """Yield the records; also those behind a torn line or a prefix, and those of a JSON array."""
-    rest: list[str] = []
-    for number, line in enumerate(chain(lines, [None]), 1):
-        row = None if line is None else _row(line)
-        if row is None and line is not None:
-            rest.append(line)
-            continue
-        if rest:
-            yield from _salvage("".join(rest), number - len(rest), skipped)
-            rest = []
-        if row is not None:
-            yield row
+    parsed = ((_row(line), number, line) for number, line in enumerate(lines, 1))
+    for are_records, group in groupby(parsed, key=lambda each: each[0] is not None):
+        if are_records:
+            yield from (row for row, _, _ in group if row)
+        else:
+            _, numbers, texts = zip(*group, strict=True)
+            yield from _salvage("".join(texts), numbers[0], skipped)
 
 
 def _salvage(text: str, first_line: int, skipped: list[int]) -> list[tuple[Any, ...]]:

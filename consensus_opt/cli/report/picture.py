@@ -7,7 +7,6 @@ is made without pyplot, and needs no display.
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -74,12 +73,6 @@ def draw(run: Run) -> Figure:
     column[-1].xaxis.set_major_locator(MaxNLocator(7, integer=True, steps=[1, 2, 5, 10]))
     column[-1].xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
     return figure
-
-
-def save(run: Run, path: Path) -> None:
-    """Write the picture in the format of the path's suffix; folders are created."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    draw(run).savefig(path, dpi=100)
 
 
 def _distance(axes: Axes, run: Run) -> None:
@@ -151,9 +144,9 @@ def _step_times(axes: Axes, run: Run) -> None:
         seconds = pooled.mean(run.rounds[f"{name}_step"])
         axes.plot(pooled.steps, seconds, color=color, label=f"{name} rank", **pooled.style)
     if (seconds := waiting.times(run.rounds)[1]).any():
-        whole = pooled.ratio(seconds, steps_of(run.rounds))
+        total = pooled.ratio(seconds, steps_of(run.rounds))
         label = "with rounds\nand waiting"
-        axes.plot(pooled.steps, whole, color=_REFERENCE, label=label, zorder=1, **pooled.style)
+        axes.plot(pooled.steps, total, color=_REFERENCE, label=label, zorder=1, **pooled.style)
     axes.set_title("Time of a step", loc="left")
     _from_zero(axes)
     axes.yaxis.set_major_formatter(EngFormatter("s"))

@@ -81,11 +81,7 @@ class _Process(NamedTuple):
 
 
 def join(files: Sequence[File]) -> Run:
-    """Return the run that the files hold; of runs that follow each other in a file, the last.
-
-    Raises:
-        ValueError: If the files are those of several runs.
-    """
+    """Return the run that the files hold; of runs that follow each other in a file, the last."""
     notes: list[str] = []
     runs: list[list[list[_Process]]] = []  # the launches of each
     for launch in _launches([*_processes(files, notes)]):

@@ -103,12 +103,12 @@ def _overhead(run: Run) -> list[Finding]:
     is_known = (seconds * steps * run.rounds["slowest_step"]) > 0
     if is_known.sum() < _ENOUGH:
         return []
-    whole, waited = (each[is_known] / steps[is_known] for each in (seconds, idle))
-    rest = np.median(whole - waited - run.rounds["slowest_step"][is_known])
-    if (share := rest / np.median(whole)) < _MUCH:
+    total, waited = (each[is_known] / steps[is_known] for each in (seconds, idle))
+    rest = np.median(total - waited - run.rounds["slowest_step"][is_known])
+    if (share := rest / np.median(total)) < _MUCH:
         return []
     text = (
-        f"A step took {scaled(np.median(whole), 's')}. Of that, {scaled(rest, 's')} went into "
+        f"A step took {scaled(np.median(total), 's')}. Of that, {scaled(rest, 's')} went into "
         "the rounds' own computation, such as compressing and averaging."
     )
     advice = (
