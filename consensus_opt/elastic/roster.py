@@ -171,14 +171,8 @@ def restarted(view: View, nodes: int) -> Roster | None:
     waiting = {name: view.records[name] for name in view.asking("join")}
     if len(waiting) < nodes or not any(record.clock for record in waiting.values()):
         return None
-    ordered = sorted(waiting.items(), key=lambda each: -max(each[1].clock, each[1].position[0]))
-    return view.roster._replace(
-        number=view.roster.number + 1,
-        key=secrets.token_hex(8),
-        members={name: record.ticket for name, record in ordered},
-        joining=None,
-        progress=Progress(view.progress().commits),
-    )
+    ordered = sorted(waiting, key=lambda name: -max(waiting[name].clock, waiting[name].position[0]))
+    return _successor(view, ordered, None, Progress(view.progress().commits))
 
 
 def restored(living: dict[str, Record], has_waited: bool) -> Roster | None:
@@ -201,10 +195,12 @@ def following(view: View, has_waited: bool) -> Roster | None:
     if not staying or not (has_waited or set(view.present()) <= set(asking)):
         return None
     joining = None if view.asking("repair") else view.asking("join")
-    return view.roster._replace(
-        number=view.roster.number + 1,
-        key=secrets.token_hex(8),
-        members={name: view.records[name].ticket for name in staying + (joining or [])},
-        joining=joining,
-        progress=view.progress(),
-    )
+    return _successor(view, staying, joining, view.progress())
+
+
+def _successor(view: View, staying: list[str], joining: list[str] | None, done: Progress) -> Roster:
+    """Return the run's next roster, which answers the latest requests of these nodes."""
+    last = view.roster
+    members = {name: view.records[name].ticket for name in staying + (joining or [])}
+    key = secrets.token_hex(8)
+    return Roster(last.run, last.fingerprint, last.number + 1, key, members, joining, done)
