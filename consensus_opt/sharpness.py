@@ -63,19 +63,14 @@ def inverse_mean_valley(
     """Return ``1 / mean_m s_m``: how soon the loss rises along the workers' own directions.
 
     s_m is the distance from x_A, along ``u_m = (x_m - x_A) / ||x_m - x_A||``, at which the loss
-    reaches ``kappa L(x_A)``, within 1 %.
+    reaches ``kappa L(x_A)``, within 1 %. For losses near 0 give ``rise``: the limit is then
+    ``L(x_A) + rise``. All points are evaluated with the same buffers.
+
+    A ``probe`` takes local steps from x_A, on this worker's own data and with an optimizer of its
+    own. Their end points define the directions instead of the workers. This also works if the
+    workers are identical: after synchronous SGD, for example.
 
     Source: Dimlioglu & Choromanska, DPPF, UAI 2026, who name the measure; the definition is ours.
-
-    Args:
-        optimizer: The ``ConsensusOptimizer``.
-        loss: Returns the training loss, on the same data on all workers.
-        kappa: Factor by which the loss rises.
-        rise: Amount by which it rises, in place of ``kappa``; for losses near 0.
-        probe: Takes local steps from x_A, on this worker's own data and with an optimizer of its
-            own. Their end points define the directions instead of the workers. This also works
-            if the workers are identical: after synchronous SGD, for example.
-        buffers: As for ``averaged()``; the same buffers are used at all points.
     """
     above = positive(kappa - 1, "kappa - 1", "kappa=2.0") if rise is None else rise
     above = positive(above, "rise", "rise=0.1")

@@ -77,14 +77,9 @@ class Simulation:
         self._loss = loss
 
     def step(self, x: Tensor, y: Tensor) -> Tensor:
-        """Let each worker take one step on a batch of its own.
+        """Let each worker take one step on a batch of its own; return their losses before it.
 
-        Args:
-            x: Inputs, shape ``(n, batch, ...)``.
-            y: Targets, shape ``(n, batch, ...)``.
-
-        Returns:
-            The losses of the workers before the step, shape ``(n,)``.
+        Inputs ``x`` and targets ``y`` have the shape ``(n, batch, ...)``, and the losses ``(n,)``.
         """
         if len(x) != self.n or len(y) != self.n:
             raise ValueError(
@@ -120,23 +115,22 @@ class Simulation:
 
     def losses(self, x: Tensor, y: Tensor) -> Tensor:
         """Return the loss of each worker on the same data, in ``eval()`` mode; shape ``(n,)``."""
-        self.model.eval()
-        run = vmap(self._loss_of(self._loss), in_dims=(0, 0, None, None))
-        return run(self.flat, self._buffers, x, y)[0]
+        return self._evaluate(self._loss, x, y)
 
     @torch.no_grad()
     def ensemble(self, x: Tensor) -> Tensor:
         """Return the mean of the probabilities that the workers give to each class."""
-        self.model.eval()
-        run = vmap(
-            self._loss_of(lambda outputs, _: outputs.softmax(-1)), in_dims=(0, 0, None, None)
-        )
-        return self.optimizer.ensemble(run(self.flat, self._buffers, x, x)[0])
+        return self.optimizer.ensemble(self._evaluate(lambda outputs, _: outputs.softmax(-1), x, x))
 
     def mean(self) -> nn.Module:
         """Return the mean model, which is the one to evaluate."""
         with self.optimizer.averaged():
             return self.worker(0)
+
+    def _evaluate(self, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
+        self.model.eval()
+        run = vmap(self._loss_of(loss), in_dims=(0, 0, None, None))
+        return run(self.flat, self._buffers, x, y)[0]
 
     def _loss_of(self, loss: Loss) -> Callable[..., tuple[Tensor, dict[str, Tensor]]]:
         def run(row: Tensor, buffers: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:

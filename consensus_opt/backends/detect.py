@@ -62,8 +62,13 @@ def find_transport(
     """
     running = [each for each in (_torch(), _horovod(), _mpi()) if each is not None]
     for other in running[1:]:
-        if (other.rank, other.size) != (running[0].rank, running[0].size):
-            raise RuntimeError(_disagreement(running[0], other))
+        one = running[0]
+        if (other.rank, other.size) != (one.rank, one.size):
+            raise RuntimeError(
+                f"{one.backend} says that this is rank {one.rank} of {one.size}, and "
+                f"{other.backend} that it is rank {other.rank} of {other.size}; choose the "
+                f"backend: pass transport={one.transport}() or transport={other.transport}()"
+            )
     launch = place()
     several = any(each is not None and each.size > 1 for each in (*running, launch))
     if not several:
@@ -87,9 +92,15 @@ def _over_all_ranks(
         return running[0].connect(timeout) if running else SoloTransport()
     if not running:
         return _over_mpi(launch, timeout) if launch.mpi else _not_connected(launch)
-    if running[0].size == 1 and launch.variable != "HOROVOD_SIZE":  # elastic jobs shrink to one
-        raise RuntimeError(_alone(running[0], launch))
-    return running[0].connect(timeout)
+    found = running[0]
+    if found.size == 1 and launch.variable != "HOROVOD_SIZE":  # elastic jobs shrink to one
+        raise RuntimeError(
+            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and "
+            f"{found.backend} sees only this one, so that each would train by itself; start with "
+            f"the launcher that {found.backend} belongs to (torchrun, horovodrun, mpirun), or pass "
+            f"transport={found.transport}() if each is meant to train alone"
+        )
+    return found.connect(timeout)
 
 
 def _torch() -> Candidate | None:
@@ -147,21 +158,4 @@ def _not_connected(launch: LaunchInfo) -> NoReturn:
         f"backend connects them in this one; {call} before ConsensusOptimizer, or pass "
         "transport=...; to train alone, as in an interactive shell, start with "
         f"{launch.variable}=1 python train.py"
-    )
-
-
-def _alone(found: Candidate, launch: LaunchInfo) -> str:
-    return (
-        f"{launch.launcher} started {launch.size} processes ({launch.variable}), and "
-        f"{found.backend} sees only this one, so that each would train by itself; start with the "
-        f"launcher that {found.backend} belongs to (torchrun, horovodrun, mpirun), or pass "
-        f"transport={found.transport}() if each is meant to train alone"
-    )
-
-
-def _disagreement(one: Candidate, other: Candidate) -> str:
-    return (
-        f"{one.backend} says that this is rank {one.rank} of {one.size}, and {other.backend} that "
-        f"it is rank {other.rank} of {other.size}; choose the backend: pass "
-        f"transport={one.transport}() or transport={other.transport}()"
     )

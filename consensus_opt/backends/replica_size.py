@@ -16,14 +16,8 @@ ReplicaSize: TypeAlias = int | Literal["node"] | None
 def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}") -> int:
     """Return the number of consecutive ranks that are one worker.
 
-    Args:
-        given: The user's ``replica_size``: a number, "node" for the ranks of a node, or None for 1.
-        world: Number of ranks in the job.
-        spelling: How the user sets it, with ``{}`` for the value; errors give advice in this form.
-
-    Raises:
-        TypeError: If it is none of these.
-        ValueError: If it does not divide the ranks, or the launcher does not report a node's ranks.
+    ``given`` is the user's ``replica_size``: a number, "node" for the ranks of a node, or None for
+    1. Errors give their advice in the form of ``spelling``, with ``{}`` for the value.
     """
     by_node = spelling.replace("{}", '"node"')
     if given is None:

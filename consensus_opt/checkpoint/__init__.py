@@ -150,11 +150,7 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
     """Return the state dict of each worker's model, to serve them together; not collective.
 
     ``torch.func.stack_module_state`` makes one batched model of them. Their mean prediction is what
-    ``optimizer.ensemble`` returns in training.
-
-    Args:
-        folder: The folder passed to :func:`save`, or one checkpoint's folder, even if renamed.
-        step: The step of the checkpoint; by default the latest.
+    ``optimizer.ensemble`` returns in training. ``folder`` and ``step`` are as for :func:`load`.
 
     Raises:
         FileNotFoundError: If there is no complete checkpoint.
@@ -274,15 +270,14 @@ def _find(folder: str | Path, step: int | None, transport: Transport) -> Path:
     """Return the state of a step, or the latest one that all ranks have."""
     with raise_on_all_ranks(transport, f"read {folder}"):
         states = _states(folder)
-    if step is not None:
-        return states.get(step, _step_folder(folder, step))
-    steps = gather_numbers(transport, [max(states, default=-1)]).flatten().tolist()
-    if (chosen := int(min(steps))) < 0:
-        raise FileNotFoundError(
-            f"rank {steps.index(chosen)} finds no complete state in {folder}; give the folder that "
-            "was given to consensus_opt.checkpoint.save, on a disk that every rank sees"
-        )
-    return states.get(chosen, _step_folder(folder, chosen))
+    if step is None:
+        steps = gather_numbers(transport, [max(states, default=-1)]).flatten().tolist()
+        if (step := int(min(steps))) < 0:
+            raise FileNotFoundError(
+                f"rank {steps.index(step)} finds no complete state in {folder}; give the folder "
+                "that was given to consensus_opt.checkpoint.save, on a disk that every rank sees"
+            )
+    return states.get(step, _step_folder(folder, step))
 
 
 def worker_name(worker: int, workers: int) -> str:

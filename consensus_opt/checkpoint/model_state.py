@@ -29,10 +29,7 @@ _SMALL = 1024
 def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
     """Return by name the fingerprints of tensors that are identical on all workers; collective.
 
-    Args:
-        state: This worker's state dict; its names and shapes may differ from the others'.
-        transport: Reaches the other workers.
-        keep: Tensors that each worker saves in any case, such as those that train.
+    Names and shapes may differ between workers. Each saves the tensors of ``keep`` in any case.
     """
     kept = {tensor.data_ptr() for tensor in keep}
     own = {

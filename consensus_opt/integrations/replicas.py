@@ -34,10 +34,7 @@ class _FrameworkEngine(Engine):
 
 
 class Replicas:
-    """The ranks of a job, divided into workers; constructing it is a collective call.
-
-    Args:
-        options: The user's ``consensus=`` argument.
+    """The ranks of a job, divided into workers as the user's ``consensus=`` says; collective.
 
     Attributes:
         group: The process group of this worker; None if each rank is a worker and needs no DDP.

@@ -149,13 +149,8 @@ def local_sgd(period: int, **options: Unpack[Options]) -> Method:
 def post_local(until: int, period: int = 16, **options: Unpack[Options]) -> Method:
     """Post-local SGD: average after each step up to step ``until``, then every ``period`` steps.
 
-    Source: Lin et al., "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020 (they switch at
-    half of training).
-
-    Args:
-        until: The step of the switch.
-        period: Steps between rounds after the switch.
-        **options: As for :func:`local_sgd`.
+    It takes the options of :func:`local_sgd`. Source: Lin et al., "Don't Use Large Mini-Batches,
+    Use Local SGD", ICLR 2020 (they switch at half of training).
     """
     return Method(timing=PostLocal(until, period), **options)
 
@@ -163,15 +158,11 @@ def post_local(until: int, period: int = 16, **options: Unpack[Options]) -> Meth
 def quadratic_sync(coefficient: float, min_period: int = 4, **options: Unpack[Options]) -> Method:
     """Local SGD whose period grows as the learning rate falls (QSR).
 
-    ``H = max(min_period, floor((coefficient / lr)^2))``.
+    The period is ``max(min_period, floor((coefficient / lr)^2))`` steps, so the coefficient is
+    positive and in units of the learning rate. It takes the options of :func:`local_sgd`.
 
     Source: Gu et al., "A Quadratic Synchronization Rule for Distributed Deep Learning", ICLR 2024
     (for ViT: a coefficient of 0.0175, with a peak learning rate of 0.008).
-
-    Args:
-        coefficient: In units of the learning rate, positive.
-        min_period: Smallest period, in steps.
-        **options: As for :func:`local_sgd`.
     """
     return Method(timing=QuadraticSync(coefficient, min_period), **options)
 
@@ -407,17 +398,11 @@ def slowmo(
     """SlowMo: local SGD with a slow momentum over rounds.
 
     ``u <- momentum u + (x_before - x_A) / lr_t``, then ``x <- x_before - lr lr_t u``, where lr_t is
-    the learning rate of the step.
+    the learning rate of the step. ``momentum`` is the paper's beta, in [0, 1), and ``lr`` its slow
+    learning rate alpha. The other arguments are those of :func:`diloco`.
 
     Source: Wang et al., "SlowMo: Improving Communication-Efficient Distributed SGD with Slow
     Momentum", ICLR 2020.
-
-    Args:
-        period: Steps between rounds.
-        momentum: beta, in [0, 1).
-        lr: The slow learning rate alpha.
-        topology: Average over neighbours in this graph instead of over all workers.
-        **options: As for :func:`local_sgd`.
     """
     outer = partial(torch.optim.SGD, lr=lr, momentum=momentum)
     method = diloco(period, outer, topology, **options)

@@ -129,11 +129,7 @@ class LrPower:
 def schedule(
     value: float | Schedule, make: Callable[[float], Schedule] = Constant, name: str = "value"
 ) -> Schedule:
-    """Return a schedule that reaches ``value``; schedules pass through.
-
-    Raises:
-        TypeError: If ``value`` is neither a number nor a schedule; the message calls it ``name``.
-    """
+    """Return a schedule that reaches ``value``; schedules pass through. Errors say ``name``."""
     if isinstance(value, Schedule):
         return value
     message = f"{name} is {value!r}; it must be a number or a Schedule; write {name}=0.5"

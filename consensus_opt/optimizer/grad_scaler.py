@@ -45,7 +45,7 @@ class ScaledStep:
         self.update: Callable[..., Any] = self._update
         self.found_inf: Tensor | int | None = getattr(wrapper, "found_inf", None)
         scale: Tensor | None = getattr(wrapper, "grad_scale", None)
-        self.scale = None if scale is None or _is_unscaled(id(inner)) else scale
+        self.scale = None if scale is None or _is_unscaled(inner) else scale
         self._unscales = getattr(inner, "_step_supports_amp_scaling", False)
         self._unscale({id(p): p for g in wrapper.param_groups for p in g["params"]}.values())
         self.has_gradients = self.scale is None
@@ -93,7 +93,7 @@ def refuse_inner_steps(wrapper: Any, inner: Any) -> None:
 def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
     wrapper = found()
     is_bypassed = wrapper is not None and not wrapper._is_stepping
-    if is_bypassed and _is_unscaled(id(wrapper), stepping=inner):
+    if is_bypassed and _is_unscaled(wrapper, stepping=inner):
         forget(inner)
         raise RuntimeError(
             "scaler.unscale_() was given the ConsensusOptimizer, and scaler.step() the optimizer "
@@ -102,18 +102,15 @@ def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
         )
 
 
-def _is_unscaled(optimizer: int, stepping: Any = None) -> bool:
+def _is_unscaled(optimizer: Any, stepping: Any = None) -> bool:
     """Tell whether the GradScaler that is calling ``step`` has unscaled an optimizer's gradients.
 
     A scaler tracks optimizers by ``id``, so after ``scaler.unscale_(wrapper.inner)`` it assumes
     that the wrapper's gradients are still scaled. Only the call stack shows the calling scaler.
-
-    Args:
-        optimizer: The ``id`` of the optimizer.
-        stepping: The optimizer that the scaler is calling; any if not given.
+    With ``stepping``, a scaler counts only if it is calling that optimizer.
     """
     frame = find_caller(lambda frame: frame.f_code is GradScaler.step.__code__)
     if frame is None or stepping not in (None, frame.f_locals["optimizer"]):
         return False
     states = frame.f_locals["self"]._per_optimizer_states
-    return optimizer in states and states[optimizer]["stage"] is OptState.UNSCALED
+    return id(optimizer) in states and states[id(optimizer)]["stage"] is OptState.UNSCALED

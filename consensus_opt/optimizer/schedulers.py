@@ -8,10 +8,8 @@ from typing import Any
 def scheduled_steps(scheduler: Any, steps_every_batch: bool = False) -> int | None:
     """Return how often a scheduler expects its ``step()`` to be called; None if it does not say.
 
-    Args:
-        scheduler: Of torch, DeepSpeed or transformers.
-        steps_every_batch: Whether it is known to step with the optimizer. Otherwise the length of a
-            cosine or polynomial schedule may count epochs, and is not used.
+    It reads those of torch, DeepSpeed and transformers. The length of a cosine or polynomial
+    schedule may count epochs, and is used only with ``steps_every_batch``.
     """
     functions = getattr(scheduler, "lr_lambdas", ())  # transformers binds the length to these
     found = [getattr(each, "keywords", {}).get("num_training_steps") for each in functions]

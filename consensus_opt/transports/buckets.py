@@ -35,9 +35,7 @@ class Buckets:
         uncounted: Indices of replicated tensors, which another shard counts in norms.
 
     Attributes:
-        tensors: The tensors.
         owners: The parameters that the values belong to; ``tensors`` unless made by :meth:`like`.
-        batch: As given.
         rows: The same memory as vectors of reals, shape ``batch + (k,)``, in memory
             order. A tensor that is not dense has a copy; see :meth:`load`.
         device: The first GPU among the tensors, or else the CPU.

@@ -25,14 +25,7 @@ class StackedTransport(Transport):
 
     ``ConsensusOptimizer(SGD([X]), method, transport=StackedTransport(n))`` with ``X`` of shape
     ``(n, P)`` *is* n workers, for every elementwise inner optimizer. ``bytes_sent`` counts what
-    all n workers would have sent together.
-
-    Args:
-        n: Number of workers, at least 1.
-
-    Raises:
-        TypeError: If ``n`` is no integer.
-        ValueError: If ``n`` is below 1.
+    all n workers would have sent together. ``n`` is an integer of at least 1.
     """
 
     rank = 0
