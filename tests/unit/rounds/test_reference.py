@@ -1,0 +1,96 @@
+"""``controlled_streaming()`` against ``rounds/reference.py``: the same bits after every step.
+
+A sign depends on last bits, so a tolerance would have to be as wide as the distance between the
+workers. The reference rounds where the package does, and the comparison is exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, controlled_streaming
+from consensus_opt.rounds import reference
+
+SIZES = 1100, 256, 7, 700, 600
+STEPS = 101
+ADAM = partial(torch.optim.Adam, foreach=False)
+SGD = partial(torch.optim.SGD, momentum=0.9, foreach=False)
+STEADY = [0.01] * STEPS
+DECAYING = [0.01 * 0.9**step for step in range(STEPS)]
+RESTARTED = [0.01 * 0.85 ** (step % 88) for step in range(STEPS)]
+
+
+class Workers:
+    """Noisy gradients of a bowl. One tensor is masked, and one has outliers."""
+
+    def __init__(self, n: int, inner: Callable[..., torch.optim.Optimizer]) -> None:
+        self.generator = torch.Generator().manual_seed(n)
+        start = [torch.randn(k, generator=self.generator) for k in SIZES]
+        self.x = nn.ParameterList(each.repeat(n, 1) for each in start)
+        self.optimizer = inner(self.x.parameters(), lr=0.01)
+
+    def values(self) -> Tensor:
+        return torch.cat(list(self.x), 1).detach()
+
+    def step(self, at: Tensor, lr: float) -> None:
+        gradients = 0.1 * at + torch.randn(at.shape, generator=self.generator)
+        for p, gradient in zip(self.x, gradients.split(SIZES, 1), strict=True):
+            p.grad = gradient.clone()
+        self.x[3].grad[:, 200:600:3] = 0
+        self.x[4].grad[:, ::300] *= 30
+        self.optimizer.param_groups[0]["lr"] = lr
+        self.optimizer.step()
+
+    def update(self, x: Tensor, at: Tensor, lr: float) -> Tensor:
+        for p, values in zip(self.x, x.split(SIZES, 1), strict=True):
+            p.data.copy_(values)
+        self.step(at, lr)
+        return self.values()
+
+
+def ring(n: int) -> Tensor:
+    return sum(torch.eye(n).roll(shift, 0) for shift in (-1, 0, 1)) / 3
+
+
+@pytest.mark.parametrize(
+    ("n", "inner", "rates", "target", "options", "waits"),
+    [
+        pytest.param(2, ADAM, STEADY, 2.45, {}, {0}, id="Adam, 2 workers"),
+        pytest.param(8, ADAM, RESTARTED, 2.2, {"delay": 1}, {0}, id="Adam, 8 workers"),
+        pytest.param(2, SGD, DECAYING, 0.33, {}, {0, 1, 2, 3}, id="SGD, 2 workers"),
+        pytest.param(3, SGD, RESTARTED, 0.33, {"delay": 3}, {0, 1, 2, 4}, id="SGD, 3 workers"),
+        pytest.param(5, SGD, DECAYING, 0.33, {"topology": "ring"}, {0, 1, 2}, id="SGD on a ring"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:the consensus distance is")
+def test_many_rounds_follow_the_reference(
+    n: int, inner: Callable, rates: list[float], target: float, options: dict, waits: set[int]
+) -> None:
+    ours = Workers(n, inner)
+    plain = Workers(n, inner)
+    records: list[RoundRecord] = []
+    ours.optimizer = ConsensusOptimizer(
+        ours.optimizer,
+        controlled_streaming(translate=False, **options),
+        transport=StackedTransport(n),
+        telemetry=records.append,
+    )
+    messages = reference.Messages(plain.values(), SIZES, ring(n) if "topology" in options else None)
+    steps = reference.controlled_streaming(
+        plain.values(), messages, plain.update, rates, target, options.get("delay", 2)
+    )
+    expected = []
+    for lr, (x, *decisions) in zip(rates, steps, strict=True):
+        ours.step(ours.values(), lr)
+        assert torch.equal(ours.values(), x), f"step {ours.optimizer.clock}"
+        expected.append(decisions)
+
+    found = [[r.share, r.exchanges * r.is_awaited, r.distance, r.target] for r in records[1:]]
+    assert len(found) >= STEPS - 1  # the last round may be in flight
+    assert found == [pytest.approx(each, rel=1e-12) for each in expected[: len(found)]]
+    assert waits <= {exchanges for _, exchanges, _, _ in found}
