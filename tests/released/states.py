@@ -4,9 +4,11 @@ A release gets an entry in ``RELEASES`` and writes its archive once, with that r
 from an empty folder::
 
     horovodrun --gloo -np 3 python PATH/TO/states.py horovod
-    torchrun --standalone --nproc-per-node 3 PATH/TO/states.py 0.2.0
+    torchrun --standalone --nproc-per-node 2 PATH/TO/states.py RELEASE
+    torchrun --standalone --nproc-per-node 3 PATH/TO/states.py RELEASE
 
-The archive holds the states, and the numbers that the release reached when it resumed them.
+The archive holds the states, and the numbers that the release reached when it resumed them. Signs
+depend on last bits, so its tests have to pass with ATEN_CPU_CAPABILITY=default too.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -32,7 +34,40 @@ import consensus_opt as co
 from consensus_opt import ConsensusOptimizer, checkpoint
 from consensus_opt.integrations import fsdp
 
-RANKS, SAVED, END = 3, 11, 19
+RANKS = 3
+SAVED = 11
+END = 19
+
+
+class OneBit(NamedTuple):
+    """A training that sends one bit a value; two workers swap messages, more take a sharded mean.
+
+    Attributes:
+        near: Control may come to decide better. So the state has to open as it was saved, but the
+            workers' mean only has to end this near. Half or twice the target passes.
+        width: Of the hidden layer; from 86 on, its weights take two blocks.
+    """
+
+    method: co.Method
+    with_adam: bool
+    workers: int
+    near: float | None = None
+    width: int = 4
+
+
+ONE_BIT = {
+    "control_adam": OneBit(co.controlled_streaming(), True, 2, near=0.12),
+    "control_sgd": OneBit(co.controlled_streaming(), False, 2, near=0.005),
+    "control_three": OneBit(co.controlled_streaming(), False, 3, near=0.02),
+    "control_ring": OneBit(co.controlled_streaming(topology="ring"), False, 3, near=0.005),
+    "share": OneBit(co.controlled_streaming(share=0.25), True, 2),
+    "share_awaited": OneBit(co.controlled_streaming(share=2), False, 2),
+    "share_awaited_three": OneBit(co.controlled_streaming(share=2), False, 3),
+    "share_delayed": OneBit(co.controlled_streaming(share=0.25, delay=3), False, 3, width=90),
+    "share_ring": OneBit(co.controlled_streaming(share=0.5, topology="ring"), True, 3),
+    "one_bit_delayed": OneBit(co.streaming(compress="1bit", delay=2), True, 2),
+    "dppf_streamed": OneBit(co.dppf(2, stream=True), False, 3),
+}
 CONTROL = co.consensus_control("star", co.GradientNorm(0.01), (0.0, 1.0), accelerated=False)
 METHODS = {
     "frozen_midway": co.local_sgd(3, state="average"),
@@ -64,8 +99,24 @@ RELEASES = {
     "0.2.0": [
         *product((*STREAMING, "delayed_int8", "drift", "control_memory"), (*FORMS, "state_dict"))
     ],
+    "4f4dd6c": [*product(ONE_BIT, (*FORMS, "state_dict"))],  # 0.3.0.dev0
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
+
+
+def cases_of(release: str, workers: int) -> list[tuple[str, str]]:
+    """Return the cases of a release that so many workers have saved."""
+    return [case for case in RELEASES[release] if workers_of(case[0]) == workers]
+
+
+def workers_of(name: str) -> int:
+    return ONE_BIT[name].workers if name in ONE_BIT else RANKS
+
+
+def reached_file(folder: Path, rank: int, workers: int) -> Path:
+    return folder / (
+        f"reached-{rank}.pt" if workers == RANKS else f"reached-{rank}-of-{workers}.pt"
+    )
 
 
 def own_rank() -> int:
@@ -78,10 +129,10 @@ def wave(phase: float, *shape: int) -> Tensor:
     return (places.square() + phase * (places + 1)).sin().view(shape)
 
 
-def network() -> nn.Sequential:
-    model = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2)).double()
+def network(width: int = 4) -> nn.Sequential:
+    model = nn.Sequential(nn.Linear(3, width), nn.Tanh(), nn.Linear(width, 2)).double()
     for number, parameter in enumerate(model.parameters()):
-        parameter.data = wave(number, *parameter.shape) / 2
+        parameter.data = wave(number, *parameter.shape) / width**0.5
     return model
 
 
@@ -121,22 +172,22 @@ class Run:
 
 
 def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
-    model = network()
+    one_bit = ONE_BIT.get(name)
+    model = network(one_bit.width) if one_bit else network()
     if name == "sharded":
         mesh = init_device_mesh("cpu", (RANKS, 1), mesh_dim_names=("replica", "shard"))
         fully_shard(model, mesh=mesh["shard"])
         return Run(name, model, fsdp.consensus(model, sgd(model), co.slowmo(3), mesh, timeout=30))
-    inner = adamw(model) if name in STREAMING else sgd(model)
+    inner = adamw(model) if name in STREAMING or (one_bit and one_bit.with_adam) else sgd(model)
     if loaded is not None:
         model.load_state_dict(loaded["model"])
         inner.load_state_dict(loaded["optimizer"])
-    method = (METHODS | STREAMING)[name]
+    method = one_bit.method if one_bit else (METHODS | STREAMING)[name]
     optimizer = ConsensusOptimizer(inner, method, model=model, total_steps=END, timeout=30)
     return Run(name, model, optimizer)
 
 
-def resume(folder: Path, name: str, form: str) -> Tensor:
-    """Load a state, train to the end, and return this worker's parameters and counts."""
+def load(folder: Path, name: str, form: str) -> Run:
     rank, place = own_rank(), folder / name
     if form == "pickle":
         run = Run(name, *torch.load(place / f"pickle-{rank}.pt", weights_only=False))
@@ -150,7 +201,12 @@ def resume(folder: Path, name: str, form: str) -> Tensor:
     else:
         run = start(name)
         (fsdp if form == "fsdp" else checkpoint).load(place, run.model, run.optimizer)
-    return run.train(END).numbers()
+    return run
+
+
+def resume(folder: Path, name: str, form: str) -> Tensor:
+    """Load a state, train to the end, and return this worker's parameters and counts."""
+    return load(folder, name, form).train(END).numbers()
 
 
 def write_horovod(folder: Path) -> None:
@@ -170,7 +226,9 @@ def write_horovod(folder: Path) -> None:
 
 
 def write(folder: Path, release: str) -> None:
-    rank, cases = dist.get_rank(), RELEASES[release]
+    rank = dist.get_rank()
+    workers = dist.get_world_size()
+    cases = cases_of(release, workers)
     for name in [name for name, form in cases if form == "pickle"]:
         run = start(name).train(SAVED)
         (folder / name).mkdir(parents=True, exist_ok=True)
@@ -178,9 +236,10 @@ def write(folder: Path, release: str) -> None:
         torch.save(state, folder / name / f"state-{rank}.pt")
         torch.save((run.model, run.optimizer), folder / name / f"pickle-{rank}.pt")
         checkpoint.save(folder / name, run.model, run.optimizer)  # last: it ends a delayed round
-    run = start("period")
-    run.optimizer.param_groups[0]["lr"] = np.float64(0.25)
-    checkpoint.save(folder / "numpy", run.model, run.optimizer)
+    if workers == RANKS:
+        run = start("period")
+        run.optimizer.param_groups[0]["lr"] = np.float64(0.25)
+        checkpoint.save(folder / "numpy", run.model, run.optimizer)
     if ("sharded", "fsdp") in cases:
         run = start("sharded").train(SAVED)
         fsdp.save(folder / "sharded", run.model, run.optimizer)
@@ -189,7 +248,7 @@ def write(folder: Path, release: str) -> None:
     Run("records", model, optimizer).train(4)
     (folder / f"records-{rank}.pickle").write_bytes(pickle.dumps(records))
     dist.barrier()
-    torch.save({each: resume(folder, *each) for each in cases}, folder / f"reached-{rank}.pt")
+    torch.save({each: resume(folder, *each) for each in cases}, reached_file(folder, rank, workers))
     dist.barrier()
     if rank == 0:
         shutil.make_archive(release, "xztar", folder)

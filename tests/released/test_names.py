@@ -87,7 +87,9 @@ def use_release(rank: int, modules: list[str], lines: list[str]) -> list[str]:
 
 
 def engine_of(line: str) -> str | None:
-    return next((name for name in ENGINES if line.startswith(f"integrations.{name}")), None)
+    return next(
+        (n for n in ENGINES if line.startswith((f"integrations.{n}", f"backends.{n}"))), None
+    )
 
 
 @pytest.mark.parametrize(

@@ -6,17 +6,29 @@ import pickle
 import shutil
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 import torch
+from torch import Tensor
 
 from consensus_opt import RoundRecord, checkpoint
 from tests.released import states
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
+from tests.support.problems import same
 
 CASES = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
+NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
+"""The trainings under control, whose decisions may improve."""
+
+
+class Resumed(NamedTuple):
+    """One worker of a case: where this tree and the release end, and whether it opened as saved."""
+
+    reached: Tensor
+    released: Tensor
+    is_as_saved: bool | None = None
 
 
 @pytest.fixture(scope="module")
@@ -27,28 +39,66 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpacked
 
 
-def resume_all(rank: int, folder: Path) -> dict[Any, Any]:
-    """Return for each case the numbers that this tree reaches, and those of the release."""
+def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
     found = {}
-    for release, name, form in CASES:
-        released = torch.load(folder / release / f"reached-{rank}.pt", weights_only=True)
-        try:
-            reached = states.resume(folder / release, name, form)
-        except Exception as error:
-            raise AssertionError(f"{name} of {release} does not resume from {form}") from error
-        found[release, name, form] = reached, released[name, form]
+    for release in states.RELEASES:
+        place = folder / release
+        for name, form in states.cases_of(release, workers):
+            released = torch.load(states.reached_file(place, rank, workers))[name, form]
+            try:
+                run = states.load(place, name, form)
+                is_whole = is_as_saved(run, place, form, rank) if name in NEAR else None
+                reached = run.train(states.END).numbers()
+            except Exception as error:
+                raise AssertionError(f"{name} of {release} does not resume from {form}") from error
+            found[release, name, form] = Resumed(reached, released, is_whole)
+            if name in states.ONE_BIT and form == "state_dict":
+                run = states.load(place, name, form)
+                run.optimizer.reset_memory()
+                found[release, name, "reset"] = Resumed(run.train(states.END).numbers(), released)
     return found
 
 
+def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
+    """Compare the parameters, the inner optimizer's state and the clock with those in the file."""
+    saved = torch.load(folder / run.name / f"state-{rank}.pt")
+    source = 0 if form == "before_wrapping" else rank  # wrapping broadcasts the parameters
+    weights = torch.load(folder / run.name / f"state-{source}.pt")["model"]
+    return (
+        same(run.model.state_dict(), weights)
+        and same(run.optimizer.inner.state_dict()["state"], saved["optimizer"]["state"])
+        and run.optimizer.clock == states.SAVED
+    )
+
+
 @pytest.fixture(scope="module")
-def ranks(folder: Path) -> list[Any]:
-    return run_ranks(states.RANKS, resume_all, folder)
+def resumed(folder: Path) -> dict[Any, list[Resumed]]:
+    """The workers of each case."""
+    jobs = [run_ranks(workers, resume_all, folder, workers, timeout=400) for workers in (2, 3)]
+    return {case: [rank[case] for rank in ranks] for ranks in jobs for case in ranks[0]}
 
 
-@pytest.mark.parametrize("case", CASES, ids="-".join)
-def test_a_released_state_goes_on_to_the_released_numbers(ranks: list[Any], case: Any) -> None:
-    for found in ranks:
-        torch.testing.assert_close(*found[case], rtol=0, atol=1e-7)
+@pytest.mark.parametrize("case", [c for c in CASES if c[1] in NEAR], ids="-".join)
+def test_a_state_under_control_opens_as_saved_and_its_mean_ends_near_the_released_one(
+    resumed: dict[Any, list[Resumed]], case: Any
+) -> None:
+    assert all(worker.is_as_saved for worker in resumed[case])
+    apart = torch.stack([worker.reached - worker.released for worker in resumed[case]])
+    assert apart.mean(0)[:-2].abs().max() <= NEAR[case[1]]  # without the counts
+
+
+@pytest.mark.parametrize("case", [c for c in CASES if c[1] not in NEAR], ids="-".join)
+def test_a_released_state_goes_on_to_the_released_numbers(
+    resumed: dict[Any, list[Resumed]], case: Any
+) -> None:
+    for worker in resumed[case]:
+        torch.testing.assert_close(worker.reached, worker.released, rtol=0, atol=1e-7)
+
+
+@pytest.mark.parametrize("name", [name for name in states.ONE_BIT if name not in NEAR])
+def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], name: str) -> None:
+    for worker in resumed["4f4dd6c", name, "reset"]:
+        assert (worker.reached - worker.released)[:-2].abs().max() > 1e-4  # without the counts
 
 
 @pytest.mark.parametrize("release", states.RELEASES)
