@@ -94,6 +94,7 @@ class ConsensusOptimizer(Collectives):
     """
 
     workers: Workers
+    _is_asked_by_dcp = False  # whether torch.distributed.checkpoint has taken its step with it
 
     def __init__(
         self,
@@ -307,6 +308,7 @@ class ConsensusOptimizer(Collectives):
         arguments = () if arguments == (None,) else arguments
         keywords = {} if keywords == {"closure": None} else keywords
         if not self._rounds.context.engine.begin_step():
+            self._is_asked_by_dcp = isinstance(self._inner, torch.optim.Optimizer)  # not ZeRO
             return self._inner.step(*arguments, **keywords)
         self.mean_model.check_absent("step()")
         step = self._begin_step(bool(arguments or keywords))
@@ -366,6 +368,8 @@ class ConsensusOptimizer(Collectives):
         for pre_hook in self._optimizer_state_dict_pre_hooks.values():
             pre_hook(self)
         state = state_dicts.with_rounds(self._inner.state_dict(), self._rounds)
+        if self._is_asked_by_dcp:  # of a flattened state, it loads only the keys that a group has
+            self.param_groups[0][KEY] = {}
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             state = post_hook(self, state) or state
         return state
@@ -384,12 +388,13 @@ class ConsensusOptimizer(Collectives):
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             state_dict = pre_hook(self, state_dict) or state_dict
         own = state_dict.pop(KEY, None)
+        carried = None
         if state_dict or own is None:
+            state_dicts.restore_indices(state_dict)
             self._inner.load_state_dict(state_dicts.in_own_order(state_dict, self._rounds))
             carried = state_dicts.take_carried(self._inner)
-            own = own or carried
-        if own is not None:
-            self._rounds.load(own)
+        if own := own or carried:
+            self._rounds.load(state_dicts.unpacked(own, carried, self._rounds))
             if self.clock:
                 self._overwritten.restore()
         else:

@@ -3,21 +3,70 @@
 from __future__ import annotations
 
 import json
+from collections import OrderedDict
 from itertools import chain
-from typing import Any
+from typing import Any, SupportsIndex
 
 import numpy as np
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state_dict.format import without_tensors
 
 KEY = "consensus"
 """Where the wrapper's own state lies in ``state_dict()``, and in its first parameter group."""
+_CARRIER = "compressed by"
+
+
+class Entry(dict[str, Any]):
+    """The state of rounds, with ``items()`` whose keys and shapes do not depend on the moment.
+
+    ``torch.distributed.checkpoint`` loads what ``items()`` shows, and fails if a key was not saved.
+    So it shows only keys that every release always saves, and one of them carries the whole state
+    in a tuple. A tuple is saved and loaded in one piece, so no two workers' states are mixed.
+    """
+
+    shard = unloaded = ""  # whose tensors it holds; the carrier's value until a load replaces it
+
+    def items(self) -> Any:
+        shown = _always_saved(self)
+        if isinstance(shown["history"][_CARRIER], str):
+            shown["history"][_CARRIER] = tree_map_only(Tensor, Tensor.cpu, dict(self)), self.shard
+        return shown.items()
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        if int(protocol) < 4:  # as torch.save has it; weights_only=True reads no class of ours
+            return OrderedDict, (list(super().items()),)
+        return Entry, (dict(self),), vars(self)
+
+
+def _always_saved(state: dict[str, Any], **more: Any) -> dict[str, Any]:
+    names = "version", "rounds", "exchanges", "workers", "worker", "clock", "period", "moved"
+    history = {name: state["history"][name] for name in ("gradients", "loss", "drift", _CARRIER)}
+    return {name: state[name] for name in names} | {"history": history | more}
+
+
+def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Rounds) -> dict[str, Any]:
+    """Return the state of rounds, also if ``torch.distributed.checkpoint`` has loaded it."""
+    value = own["history"][_CARRIER]
+    if not isinstance(value, str):  # tensors of another shard would corrupt this one
+        return dict(value[0] if value[1] == _shard(rounds) else without_tensors(value[0]))
+    if isinstance(own, Entry) and value is not own.unloaded:  # from a folder that has no tuple
+        loaded = _always_saved(own, outer=None, compressed=[])
+        own = (carried or {"travelling": None}) | loaded
+    return {"memory": {}} | own | {"history": {"kept": {}} | own["history"]}  # a folder omits {}
+
+
+def _shard(rounds: Rounds) -> str:
+    return f"{rounds.context.shards.rank} of {rounds.context.shards.size}"
 
 
 def with_rounds(inner: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
     """Return the inner optimizer's state dict with the state of rounds, and no NumPy numbers."""
-    own = rounds.save()
+    own = Entry(rounds.save())
+    own.shard = _shard(rounds)
+    own.unloaded = own["history"][_CARRIER]
     if not inner.get("param_groups"):
         return {**inner, KEY: own}
     groups = [{name: _plain(value) for name, value in g.items()} for g in inner["param_groups"]]
@@ -31,13 +80,22 @@ def with_rounds(inner: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
 def take_carried(optimizer: Any) -> dict[str, Any] | None:
     """Remove the state of rounds from the first group of a loaded optimizer, and return it."""
     text = optimizer.param_groups[0].pop(KEY, None) if optimizer.param_groups else None
-    return None if text is None else json.loads(text)
+    return json.loads(text) if text else None
+
+
+def restore_indices(state: dict[str, Any]) -> None:
+    """Move what ``torch.distributed.checkpoint`` has put under "0" to the state of parameter 0."""
+    held = state.get("state", {})
+    for index in (each for group in state.get("param_groups", ()) for each in group["params"]):
+        if isinstance(index, int) and str(index) in held:
+            held[index] = held.get(index, {}) | held.pop(str(index))
 
 
 def in_own_order(state: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
     """Reorder groups that were saved with the same names in another order: torch goes by order."""
     groups = state.get("param_groups") or [{}]
-    before, now = json.loads(groups[0].get(KEY, "{}")).get("names", []), _names(rounds)
+    before = json.loads(groups[0].get(KEY) or "{}").get("names", [])
+    now = _names(rounds)
     if before == now or list(map(sorted, before)) != list(map(sorted, now)):
         return state
     ordered = [dict(group) for group in groups]
@@ -52,7 +110,8 @@ def in_own_order(state: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
 
 def reassign(carried: dict[str, Any], rounds: Rounds) -> None:
     """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
-    before, now = list(chain(*carried.get("names", []))), list(chain(*_names(rounds)))
+    before = list(chain(*carried.get("names", [])))
+    now = list(chain(*_names(rounds)))
     if before != now and sorted(before) == sorted(now):
         inner = rounds.context.engine.optimizer
         held = [p for group in inner.param_groups for p in group["params"]]
@@ -63,8 +122,8 @@ def reassign(carried: dict[str, Any], rounds: Rounds) -> None:
 
 def _names(rounds: Rounds) -> list[list[str]]:
     """Return the names of each group's parameters."""
-    inventory, groups = rounds.context.inventory, rounds.context.engine.optimizer.param_groups
-    held = inventory.named((p for group in groups for p in group["params"]), private=True)
+    groups = rounds.context.engine.optimizer.param_groups
+    held = rounds.context.inventory.named((p for g in groups for p in g["params"]), private=True)
     names = {id(p): name for name, p in held.items()}
     return [[names[id(p)] for p in group["params"]] for group in groups]
 
