@@ -281,9 +281,10 @@ class ElasticWorkers(FixedWorkers):
                 ranks,
             )
         return RankMismatchError(
-            f"{self._rounds.last_call.value} at step {state.clock} does not match the other nodes, "
-            "which go on without this one. Decide on collective calls by the step, by mean_of(), "
-            f"or by objects passed to steps(), which newcomers receive. In detail: {error}",
+            f"{self._rounds.checks.last_call.value} at step {state.clock} does not match the other "
+            "nodes, which go on without this one. Decide on collective calls by the step, by "
+            "mean_of(), or by objects passed to steps(), which newcomers receive. In detail: "
+            f"{error}",
             ranks=ranks,
         )
 

@@ -26,7 +26,7 @@ from consensus_opt.methods.schedules import Constant, LrPower
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync, Timing
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.transports.compressors import KINDS, ONE_BIT
+from consensus_opt.transports.compressors import KINDS, model_compressor
 
 _COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
 POLICIES = ("local", "average", "quasi_global", "control_variates")
@@ -118,7 +118,7 @@ class Method:
     @property
     def compresses_over(self) -> Topology | None:
         """The graph whose neighbours keep references of each other for error feedback, if any."""
-        return self.topology if self.compress in ("int8", ONE_BIT) else None
+        return self.topology if self.compress and KINDS[self.compress].needs_fixed_graph else None
 
     @property
     def remembers_others(self) -> bool:
@@ -143,7 +143,7 @@ class Method:
     @property
     def measures_updates(self) -> bool:
         """Whether streamed rounds need to know how far each local step has moved a worker."""
-        return self.compress == ONE_BIT or (self.adds_differences and self.pushes)
+        return self.adds_differences and (self.pushes or bool(model_compressor(self.compress)))
 
     @property
     def pushes(self) -> bool:
@@ -184,7 +184,8 @@ class Method:
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the method does not fit this number of workers."""
         self.average.validate(size)
-        graph, accelerated = self.compresses_over, getattr(self.average, "accelerated", False)
+        graph = self.compresses_over
+        accelerated = getattr(self.average, "accelerated", False)
         if graph is not None and (accelerated or graph.cycle(size) != 1):
             raise ValueError(
                 f"compress is {self.compress!r}, whose error feedback needs a fixed graph, and the "
@@ -207,7 +208,7 @@ class Method:
             )
         if self.compress not in (None, *KINDS):
             raise ValueError(
-                f"compress is {self.compress!r}; it must be one of {KINDS}; write "
+                f"compress is {self.compress!r}; it must be one of {tuple(KINDS)}; write "
                 "local_sgd(4, compress='bf16')"
             )
         self._check_background()
@@ -231,9 +232,11 @@ class Method:
             )
 
     def _check_parts(self) -> None:
-        is_one_bit = self.compress == ONE_BIT
-        if self.parts is None and (is_one_bit or self.steering):
-            given = f"control is {self.control}" if self.steering else "compress is '1bit'"
+        compresses_model = model_compressor(self.compress) is not None
+        if self.parts is None and (compresses_model or self.steering):
+            given = (
+                f"control is {self.control}" if self.steering else f"compress is {self.compress!r}"
+            )
             raise ValueError(
                 f"{given}, which only streamed rounds take; write controlled_streaming(), "
                 "streaming(compress='1bit') or dppf(stream=True)"
@@ -259,12 +262,12 @@ class Method:
                 "either Steering or a push, with a round in every step; write "
                 "controlled_streaming(), or dppf(stream=True)"
             )
-        if is_one_bit and self.topology is not None and self.parts.pull > 1:
+        if compresses_model and self.topology is not None and self.parts.pull > 1:
             raise ValueError(
                 f"pull is {self.parts.pull}, with which gossip in one bit diverges; it must be at "
                 "most 1; write pull=0.75"
             )
-        if not is_one_bit and (self.steering or self.parts.delay > 1):
+        if not compresses_model and (self.steering or self.parts.delay > 1):
             raise ValueError(
                 f"compress is {self.compress!r}, and a streamed round takes control or a delay "
                 "only in one bit; write compress='1bit'"

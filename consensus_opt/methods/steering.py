@@ -11,22 +11,13 @@ exchange until the distance is below a target). The unit and the rule for the le
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from consensus_opt.errors import integer_field, positive
-from consensus_opt.methods.control import Control, Memory
+from consensus_opt.methods import tuning
+from consensus_opt.methods.control import Control
 from consensus_opt.topology.mixing_matrix import check_limit
-
-_ADAPTIVE_TARGETS, _SGD_TARGET = (2.45, 2.2), 0.33
-"""Default targets in step sizes: for Adam and its kin with two workers and with more; for SGD."""
-_FIRST_PULLS = 2.2, 2.6
-"""For two exchanges in a step, and for more."""
-_MIN_SHARE = 1 / 64
-_GAIN, _SMOOTHING = 0.1, 0.95
-_FAR = 4.0
-"""Beyond this multiple of the target the level doubles, as after a restart of the schedule."""
 
 
 class Reading(NamedTuple):
@@ -58,6 +49,42 @@ class Reading(NamedTuple):
     spare_bytes: float
     is_adaptive: bool
     workers: int
+
+
+class SteeringState(NamedTuple):
+    """What a streamed method has learned from its readings; the same on all ranks.
+
+    Attributes:
+        level: What a step sends: see :class:`Steering`. None before the first reading.
+        exchanges: The number of exchanges that a step waits for.
+        made: How many of them the current step has made.
+        step: The moving average of the updates' norm, without bias correction.
+        step_weight: The divisor that corrects that bias.
+        peak_step: The largest ``step`` so far.
+        target: The distance to hold, in units of the parameters.
+        limited: Counts up in steps in which a limit keeps the distance above it, and else down.
+        rms: The root mean square of the parameters.
+        coarse_rms: The same, held until it has changed by much.
+        radius: The last ``Reading.radius`` of a method that pushes; 0 if it is rounding error.
+        lag: The usual ``Reading.lag``.
+        jumps: A decaying count of the readings that were far above it.
+        write_debt: Each write by the script adds some steps to it, and each step pays one off.
+    """
+
+    level: float | None = None
+    exchanges: int = 0
+    made: int = 0
+    step: float = 0.0
+    step_weight: float = 0.0
+    peak_step: float = 0.0
+    target: float | None = None
+    limited: int = 0
+    rms: float = 0.0
+    coarse_rms: float = 0.0
+    radius: float = 0.0
+    lag: float | None = None
+    jumps: float = 0.0
+    write_debt: int = 0
 
 
 @dataclass(frozen=True)
@@ -100,74 +127,60 @@ class Steering(Control):
                 "write controlled_streaming(share=1, wait=True), or leave wait out"
             )
 
-    def is_awaited(self, memory: Mapping[str, float]) -> bool:
-        """Tell whether the step waits for the next exchange."""
-        return memory.get("exchanges", 0) > 0
-
-    def repeats(self, memory: Mapping[str, float]) -> bool:
-        """Tell whether the next exchange belongs to the same step as the last one."""
-        return memory.get("made", 0) > 0
-
-    def size(self, memory: Mapping[str, float], parts: int) -> int:
+    def size(self, state: SteeringState, parts: int) -> int:
         """Return how many of the model's parts the next exchange sends; one before any reading."""
-        return max(1, min(parts, math.floor(memory.get("level", 0.0) * parts)))
+        return max(1, min(parts, math.floor((state.level or 0.0) * parts)))
 
-    def pull(self, memory: Mapping[str, float], usual: float) -> float:
+    def pull(self, state: SteeringState, usual: float) -> float:
         """Return the pull of the next exchange over all workers.
 
         The first of several overshoots, so that it reaches the values that have moved most; the
         others correct it, as in a binary search.
         """
-        exchanges = int(memory.get("exchanges", 0))
-        if exchanges < 2:
+        if state.exchanges < 2:
             return usual
-        return 1.0 if self.repeats(memory) else _FIRST_PULLS[exchanges > 2]
+        if state.made:
+            return 1.0
+        return tuning.FIRST_OF_TWO_PULLS if state.exchanges == 2 else tuning.FIRST_OF_MORE_PULLS
 
-    def observe(self, reading: Reading, memory: Memory, parts: int, decay: float) -> None:
-        """Update ``memory`` after an exchange, at ``decay`` times the peak learning rate.
+    def observe(
+        self, reading: Reading, state: SteeringState, parts: int, decay: float
+    ) -> SteeringState:
+        """Return the state after an exchange, at ``decay`` times the peak learning rate.
 
         Raises:
             ValueError: If ``max_bytes`` does not allow for one of the model's ``parts``.
         """
-        if not self.repeats(memory):
-            self._adjust(reading, memory, self._max_level(reading, parts), decay)
-        memory["made"] = made = memory.get("made", 0) + 1
-        if made >= memory.get("exchanges", 0):
-            memory.update(made=0, exchanges=max(0, math.ceil(memory["level"] - 1)))
+        state = _with_rms(state, reading.norm / math.sqrt(reading.values or 1))
+        if not state.made:
+            state = _with_step(state, reading.step)
+            state = self._with_level(reading, state, self._max_level(reading, parts), decay)
+        if state.made + 1 < state.exchanges:
+            return state._replace(made=state.made + 1)
+        return state._replace(made=0, exchanges=max(0, math.ceil((state.level or 0.0) - 1)))
 
-    def _adjust(self, reading: Reading, memory: Memory, most: float, decay: float) -> None:
-        target, level = self._target(reading, memory, decay), memory.get("level")
+    def _with_level(
+        self, reading: Reading, state: SteeringState, most: float, decay: float
+    ) -> SteeringState:
+        level = state.level
         if self.share is not None:
             level = self.share if self.share <= 1 and not self.wait else 1 + math.ceil(self.share)
         elif level is None:
-            level = 0.5 if self._steps(reading) > 1 else 3.0
-        elif reading.step and target > 0:
-            ratio = max(reading.distance / target, 1 / _FAR)
-            level = max(_MIN_SHARE, rounded(level * (ratio**_GAIN if ratio <= _FAR else 2.0)))
-            limited = memory.get("limited", 0) + (1 if level > most and ratio > 1 else -1)
-            memory.update(target=target, limited=max(0, limited))
-        memory["level"] = min(level, most)
+            is_loose = self._multiple(reading) > 1
+            level = tuning.FIRST_LEVEL_LOOSE if is_loose else tuning.FIRST_LEVEL_TIGHT
+        elif reading.step:
+            target = max(self._multiple(reading) * _step_size(state, decay), reading.rounding)
+            ratio = max(reading.distance / target, 1 / tuning.FAR)
+            factor = ratio**tuning.LEVEL_GAIN if ratio <= tuning.FAR else 2.0
+            level = max(tuning.MIN_LEVEL, rounded(level * factor))
+            limited = state.limited + (1 if level > most and ratio > 1 else -1)
+            state = state._replace(target=target, limited=max(0, limited))
+        return state._replace(level=min(level, most))
 
-    def _steps(self, reading: Reading) -> float:
-        adaptive = _ADAPTIVE_TARGETS[reading.workers > 2]
-        return self.target or (adaptive if reading.is_adaptive else _SGD_TARGET)
-
-    def _target(self, reading: Reading, memory: Memory, decay: float) -> float:
-        """Return the target in units of the parameters.
-
-        The peak is that of the moving average without bias correction: without a warm-up, Adam's
-        first steps are three times as large as the later ones. It counts for at most twice what the
-        current steps would be at the peak rate, so that a spike of the gradients does not last.
-        """
-        if reading.step is not None:
-            for name, value in ("step", reading.step), ("step weight", 1.0):
-                memory[name] = _SMOOTHING * memory.get(name, 0.0) + (1 - _SMOOTHING) * value
-            memory["peak step"] = max(memory.get("peak step", 0.0), memory["step"])
-        if "step" not in memory:
-            return 0.0
-        now = memory["step"] / memory["step weight"]
-        size = min(max(memory["peak step"], now), 2 * now / decay if decay else math.inf)
-        return max(self._steps(reading) * size, reading.rounding)
+    def _multiple(self, reading: Reading) -> float:
+        """Return the target in step sizes."""
+        adaptive = tuning.TARGET_ADAPTIVE if reading.workers > 2 else tuning.TARGET_ADAPTIVE_PAIR
+        return self.target or (adaptive if reading.is_adaptive else tuning.TARGET_SGD)
 
     def _max_level(self, reading: Reading, parts: int) -> float:
         """Return the highest level within ``max_exchanges`` and ``max_bytes``."""
@@ -182,6 +195,33 @@ class Steering(Control):
                 f"{least:,} bytes; write max_bytes={least} or more, or leave it out"
             )
         return (self.max_bytes - reading.spare_bytes) / reading.exchange_bytes
+
+
+def _with_rms(state: SteeringState, rms: float) -> SteeringState:
+    is_near = rms / tuning.COARSE_FACTOR < state.coarse_rms < rms * tuning.COARSE_FACTOR
+    return state._replace(rms=rms, coarse_rms=state.coarse_rms if is_near else rms)
+
+
+def _with_step(state: SteeringState, norm: float | None) -> SteeringState:
+    if norm is None:
+        return state
+    keep = tuning.STEP_SMOOTHING
+    step = keep * state.step + (1 - keep) * norm
+    weight = keep * state.step_weight + (1 - keep)
+    return state._replace(step=step, step_weight=weight, peak_step=max(state.peak_step, step))
+
+
+def _step_size(state: SteeringState, decay: float) -> float:
+    """Return the unit of the target.
+
+    The peak is that of the moving average without bias correction: without a warm-up, Adam's
+    first steps are three times as large as the later ones. It is limited by what the current steps
+    would be at the peak rate, so that a spike of the gradients does not last.
+    """
+    now = state.step / state.step_weight
+    return min(
+        max(state.peak_step, now), tuning.MAX_STEP_SPIKE * now / decay if decay else math.inf
+    )
 
 
 def rounded(value: float) -> float:

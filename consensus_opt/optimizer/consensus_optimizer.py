@@ -142,7 +142,7 @@ class ConsensusOptimizer(Collectives):
             state_dicts.reassign(carried, self._rounds)
             warn_of_lost_state(method)
         start = [*context.engine.start_values(), *self._untrained(self.models)]
-        self._rounds.start(start if broadcast else [])
+        self._rounds.checks.start(start if broadcast else [])
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
@@ -171,7 +171,7 @@ class ConsensusOptimizer(Collectives):
         if self._broadcast and self._last is None and has_peers:
             tensors = self._untrained(models)
             with self._overwritten.keeping(tensors):
-                self._rounds.start(tensors, if_resumed=False)
+                self._rounds.checks.start(tensors, if_resumed=False)
 
     @property
     def models(self) -> list[nn.Module]:
@@ -214,7 +214,7 @@ class ConsensusOptimizer(Collectives):
             transport.attach(self)
         elif (new := rounds.context.engine.new_transport()) is not None:
             rounds.connect(new, restarted=True)
-            rounds.start([])
+            rounds.checks.start([])
             new.attach(self)
         elif not self._is_connected:
             if self._shards > 1:
@@ -311,7 +311,7 @@ class ConsensusOptimizer(Collectives):
             self._is_asked_by_dcp = isinstance(self._inner, torch.optim.Optimizer)  # not ZeRO
             return self._inner.step(*arguments, **keywords)
         self.mean_model.check_absent("step()")
-        step = self._begin_step(bool(arguments or keywords))
+        step = self._begin_step(bool(arguments or keywords), torch.compiler.is_compiling())
         loss = step.update(*arguments, **keywords)
         if loss is not None:
             self.report_loss(loss)
@@ -319,7 +319,7 @@ class ConsensusOptimizer(Collectives):
         return loss
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _begin_step(self, has_closure: bool) -> Step:
+    def _begin_step(self, has_closure: bool, is_compiled: bool) -> Step:
         """Do all that comes before the inner optimizer's update."""
         has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         if has_gpu and torch.cuda.is_current_stream_capturing():
@@ -334,6 +334,7 @@ class ConsensusOptimizer(Collectives):
         self._overwritten.values.clear()
         vars(self)["_last"] = step = self._scaled or PlainStep(self._inner.step)
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
+        step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
         self._rounds.before_update(step)
         return step
 
@@ -354,7 +355,7 @@ class ConsensusOptimizer(Collectives):
             known = {id(p) for p in self._rounds.context.engine.start_values()}
             self._inner.add_param_group(param_group)
             new = [p for p in self._rounds.context.engine.start_values() if id(p) not in known]
-            self._rounds.broadcast_later(new if self._broadcast else [])
+            self._rounds.checks.broadcast_later(new if self._broadcast else [])
 
     # ------------------------------------------------------------------ checkpoints and copies
 

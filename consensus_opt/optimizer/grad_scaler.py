@@ -22,6 +22,7 @@ class PlainStep:
     """A step without a scaler: the inner ``update`` as it is."""
 
     has_gradients = is_applied = True
+    is_compiled = False
 
     def __init__(self, update: Callable[..., Any]) -> None:
         self.update = update
@@ -39,6 +40,8 @@ class ScaledStep:
         scale: The loss scale that is still in the gradients, or None.
         has_gradients: Whether gradients are final before the inner step.
     """
+
+    is_compiled = False
 
     def __init__(self, wrapper: Any, inner: Any) -> None:
         self._inner = inner

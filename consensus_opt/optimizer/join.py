@@ -13,8 +13,9 @@ from contextlib import contextmanager, suppress
 from consensus_opt.errors import EndOfDataError
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.rounds.handshake import Call
-from consensus_opt.rounds.plan import is_awaited, is_due
+from consensus_opt.rounds.plan import is_due
 from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.streaming.parts import is_awaited
 
 MODES = ("continue", "stop")
 _OPEN = threading.local()

@@ -29,9 +29,11 @@ class Loads:
     """
 
     def __init__(self, optimizer: Any, model: Any) -> None:
-        self._seam, self._mean_model = optimizer.workers.engine, optimizer.mean_model
+        self._seam = optimizer.workers.engine
+        self._mean_model = optimizer.mean_model
         self._weights: list[int] | None = None  # checksums from before the first load
-        self._has_state, self._loaded_at = False, -1
+        self._has_state = False
+        self._loaded_at = -1
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
                 module.register_load_state_dict_pre_hook(_Hook(self.note))
@@ -45,7 +47,8 @@ class Loads:
 
     def clear(self) -> None:
         """Treat the current weights as those that the method's state belongs to."""
-        self._weights, self._has_state = None, False
+        self._weights = None
+        self._has_state = False
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         if self._mean_model.in_place is not None:
@@ -69,8 +72,8 @@ class Loads:
 def _cycle(optimizer: Any) -> int:
     """Return the steps in which each part is averaged once, at the share that is sent now."""
     method: Method = optimizer.method
-    parts, steering = method.cycle, method.steering
-    return math.ceil(parts / (steering.size(optimizer.workers.control, parts) if steering else 1))
+    size = method.steering.size(optimizer.workers.steering, method.cycle) if method.steering else 1
+    return math.ceil(method.cycle / size)
 
 
 class _Hook:

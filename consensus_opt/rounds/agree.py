@@ -1,273 +1,234 @@
-"""The consistency check between ranks before each collective call (contract C3).
+"""How a worker agrees with the others before each collective call (contract C3).
 
-A check sends messages in ``start``, ``wait`` and ``end``, and returns or raises in ``result``. In a
-streamed round the first three run in the background with the payload; see ``ahead.py``.
+It runs a ``Check``, adopts the result, and aligns the ranks' parameters. A streamed round defers
+the check, and sends it with its payload.
 """
 
 from __future__ import annotations
 
-import json
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
-from typing import cast
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
-from consensus_opt.methods.force import Force
-from consensus_opt.rounds import finite, meter
-from consensus_opt.rounds.context import Context, Participants
-from consensus_opt.rounds.handshake import (
-    CALLS,
-    FILE_CALLS,
-    Agreement,
-    Call,
-    Difference,
-    Header,
-    agreement,
-    describe,
-    explain,
-    fingerprint,
-    first_difference,
-)
-from consensus_opt.rounds.plan import part_of
-from consensus_opt.rounds.state import State
-from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.methods.steering import SteeringState
+from consensus_opt.rounds import alignment
+from consensus_opt.rounds.check import Check, neighbourhood
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.fixed_workers import FixedWorkers
+from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.handshake import FILE_CALLS, Agreement, Call, agreement, describe
+from consensus_opt.rounds.parameters import Named
+from consensus_opt.rounds.resets import without_shared_state
+from consensus_opt.rounds.state import Period, State
+from consensus_opt.rounds.streaming import ahead
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import ONE_BIT
-from consensus_opt.transports.compressors.one_bit import OneBit
-from consensus_opt.transports.point_to_point import PointToPoint
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
-from consensus_opt.transports.tensors import probes
-from consensus_opt.transports.transport import Done, Pending
-
-_AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
-_HEAD_START = 0.002
-"""Seconds for a backend's own thread to send the header, which is due before the payload is."""
+from consensus_opt.transports.pipeline import broadcast
+from consensus_opt.transports.tensors import distinct
 
 
-class Check:
-    """Compares this rank's header with those of all others, without changing any state.
+class Owner(Protocol):
+    """What :class:`Checks` needs of ``Rounds``."""
 
-    Args:
-        context: Of this worker.
-        state: Of this worker, with the clock of the call.
-        call: What this rank is about to do.
-        parameters: Those that take part.
-        extra: Describes what else has to be identical.
-        sends: What extensions send with each parameter.
-        lr: The learning rate that this rank proposes.
-        is_ahead: Whether the payload is sent without waiting for the check.
+    context: Context
+    state: State
+    workers: FixedWorkers
+
+    def assign(self, **changes: Any) -> None: ...
+    def configure(self, **settings: Any) -> None: ...
+    def begin_period(self, clock: int, lr: float | None = None) -> None: ...
+    def sends(self, at: State) -> list[list[Tensor]]: ...
+    def gather_in_node(self) -> None: ...
+    def drop_flight(self) -> None: ...
+
+
+class Start(NamedTuple):
+    """How a round starts: ``agreed`` is provisional if the ``check`` is deferred to its flight."""
+
+    agreed: Agreement
+    x: Buckets
+    sends: Sequence[Tensor] = ()
+    check: Check | None = None
+
+
+class Checks:
+    """The checks of one worker. Callers hold the guard, except for :meth:`start`.
 
     Attributes:
-        own: The header of this rank.
-        period: The period before the call, which a discarded round restores.
-        headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
-        not_finite: Returns what ``finite.count`` says of this rank's parameters.
-        on_end: Sends what follows the check's last message.
+        deferred: The check that was sent with the round in flight, and that round.
+        to_broadcast: New parameters, to which the next round gives rank 0's values.
+        has_agreed: Whether this rank's clock is known to equal the others'.
+        last_call: The call of this rank's last check.
     """
 
-    def __init__(
-        self,
-        context: Context,
-        state: State,
-        call: Call,
-        parameters: Participants,
-        extra: str,
-        sends: Sequence[list[Tensor]],
-        lr: float,
-        is_ahead: bool = False,
-    ) -> None:
-        self._context, self._call, self._x = context, call, parameters.x
-        self.period = state.period
-        self._levels = [*reversed(context.transport.levels())]
-        self._levels += [context.shards] if context.shards.size > 1 else []
-        self._texts = {"fingerprint": parameters.text, "extra": extra, "replica": self._replica()}
-        self.headers: list[Header] = []
-        self.on_end: Callable[[], None] = lambda: None
-        self._difference: Difference | None = None
-        self._their_texts: list[str] = []
-        self.not_finite = finite.start_count([], [])
-        if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
-            sent = list(chain(*sends))
-            searched = parameters.probes + probes(sent)
-            self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
-        self._measurement: Callable[[], Tensor] | None = None
-        if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
-            self._measurement = _start_measurement(context, state, parameters.meter, parameters.x)
-        diagnostics, is_step = context.diagnostics, call is Call.STEP
-        is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
-        self.own = Header(
-            call=CALLS.index(call),
-            clock=state.clock,
-            exchanges=state.exchanges,
-            lr=lr,
-            sample=diagnostics.changed(parameters.x.rows) if is_watched else 0,
-            step_time=context.timer.seconds if is_step else 0.0,
-            is_ahead=is_ahead,
-            buffers=diagnostics.learning_buffers[1],
-            parts=part_of(context, state).size if is_ahead else 0,
-            fingerprint=fingerprint(parameters.text),
-            extra=fingerprint(extra),
-            replica=fingerprint(self._texts["replica"]),
-        )
+    def __init__(self, owner: Owner) -> None:
+        self._owner = owner
+        self.deferred: tuple[Check, Flight] | None = None
+        self.to_broadcast: list[Tensor] = []
+        self.has_agreed = False
+        self.last_call = Call.START
+        self._knows_replicated = False  # whether shards were compared after some training
 
-    def _replica(self) -> str:
-        if len(self._levels) == 1:
-            return ""
-        context = self._context
-        return describe(
-            {"worker": context.transport.rank, "method": context.method_text, "join": context.join}
-        )
-
-    def _own_row(self) -> Tensor:
-        self.own = self.own._replace(not_finite=self.not_finite())
-        return torch.tensor(self.own, dtype=torch.float64, device="cpu")
-
-    def start(self) -> None:
-        """Start to gather one header of each worker."""
-        across = self._levels[0]
-        # Rows have one length for all calls and methods, so that ranks can tell when these differ.
-        measured = torch.zeros(*across.batch, meter.WIDTH, dtype=torch.float32, device="cpu")
-        measured = measured if self._measurement is None else self._measurement()
-        own = torch.cat(
-            [self._own_row().expand(*across.batch, -1), measured.view(torch.float64)], -1
-        )
-        self._pending: Pending = Done()
-        if self.own.is_ahead:
-            self._rows = own.new_empty(across.size, own.shape[-1])
-            self._pending = across.start_gather(own, self._rows)
-            if (parts := self._context.method.parts) and parts.delay > 1:
-                time.sleep(_HEAD_START)
-        else:
-            self._rows = across.gather(own)
-
-    def wait(self) -> None:
-        """Complete the gather, then gather the results among the ranks of this worker."""
-        if self.headers:
+    @torch.no_grad()
+    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> None:
+        """Compare the ranks, and give all of them rank 0's values of the tensors."""
+        owner = self._owner
+        context = owner.context
+        named = context.inventory.named(tensors)
+        if context.transport.size == 1 and (context.ranks_per_node == 1 or context.is_elastic):
             return
-        self._pending.wait()
-        rows = self._rows
-        for level in self._levels[1:]:
-            rows = level.gather(rows.flatten())
-        headers, self._measured = rows.view(-1, self._rows.shape[-1]).tensor_split(
-            [len(self.own)], 1
-        )
-        self.headers = [Header(*row) for row in headers.tolist()]
-        self._difference = first_difference(self.headers, self._context.transport.size)
+        with context.guard.hold():
+            agreed = self.before_call(Call.START, alignment.layouts(context, "start value", named))
+            if not agreed.clocks_match or owner.state.period == Period():
+                owner.begin_period(agreed.clock, agreed.lr)
+            if named and not context.inventory.is_named:
+                alignment.check_order(context)
+            if if_resumed or agreed.clock == 0:
+                self._broadcast(named)
+            if not context.transport.batch:
+                context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
+            context.refresh()
 
-    def end(self) -> None:
-        """Gather the descriptions, if their hashes differ."""
-        if self._difference is not None and self._difference.field != "call":
-            texts = [self._texts[self._difference.field]]
-            for level in self._levels:
-                texts = list(chain(*map(json.loads, gather_texts(level, json.dumps(texts)))))
-            self._their_texts = texts
-        self.on_end()
+    def broadcast_later(self, tensors: Iterable[Tensor]) -> None:
+        """Give all ranks rank 0's values of new parameters in the next round."""
+        self.to_broadcast = [*self.to_broadcast, *tensors]
 
-    def is_void(self) -> bool:
-        """Tell, after ``wait``, whether a payload that was sent ahead has to be discarded."""
-        ahead = next((header for header in self.headers if header.is_ahead), None)
-        if ahead is None:
-            return False
-        if self._difference is not None:
-            return True
-        has_state = bool(self._context.transport.agreed.compressors)
-        for workers in self._by_rank():
-            agreed = agreement(workers)
-            fits = agreed.extras_match and agreed.exchanges == ahead.exchanges
-            is_finite = len({header.not_finite for header in workers}) == 1
-            if not (fits and is_finite) or (has_state and not agreed.clocks_match):
-                return True
-        return False
-
-    def result(self) -> Agreement:
-        """Return the agreement of all ranks; this sends no message.
-
-        Raises:
-            RankMismatchError: On all ranks, if they differ.
-            NotFiniteError: On all ranks, if one would corrupt the others.
-        """
-        if self._difference is not None:
-            raise explain(self._difference, self.headers, self._their_texts)
-        by_rank = self._by_rank()
-        # The ranks of a node follow its first one, and each shard decides for itself.
-        workers = by_rank[self._context.shards.rank * len(by_rank) // self._context.shards.size]
-        agreed = agreement(workers)._replace(is_void=self.is_void())
-        if self._measurement is not None:  # of the first rank of each node, for each shard
-            shape = self._context.shards.size, -1, len(workers), meter.WIDTH
-            rows = self._measured.view(torch.float32).reshape(shape)[:, 0].transpose(0, 1)
-            agreed = agreed._replace(measurements=rows.double().numpy())
-        for headers in by_rank if agreed.call in _AVERAGING else ():
-            finite.check(self._context, dict(enumerate(headers)), self._x, all_know=True)
-        self._monitor(dict(enumerate(workers)))
+    def before_call(self, call: Call, extra: Mapping[str, object]) -> Agreement:
+        """Agree on a call other than a round; ``extra`` describes what else must be identical."""
+        self.resolve_deferred()
+        self._owner.gather_in_node()
+        at = self._owner.state
+        lr = self._owner.context.engine.lr()
+        agreed = self._compare(self._check(call, at, describe(extra), [], lr), at)
+        while agreed.is_void and call not in FILE_CALLS:
+            at = self._after_void(at, agreed)
+            agreed = self._compare(self._check(call, at, describe(extra), [], lr), at)
+        if call not in FILE_CALLS:
+            self._align(call, at)
         return agreed
 
-    def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
-        """Compare headers with the neighbours only, instead of ``start`` ... ``result``.
+    def before_round(self, call: Call, at: State, lr: float, may_go_ahead: bool) -> Start:
+        """Agree on the round of step ``at.clock``, for which this rank proposes that rate."""
+        owner = self._owner
+        context = owner.context
+        sends = owner.sends(at)
+        x = context.participants(at.moved).x
+        is_routine = call is Call.STEP and self.has_agreed
+        is_routine &= not (self.to_broadcast or self._must_find_replicated)
+        if may_go_ahead and is_routine and ahead.can_go_ahead(context, at, x):
+            check = self._check(call, at, _sizes(at, sends), sends, lr, is_ahead=True)
+            check.on_end = owner.workers.after_payload
+            x.load()
+            return Start(agreement([check.own]), x, check=check)
+        agreed = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)
+        while agreed.is_void and not may_go_ahead:
+            at = self._after_void(at, agreed)
+            agreed = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)
+        x = self._align(call, at)
+        if sends and owner.context is not context:
+            sends = owner.sends(at)
+        if sends and not agreed.extras_match:
+            sends = alignment.sent_by_all(context, sends)
+        if agreed.call is Call.STEP and self.to_broadcast:
+            self._broadcast(context.inventory.named(self.to_broadcast))
+            self.to_broadcast = []
+        x.load()
+        return Start(agreed, x, list(chain(*sends)))
 
-        Raises:
-            RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
-        """
-        transport = cast(PointToPoint, self._context.transport)
-        rows = transport.gather_neighbours(self._own_row(), mixing).tolist()
-        own, peers = self.own, (peer for peer, _ in mixing.receives(transport.rank))
-        headers = {peer: Header(*row) for peer, row in zip(peers, rows, strict=True)}
-        for peer, header in headers.items():
-            if header.fingerprint != own.fingerprint:
-                transport.give_up(
-                    f"rank {peer} has other parameters or another method than rank "
-                    f"{transport.rank}; call add_param_group and change requires_grad in the same "
-                    "step on all ranks"
-                )
-            if header.clock != own.clock:
-                transport.give_up(
-                    f"rank {peer} is at step {int(header.clock)} and rank {transport.rank} at step "
-                    f"{own.clock}; load the same step on all ranks, and call step() equally often"
-                )
-        finite.check(self._context, {transport.rank: own} | headers, self._x, all_know=False)
-        self._monitor(headers)
-        return agreement([own])
+    def resolve_deferred(self) -> None:
+        """Evaluate the check that was sent with the last round."""
+        if self.deferred is None:
+            return
+        check, flight = self.deferred
+        self.deferred = None
+        flight.wait()
+        if check.is_void():
+            self._discard_round()
+            self._owner.assign(period=check.period)  # so the round is due again
+        agreed = check.result()
+        self._adopt(agreed, check.own.clock)
+        if not agreed.is_void:
+            flight.note(agreed)
+            period = self._owner.state.period._replace(last_round=agreed.clock, agreed_lr=agreed.lr)
+            self._owner.assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
 
-    def _by_rank(self) -> list[list[Header]]:
-        """Return for each rank of a worker the headers of that rank in all workers."""
-        size = self._context.transport.size
-        return [self.headers[start : start + size] for start in range(0, len(self.headers), size)]
+    def _check(
+        self,
+        call: Call,
+        at: State,
+        extra: str,
+        sends: list[list[Tensor]],
+        lr: float,
+        is_ahead: bool = False,
+    ) -> Check:
+        self.last_call = call
+        return Check(self._owner.context, at, call, extra, sends, lr, is_ahead)
 
-    def _monitor(self, headers: dict[int, Header]) -> None:
-        context = self._context
-        if self._call is Call.STEP and not context.transport.batch:
-            timer = context.timer
-            timer.of_workers = {m: each.step_time for m, each in headers.items() if each.step_time}
-            context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
-        elif self._call not in (Call.START, *FILE_CALLS):
-            context.diagnostics.check_steps(self.own, headers)
+    def _compare(self, check: Check, at: State) -> Agreement:
+        """Run a check now, and adopt its result."""
+        context = self._owner.context
+        is_routine = check.call is Call.STEP and self.has_agreed
+        if is_routine and (mixing := neighbourhood(context, at)) is not None:
+            agreed = check.among_neighbours(mixing)
+        else:
+            check.start()
+            check.wait()
+            if check.is_void():
+                self._discard_round()
+                ahead.send_filler(context, check.headers)
+            check.end()
+            agreed = check.result()
+        if check.call not in FILE_CALLS:
+            self._adopt(agreed, at.clock)
+            # Only a round shows whose turn it is: another worker may hold one that this one lost.
+            knows_turn = agreed.call is Call.STEP or not context.write_back.adds_differences
+            self.has_agreed = (self.has_agreed or knows_turn) and not agreed.is_void
+        return agreed
+
+    def _discard_round(self) -> None:
+        """Discard a round that went ahead, and the error feedback that it has changed."""
+        self._owner.drop_flight()
+        self._owner.assign(compressors=())
+
+    def _after_void(self, at: State, agreed: Agreement) -> State:
+        """Return the state with which to meet the others, who repeat their discarded round."""
+        self._owner.workers.commit(lambda: None, background=False)
+        at = at._replace(clock=agreed.clock, exchanges=agreed.exchanges)
+        return at._replace(steering=self._owner.state.steering, compressors=(), has_arrived=False)
+
+    def _adopt(self, agreed: Agreement, clock: int) -> None:
+        """Adopt the largest clock of all workers, and reset state on which they disagree."""
+        owner = self._owner
+        owner.assign(clock=owner.state.clock + agreed.clock - clock, exchanges=agreed.exchanges)
+        if not agreed.clocks_match:
+            why = "ranks have loaded different steps, or the state of another worker"
+            owner.state = without_shared_state(owner.context, owner.state, why)
+        if not agreed.extras_match:
+            owner.assign(compressors=(), steering=SteeringState())
+
+    @property
+    def _must_find_replicated(self) -> bool:
+        return self._owner.context.shards.size > 1 and not self._knows_replicated
+
+    def _align(self, call: Call, at: State) -> Buckets:
+        """Return the parameters in one order on all ranks; find those that shards replicate."""
+        owner = self._owner
+        parameters = owner.context.participants(at.moved)
+        if call is Call.START or not parameters.is_ordered:
+            owner.context = alignment.with_common_order(owner.context, set(parameters.named))
+        if self._must_find_replicated:
+            owner.configure(replicated=alignment.find_replicated_parameters(owner.context))
+            self._knows_replicated = owner.state.clock > 0
+        return owner.context.participants(at.moved).x
+
+    def _broadcast(self, named: Named) -> None:
+        context = self._owner.context
+        broadcast(context.transport, context.cut(distinct(named[name] for name in sorted(named))))
 
 
-def _start_measurement(
-    context: Context, state: State, sampler: meter.Meter, x: Buckets
-) -> Callable[[], Tensor]:
-    facts = meter.Facts(state.update is not None, context.engine.is_adaptive(), sampler.epsilon)
-    reference = None
-    if context.method.compress == ONE_BIT:
-        found = next((each for each in state.compressors if isinstance(each, OneBit)), OneBit())
-        blocks = found.blocks(context.transport, x, context.method.topology is not None)
-        reference = found.reference(blocks)
-        facts = facts._replace(blocks=blocks.count, group=blocks.group)
-    return sampler.start(state.update, reference, facts)
-
-
-def neighbourhood(context: Context, state: State) -> MixingMatrix | None:
-    """Return the round's graph, if it is enough to compare headers with the neighbours."""
-    method, transport = context.method, context.transport
-    if method.topology is None or context.join is not None or context.shards.size > 1:
-        return None
-    if not (isinstance(transport, PointToPoint) and transport.local_headers):
-        return None
-    sends_state = method.state in ("average", "control_variates")  # which some rank may lack
-    needs_all = method.timing.uses_lr or method.force != Force() or sends_state or method.parts
-    if needs_all or context.timer.given is not None:
-        return None
-    matrices = method.average.matrices(transport.size, state.exchanges)
-    return matrices[0] if matrices else None
+def _sizes(at: State, sends: list[list[Tensor]]) -> str:
+    """Describe the state that decides on the lengths of a round's messages."""
+    in_flight = at.model_compressor.in_flight() if at.model_compressor else []
+    return str([at.has_arrived, *map(len, [at.compressors, *sends]), *at.steering, in_flight])

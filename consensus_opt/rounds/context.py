@@ -16,12 +16,14 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import describe
-from consensus_opt.rounds.meter import Meter
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
-from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.step_timer import StepTimer
-from consensus_opt.rounds.write_back import WriteBack, write_back_of
+from consensus_opt.rounds.streaming.meter import Meter
+from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
+from consensus_opt.rounds.write_back import AddChange, Overwrite, WriteBack
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import model_compressor
 from consensus_opt.transports.tensors import distinct, layout, local, probes
 from consensus_opt.transports.transport import Transport
 
@@ -31,15 +33,15 @@ class Participants(NamedTuple):
 
     Attributes:
         x: Their buckets.
-        names: Their names.
+        named: The same tensors, sorted by their names.
         is_ordered: Whether the ranks have agreed on the position of each.
         text: The description whose hash ranks compare.
-        probes: The views to search for NaN.
+        probes: The views to search for NaN and for writes, in that order.
         meter: Measures them, if the method streams.
     """
 
     x: Buckets
-    names: set[str]
+    named: Named
     is_ordered: bool
     text: str
     probes: list[Tensor]
@@ -121,7 +123,8 @@ class Context:
 
     def trained(self, moved: Container[int]) -> list[Tensor]:
         """Return the shared parameters that are trainable or have ``moved``, in agreed order."""
-        shared, positions = self.inventory.shared(), self.inventory.positions
+        shared = self.inventory.shared()
+        positions = self.inventory.positions
         names = [name for name in {**self.order, **shared} if name in shared]
         return [shared[n] for n in names if shared[n].requires_grad or positions[n] in moved]
 
@@ -135,21 +138,22 @@ class Context:
         return self._cache[key]
 
     def _describe(self, trained: list[Tensor]) -> Participants:
-        x, known, shape = self.cut(distinct(trained)), set(map(id, trained)), self.transport.batch
-        named = {name: p for name, p in self.inventory.shared().items() if id(p) in known}
+        x = self.cut(distinct(trained))
+        known = set(map(id, trained))
+        named = {name: p for name, p in sorted(self.inventory.shared().items()) if id(p) in known}
         same = {
             "workers": self.transport.size,
             **{f"method's {name}": value for name, value in vars(self.method).items()},
             "bucket_bytes": self.transport.bucket_bytes,
             "shard": f"{self.shards.rank} of {self.shards.size}",
-            **{f"parameter #{name}": layout(named[name], shape) for name in sorted(named)},
+            **{f"parameter #{name}": layout(p, x.batch) for name, p in named.items()},
             "tied parameters": len(trained) - len(x.tensors),
             "total_steps": self.total_steps,
             "join": self.join,
         }
         is_ordered = named.keys() <= self.order.keys()
         meter = Meter(x) if self.method.adds_differences else None
-        return Participants(x, set(named), is_ordered, describe(same), probes(x.tensors), meter)
+        return Participants(x, named, is_ordered, describe(same), probes(named.values()), meter)
 
     def cut(self, tensors: Sequence[Tensor]) -> Buckets:
         """Split tensors into buckets of the transport's size."""
@@ -190,7 +194,8 @@ class Context:
 
     def traffic(self) -> tuple[int, float]:
         """Return the bytes that this process has sent so far, and the seconds that it waited."""
-        (sent, waited), (more, longer) = self.transport.traffic(), self.shards.traffic()
+        sent, waited = self.transport.traffic()
+        more, longer = self.shards.traffic()
         return sent + more, waited + longer
 
     def own(self, rows: Tensor) -> Tensor:
@@ -204,6 +209,15 @@ class Context:
                 f"{what} was called inside 'with optimizer.join():', where a worker that has run "
                 "out of data cannot take part in it; leave the block first"
             )
+
+
+def write_back_of(method: Method, background: bool) -> type[WriteBack]:
+    """Return how a round of this method writes its result."""
+    if method.adds_differences:
+        return AddDecoded if model_compressor(method.compress) else AddDifference
+    if not background:
+        return WriteBack
+    return AddChange if method.delay > 1 else Overwrite
 
 
 def _is_sharded(tensor: Tensor) -> bool | None:

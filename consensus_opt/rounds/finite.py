@@ -13,7 +13,7 @@ from consensus_opt.errors import NotFiniteError, RankMismatchError
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import Header
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.tensors import local, start_copy_to_host
+from consensus_opt.transports.tensors import local, norms, start_copy_to_host
 
 _NAN = 1 << 20
 
@@ -24,7 +24,7 @@ def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
 
     The tensors are only searched if their views ``probes`` are not all finite.
     """
-    if not probes or _norms(probes, 2).isfinite().all():
+    if not probes or norms(probes).isfinite().all():
         return 0
     return sum(_NAN if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
 
@@ -34,17 +34,12 @@ def start_count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> Callable
     """Start :func:`count` without waiting for a GPU; return what waits for it, in any thread."""
     on_gpu = [probe for probe in probes if probe.is_cuda and probe.numel()]
     if not on_gpu:
-        return count(tensors, probes).__int__
+        counted = count(tensors, probes)
+        return lambda: counted
     others = [tensor for tensor in tensors if not tensor.is_cuda]
     on_host = count(others, [probe for probe in probes if not probe.is_cuda])
-    largest = _norms(on_gpu, math.inf)
-    found = start_copy_to_host((largest.isnan() * _NAN + largest.isinf()).sum())
-    return lambda: on_host + int(found())
-
-
-def _norms(tensors: Sequence[Tensor], order: float) -> Tensor:
-    norms, device = torch._foreach_norm(list(tensors), order), tensors[0].device
-    return torch.stack([norm if norm.device == device else norm.to(device) for norm in norms])
+    largest = start_copy_to_host(norms(on_gpu, math.inf))
+    return lambda: on_host + int((largest().isnan() * _NAN + largest().isinf()).sum())
 
 
 def check(context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool) -> None:
@@ -53,7 +48,8 @@ def check(context: Context, headers: Mapping[int, Header], x: Buckets, all_know:
     It only warns where nothing is lost by going on: all workers are hit, they are simulated, or
     the average weighs them by their loss. Unless ``all_know`` the headers, the others are told.
     """
-    transport, counts = context.transport, {m: each.not_finite for m, each in headers.items()}
+    transport = context.transport
+    counts = {m: each.not_finite for m, each in headers.items()}
     if not any(counts.values()):
         return
     if transport.batch:

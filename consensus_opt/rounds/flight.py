@@ -16,11 +16,11 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.methods import force
-from consensus_opt.rounds import meter
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import Agreement
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
+from consensus_opt.rounds.streaming import meter, parts
 from consensus_opt.rounds.write_back import Staging, WriteBack
 from consensus_opt.transports.compressors import Compressor
 from consensus_opt.transports.pipeline import Pipeline, Preamble, mixed, transfers, weighted
@@ -46,31 +46,41 @@ class Flight:
     """
 
     def __init__(self, context: Context, start: State, plan: Plan, write_back: WriteBack) -> None:
-        self.context, self.start, self.plan, self.write_back = context, start, plan, write_back
-        self.bytes_sent, self._average, self._is_gathered = 0, context.method.average, False
-        x, keeps = write_back.parameters, context.method.average_keeps
+        self.context = context
+        self.start = start
+        self.plan = plan
+        self.write_back = write_back
+        self.bytes_sent = 0
+        self._is_gathered = False
+        x = write_back.parameters
+        keeps = context.method.average_keeps
         self._buffers = self._originals = {name: start.buffers.get(name, x) for name in keeps}
         is_hard = plan.pull == 1.0 and plan.push == 0.0 and not keeps
         self.gives_average = is_hard and not write_back.adds_differences
-        compressor = next(iter(plan.compressors), Compressor())
+        self._of_buckets = [each for each in plan.compressors if isinstance(each, Compressor)]
         # Error feedback keeps the result in its own buffers. A background round then only sends.
-        self._holds_result = write_back.in_background and compressor.holds_result(plan.matrices)
+        holds_result = any(each.holds_result(plan.matrices) for each in self._of_buckets[:1])
+        self._holds_result = write_back.in_background and holds_result
         self._only_sends = self._holds_result and not write_back.adds_differences
-        # NCCL starts kernels in the order of their calls, so the model's own collectives would wait
-        # for all buckets but the last. There a round is one message, and is gathered when applied.
-        transport = context.transport
-        on_nccl = transport.waits_on_device and x.device.type == "cuda"
-        is_flat = on_nccl and write_back.in_background and is_hard and not compressor.is_stateful
-        multiple = _ALIGNMENT * context.ranks_per_node if is_flat else 0
-        mixing = plan.matrices[0] if plan.matrices else None
-        how = plan.part, plan.strength, compressor, transport, mixing
-        write_back.stage(Staging(*how, multiple, self._only_sends))
-        self._compressors_before: Sequence[Compressor] = ()
-        if compressor.works_on_parameters:  # its state changes only when the round is applied
-            self._compressors_before = plan.compressors
-        elif write_back.in_background and not self._holds_result:  # copy what the messages change
+        self._stage(is_hard)
+        self._compressors_before = plan.compressors  # a model's changes only when it is applied
+        if self._of_buckets and write_back.in_background and not self._holds_result:
             self._buffers = {n: write_back.scratch.copy_of(n, b) for n, b in self._buffers.items()}
             self._compressors_before = [each.copy() for each in start.compressors]
+
+    def _stage(self, is_hard: bool) -> None:
+        # NCCL starts kernels in the order of their calls, so the model's own collectives would wait
+        # for all buckets but the last. There a round is one message, and is gathered when applied.
+        plan = self.plan
+        transport = self.context.transport
+        compressor = next(iter(plan.compressors), Compressor())
+        on_nccl = transport.waits_on_device and self.write_back.x.device.type == "cuda"
+        is_flat = on_nccl and self.write_back.in_background and is_hard
+        is_flat = is_flat and not compressor.is_stateful
+        multiple = _ALIGNMENT * self.context.ranks_per_node if is_flat else 0
+        mixing = plan.matrices[0] if plan.matrices else None
+        how = plan.part, plan.strength, compressor, transport, mixing
+        self.write_back.stage(Staging(*how, multiple, self._only_sends))
 
     def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
         """Start the parameters' buckets, then those of the extensions' ``sends``.
@@ -79,11 +89,12 @@ class Flight:
             sends: Tensors that are averaged in place with the parameters, in the foreground.
             check: The check between ranks, if it runs in the background with the round.
         """
-        transport, buckets = self.context.transport, self._buckets()
+        transport = self.context.transport
+        buckets = self._buckets()
         self._sends = self.context.cut(sends) if sends else None
         if self._sends is not None:
             phase = transport.size, self.start.exchanges, self.plan.outcome.exchanges
-            matrices = self._average.matrices(*phase, nonnegative=True)
+            matrices = self.context.method.average.matrices(*phase, nonnegative=True)
             buckets = chain(buckets, transfers(transport, self._sends, matrices))
         self.bytes_sent -= self.context.traffic()[0]
         self._pipeline = Pipeline(buckets, transport.window, self._count_bytes)
@@ -98,8 +109,9 @@ class Flight:
     def note(self, agreed: Agreement) -> None:
         """Keep what the headers of a streamed round have measured, until it is applied."""
         if agreed.measurements is not None:
-            phase = self.start.exchanges // self.plan.part.total
-            measured = meter.read(agreed.measurements, self._average, phase)
+            measured = meter.read(
+                agreed, self.context.method, parts.cycle(self.context, self.start)
+            )
             self.plan = self.plan._replace(measured=measured)
 
     def _count_bytes(self) -> None:
@@ -108,7 +120,8 @@ class Flight:
 
     def _buckets(self) -> Iterator[Iterator[Pending]]:
         """Yield a generator for each bucket; once exhausted, it holds no reference to the round."""
-        transport, compressors = self.context.transport, self.plan.compressors
+        transport = self.context.transport
+        compressors = self._of_buckets
         if self.start.has_arrived:  # a resumed run reads the result that the checkpoint holds
             compressors = [each.received() for each in compressors]
         if (transfer := self.write_back.transfer()) is not None:
@@ -122,7 +135,8 @@ class Flight:
 
     def _send(self, bucket: int, compressor: Compressor) -> Iterator[Pending]:
         """Exchange the messages of one bucket, and leave the result in its compressor."""
-        plan, (values, _) = self.plan, self.write_back.read(bucket)
+        plan = self.plan
+        values, _ = self.write_back.read(bucket)
         if plan.weight is not None and plan.push == 0:
             values = weighted(values, plan.weight)
         across, shard, _ = self.context.transport.share(values, values)
@@ -152,11 +166,12 @@ class Flight:
 
     def _move(self, bucket: int, values: Tensor, mean: Tensor) -> Iterator[Pending]:
         """Pull one bucket toward x_C, and push it away from the mean."""
-        transport, plan = self.context.transport, self.plan
+        transport = self.context.transport
+        plan = self.plan
         pushes = plan.spread.pushes if plan.spread else _NO_PUSH.expand(transport.size)
         strengths = plan.pull, self.context.own(pushes)
         if self._buffers:
-            average: Any = self._average
+            average: Any = self.context.method.average
             state = [each.read(bucket) for each in self._buffers.values()]
             force.move(values, mean, *strengths, average.target(mean, *state))
             average.update(mean, *state)
@@ -205,7 +220,7 @@ class Flight:
         """Finish a background round on the training thread: all-gather, decode, update buffers."""
         self.gather_in_node()
         if self._only_sends:
-            received = [each.received() for each in self.plan.compressors]
+            received = [each.received() for each in self._of_buckets]
             Pipeline(map(self._transfer, count(), received), 1).wait()
         elif self._buffers is not self._originals:
             for name, original in self._originals.items():

@@ -93,7 +93,7 @@ class Agreement(NamedTuple):
         ended: The workers without more data.
         extras_match: Whether all workers send the same extra tensors with the parameters.
         is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
-        measurements: For a streamed method, what ``meter.read`` takes.
+        measurements: Of a streamed method, shape ``(workers, shards, ranks of a node, k)``.
     """
 
     call: Call
@@ -192,7 +192,8 @@ def explain(
     """Return the error for a difference; ``texts`` are all ranks' descriptions behind its hash."""
     calls = [CALLS[int(headers[rank].call)] for rank in difference.ranks]
     if difference.field == "call":
-        message, odd = _different_calls(calls), _minority(calls)
+        odd = _minority(calls)
+        message = _different_calls(calls)
     else:
         found = [texts[rank] for rank in difference.ranks]
         if difference.field == "extra":  # ranks without data send nothing extra
@@ -224,7 +225,8 @@ def _different_calls(calls: list[Call]) -> str:
 def _different_texts(texts: list[str], odd: tuple[int, ...]) -> str:
     """Say which ranks differ from the majority, and in what."""
     usual = next(text for rank, text in enumerate(texts) if rank not in odd)
-    expected, found = json.loads(usual), json.loads(texts[odd[0]])
+    expected = json.loads(usual)
+    found = json.loads(texts[odd[0]])
     name = next(name for name in {**expected, **found} if expected.get(name) != found.get(name))
     counts = [_count(description, name.split(" #")[0]) for description in (found, expected)]
     if counts[0] != counts[1]:

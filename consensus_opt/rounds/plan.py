@@ -1,4 +1,4 @@
-"""Decides whether a round is due, and what it does. Nothing here assigns state.
+"""Decides whether a round is due, and what it does. Nothing here changes the state.
 
 Each decision is a function of the clock, the method and numbers that are bitwise identical on all
 ranks (contract C3); planning may gather such numbers.
@@ -20,21 +20,19 @@ from torch.profiler import record_function
 from consensus_opt.methods.averaging import Weighted
 from consensus_opt.methods.consensus_distance import Sketch, of_squares
 from consensus_opt.methods.control import Forecast, Outcome
-from consensus_opt.methods.steering import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.streaming import parts
+from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import Compressor, compressor
-from consensus_opt.transports.compressors.one_bit import OneBit
+from consensus_opt.transports.compressors import AnyCompressor, ModelCompressor, compressor
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import total
 
 _FROZEN_CYCLES = 8
 """Cycles of parts for which a layer that was just frozen stays in the rounds."""
-_MIN_STRENGTH = -0.5
-"""Limits a streamed push while the radius is still far below ``lambda / alpha``."""
 
 
 class Spread(NamedTuple):
@@ -54,7 +52,7 @@ class Plan(NamedTuple):
         lr: The learning rate on which ranks have agreed.
         changes: What ``Rounds`` assigns when it launches the round.
         part: Which elements it sends.
-        compressors: One for each bucket of that part.
+        compressors: One for each bucket of that part, or one for the whole model.
         forgets_frozen: Whether parameters that have stopped training leave the rounds after it.
         pull: alpha.
         push: lambda.
@@ -63,14 +61,14 @@ class Plan(NamedTuple):
         weight: Of this worker in x_C, 1 on average; None for equal weights.
         spread: The workers' distances from x_C; None for methods that do not push.
         strength: ``alpha - lambda / r`` of a streamed round, for the r of the round before.
-        measured: Once its headers are in: their reading, and the sketches of the last updates.
+        measured: What the headers of a streamed round say, once they are in.
     """
 
     clock: int
     lr: float
     changes: Changes
     part: Part
-    compressors: Sequence[Compressor]
+    compressors: Sequence[AnyCompressor]
     forgets_frozen: bool
     pull: float = 1.0
     push: float = 0.0
@@ -79,7 +77,7 @@ class Plan(NamedTuple):
     weight: Tensor | None = None
     spread: Spread | None = None
     strength: float = 1.0
-    measured: tuple[Reading, Matrix] | None = None
+    measured: Measured | None = None
 
 
 def is_due(context: Context, state: State) -> bool:
@@ -90,88 +88,49 @@ def is_due(context: Context, state: State) -> bool:
     return state.clock + 1 >= due and context.has_rounds
 
 
-def is_awaited(context: Context, state: State) -> bool:
-    """Tell whether control wants the next round before the next gradients."""
-    steering = context.method.steering
-    return steering is not None and steering.is_awaited(state.control)
-
-
-def repeats(context: Context, state: State) -> bool:
-    """Tell whether control wants one more exchange in this round."""
-    steering = context.method.steering
-    return steering is not None and steering.repeats(state.control)
-
-
-def part_of(context: Context, state: State) -> Part:
-    """Return the parts whose turn it is; they end before those that are still in flight."""
-    parts, steering = context.method.parts, context.method.steering
-    if parts is None:
-        return Part()
-    size, pull = 1, parts.pull
-    if steering is not None:
-        size = steering.size(state.control, parts.number)
-        pull = pull if context.method.topology else steering.pull(state.control, pull)
-    busy = sum(part.size for each in state.compressors for part, _ in each.in_flight())
-    first, steps = state.exchanges % parts.number, min(parts.delay, parts.number // size)
-    size = min(size, parts.number - busy)
-    return Part(first, parts.number, pull, size, steps, is_awaited(context, state))
-
-
 def plan(context: Context, state: State, x: Buckets) -> Plan:
     """Plan the round that starts from ``state``, after ``begin_period`` was called for it."""
-    parts, lr, part = context.method.parts, state.period.agreed_lr, part_of(context, state)
+    lr = state.period.agreed_lr
+    part = parts.part_of(context, state)
     changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_averaged": True, "update": None}
     compressors = _compressors(context, state, x, part, changes)
+    is_streamed = context.method.adds_differences
     cycles = _FROZEN_CYCLES * part.total
-    forgets_frozen = parts is None or state.exchanges % cycles + part.size >= cycles
+    forgets_frozen = not is_streamed or state.exchanges % cycles + part.size >= cycles
     planned = Plan(state.clock, lr, changes, part, compressors, forgets_frozen)
     if context.takes_plain_mean:
         return planned
-    return (
-        _decide(context, state, x, planned) if parts is None else _stream(context, state, planned)
-    )
-
-
-def _stream(context: Context, state: State, planned: Plan) -> Plan:
-    """Plan a streamed round from the measurements of the one before, without any message.
-
-    The phase of the graph advances once in a cycle of parts, so each part meets all neighbours. All
-    workers are pushed by their common radius, which leaves their mean where it is.
-    """
-    pull, push = _strengths(context, state, planned.lr, planned.changes["peak_lr"])
-    radius, phase = state.control.get("radius"), state.exchanges // planned.part.total
-    return planned._replace(
-        pull=pull,
-        push=push,
-        matrices=context.method.average.matrices(context.transport.size, phase),
-        strength=max(pull - push / radius, _MIN_STRENGTH) if radius else pull,
-    )
+    pull, push = _strengths(context, state, lr, changes["peak_lr"])
+    planned = planned._replace(pull=pull, push=push)
+    if not is_streamed:
+        return _decide(context, state, x, planned)
+    matrices = context.method.average.matrices(context.transport.size, parts.cycle(context, state))
+    return planned._replace(matrices=matrices, strength=parts.strength(state, pull, push))
 
 
 def _compressors(
     context: Context, state: State, x: Buckets, part: Part, changes: Changes
-) -> Sequence[Compressor]:
-    """Return the compressor of each bucket; error feedback is reset if the parameters change."""
+) -> Sequence[AnyCompressor]:
+    """Return the compressors of a part; error feedback is reset if the parameters change."""
     make = partial(compressor, context.method.compress, context.write_back.adds_differences)
-    if not (stateless := make()).is_stateful:
-        return [stateless] * len(part.of(x))
-    is_whole = stateless.works_on_parameters
-    buckets, found = [1] if is_whole else list(map(len, x.parts(part.total))), state.compressors
+    if not (first := make()).is_stateful:
+        return [first] * len(part.of(x))
+    serves_model = isinstance(first, ModelCompressor)
+    buckets = [1] if serves_model else list(map(len, x.parts(part.total)))
+    found = state.compressors
     changes["compressed"] = owners = list(map(id, x.owners))
     if state.compressed not in (None, owners) or len(found) != sum(buckets):
         changes["compressors"] = found = [make() for _ in range(sum(buckets))]
-    if is_whole:
-        cast(OneBit, found[0]).prepare(context.transport, x, context.method.topology is not None)
+    if serves_model:
         return found
-    first = sum(buckets[: part.number])
-    return found[first : first + buckets[part.number]]
+    start = sum(buckets[: part.number])
+    return found[start : start + buckets[part.number]]
 
 
 def _decide(context: Context, state: State, x: Buckets, planned: Plan) -> Plan:
     """Ask the method's force, control and average; add their new state to the plan's changes."""
-    method, lr, changes = context.method, planned.lr, planned.changes
-    pull, push = _strengths(context, state, lr, changes["peak_lr"])
-
+    method = context.method
+    changes = planned.changes
     changes["control"] = control = dict(state.control)
     measure = partial(_forecast, context, state, x, changes)
     outcome = method.control.decide(state.clock, context.total_steps, measure, control)
@@ -181,16 +140,15 @@ def _decide(context: Context, state: State, x: Buckets, planned: Plan) -> Plan:
     matrices = method.average.matrices(context.transport.size, state.exchanges, outcome.exchanges)
 
     weight = _weight(context, state, changes) if method.weighs_by else None
-    pushes = push > 0 or method.force.radius is not None
-    spread = _spread(context, x, matrices, pull, push) if pushes else None
-    return planned._replace(
-        pull=pull, push=push, outcome=outcome, matrices=matrices, weight=weight, spread=spread
-    )
+    pushes = planned.push > 0 or method.force.radius is not None
+    spread = _spread(context, x, matrices, planned.pull, planned.push) if pushes else None
+    return planned._replace(outcome=outcome, matrices=matrices, weight=weight, spread=spread)
 
 
 def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[float, float]:
     """Return alpha and lambda."""
-    force, at = context.method.force, (state.clock, context.total_steps, lr, peak)
+    force = context.method.force
+    at = state.clock, context.total_steps, lr, peak
     if context.total_steps is None:
         context.diagnostics.check_schedules(force, lr, peak, context.engine.spell)
     pull = force.pull.at(*at)
@@ -214,7 +172,8 @@ def _forecast(
     """Estimate the consensus distance now, and after 1, 2, ... exchanges."""
     method = context.method
     with record_function("consensus_opt::measure"):
-        wanted, sample = method.control.uses_gradients, [*x.sample().values()]
+        wanted = method.control.uses_gradients
+        sample = [*x.sample().values()]
         norms = _pop_accumulator(context, state, "gradients", changes) if wanted else None
         rows, extra = meter.gather(sample, context.transport, state.clock, norms, context.shards)
     return (of_squares(each, extra) for each in method.average.forecast(rows, state.exchanges))
@@ -222,7 +181,8 @@ def _forecast(
 
 def _weight(context: Context, state: State, changes: Changes) -> Tensor:
     """Return this worker's weight in x_C."""
-    transport, average = context.transport, cast(Weighted, context.method.average)
+    transport = context.transport
+    average = cast(Weighted, context.method.average)
     accumulated = _pop_accumulator(context, state, average.by, changes)
     own = transport.of_worker(total(accumulated, context.shards))
     sums, steps = transport.gather(own).numpy().T
@@ -258,7 +218,8 @@ def sketches(context: Context, x: Buckets) -> tuple[Matrix, float]:
     Also return the largest squared distance that rounding error can explain: the mean over the
     workers of ``sum (8 eps ||x||)^2``, with the machine epsilon of each dtype.
     """
-    sample, transport = x.sample(), context.transport
+    sample = x.sample()
+    transport = context.transport
     rounding = torch.zeros(transport.batch, dtype=torch.float64, device=x.device)
     for (_, dtype), values in sample.items():
         norms = torch.linalg.vector_norm(values, dim=-1, dtype=torch.float64)

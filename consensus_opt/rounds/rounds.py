@@ -6,9 +6,12 @@ one step ahead with ``overlap``, and behind when a resumed run relaunches a roun
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -16,35 +19,63 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.methods import Method
-from consensus_opt.rounds import ahead, statistics
-from consensus_opt.rounds.agree import Check
+from consensus_opt.rounds import resets, statistics
+from consensus_opt.rounds.agree import Checks, Start
 from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.rounds.context import Context, write_back_of
+from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.handshake import Call
-from consensus_opt.rounds.meter import Meter
+from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.handshake import Agreement, Call
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
-from consensus_opt.rounds.plan import is_awaited, is_due, plan, repeats
-from consensus_opt.rounds.state import State
-from consensus_opt.rounds.worker import Worker
-from consensus_opt.rounds.write_back import write_back_of
+from consensus_opt.rounds.plan import is_due, plan
+from consensus_opt.rounds.state import Period, State
+from consensus_opt.rounds.state_dict.format import from_dict, to_dict
+from consensus_opt.rounds.streaming import ahead, feedback
+from consensus_opt.rounds.streaming.meter import Meter
+from consensus_opt.rounds.streaming.parts import is_awaited, repeats
+from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import check_transport
+from consensus_opt.transports.transport import SoloTransport, Transport
 
 
-class Rounds(Worker):
-    """The steps and rounds of one worker.
+class Rounds:
+    """The steps and rounds of one worker, which is alone until :meth:`connect`.
 
     Attributes:
+        context: Method, tensors and transports.
+        state: All that a checkpoint holds.
+        checks: Compares the ranks before each collective call.
+        workers: Runs each collective call; an elastic job substitutes its own implementation.
         monitor: Writes records, log lines and warnings.
     """
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
-        super().__init__(inventory, method)
-        self.monitor, self._scratch = Monitor(), BufferStore()
+        solo = SoloTransport()
+        self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
+        self.state = State(BufferStore())
+        self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
+        self.workers = FixedWorkers()
+        self.monitor = Monitor()
+        self._extensions = extensions_of(method)
+        self._flight: Flight | None = None
+        self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
+        self._has_stepped = False  # since the start or the last load
         self._needs_gradient_norm = False  # this step's gradients are yet to be measured
         self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
+
+    def assign(self, **changes: Any) -> None:
+        """Replace fields of the state."""
+        self.state = self.state._replace(**changes)
+
+    def configure(self, **settings: Any) -> None:
+        """Replace fields of the context."""
+        self.context = replace(self.context, **settings)
 
     # ------------------------------------------------------------------ a step
 
@@ -58,12 +89,13 @@ class Rounds(Worker):
             extension.before_step(self.context, self.state, step)
         if self._flight is None and self.state.launched is not None:
             self._relaunch(self.state.launched)
+        self._find_writes()
         self._needs_gradient_norm = method.uses_gradients and self.context.has_rounds
         if self._needs_gradient_norm and step.has_gradients:
             self._measure_gradients()
         flight = self._flight
         has_ended = flight is not None and self.state.clock + 1 >= flight.plan.clock + method.delay
-        if self._deferred_check or has_ended:
+        if self.checks.deferred or has_ended:
             self.apply_flight(before_step=True)
         if method.mix_first:
             self._mark_moved()
@@ -83,10 +115,11 @@ class Rounds(Worker):
         if self._needs_gradient_norm:
             self._measure_gradients()
         if self._before_update is not None:
-            (meter, sample), self._before_update = self._before_update, None
+            meter, sample = self._before_update
+            self._before_update = None
             now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
             meter = now if now is not None and now.runs == meter.runs else meter
-            self._assign(update=meter.update_since(sample, is_awaited(context, self.state)))
+            self.assign(update=meter.update_since(sample, is_awaited(context, self.state)))
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()
@@ -94,10 +127,12 @@ class Rounds(Worker):
             self._run_ahead()
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
+        self._note_values()
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""
-        waits, in_background = is_awaited(self.context, self.state), self.context.join is None
+        waits = is_awaited(self.context, self.state)
+        in_background = self.context.join is None
         while waits or in_background:
             turn = self.state.exchanges
             self._run(self.state.clock + 1, in_background)
@@ -107,21 +142,23 @@ class Rounds(Worker):
                 return
 
     def _count_step(self) -> None:
-        context, due = self.context, is_due(self.context, self.state)
+        context = self.context
+        due = is_due(context, self.state)
         self.skip_step()
         if context.method.timing.uses_lr:
-            self._assign(period=self.state.period.at(context.engine.lr()))
+            self.assign(period=self.state.period.at(context.engine.lr()))
         if due:
             self._run(self.state.clock, context.method.delay > 0 and context.join is None)
 
     def skip_step(self) -> None:
         """Advance the clock without a round."""
-        self._assign(clock=self.state.clock + 1)
+        self.assign(clock=self.state.clock + 1)
         self.monitor.log.count_step(self.state.clock)
 
     def _first_step(self) -> None:
         """Copy the initial parameters only now: the script may load weights before this step."""
-        context, method = self.context, self.context.method
+        context = self.context
+        method = context.method
         method.control.validate(context.total_steps)
         self._has_stepped = True
         self.monitor.start(context, self.state)
@@ -135,13 +172,30 @@ class Rounds(Worker):
         """Note which parameters train: they are in the next round, even if frozen by then."""
         found = enumerate(self.context.engine.parameters())
         trained = {i for i, p in found if p.requires_grad or p.grad is not None}
-        self._assign(moved=self.state.moved | trained)
+        self.assign(moved=self.state.moved | trained)
         if not self.context.inventory.is_announced:
             self.context.inventory.announce()
 
+    def _find_writes(self) -> None:
+        if (writes := self.state.writes).norms is not None:
+            parameters = self.context.participants(self.state.moved)
+            self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
+
+    def _note_values(self) -> None:
+        if self.context.write_back.allows_writes and self.context.has_rounds:
+            parameters = self.context.participants(self.state.moved)
+            self.assign(writes=self.state.writes.noted(parameters))
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Return a block outside of a step whose changes of the parameters are not the script's."""
+        self._find_writes()
+        yield
+        self._note_values()
+
     def _measure_gradients(self) -> None:
         if (squared := statistics.gradients_of_step(self.context)) is not None:
-            self._assign(gradients=statistics.with_step(self.state.gradients, squared))
+            self.assign(gradients=statistics.with_step(self.state.gradients, squared))
             self._needs_gradient_norm = False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -149,9 +203,18 @@ class Rounds(Worker):
         """Accumulate the loss of a step, if the method weights workers by their loss."""
         if self.context.method.weighs_by == "loss":
             own = statistics.loss_of_step(self.context, loss)
-            self._assign(loss=statistics.with_step(self.state.loss, own))
+            self.assign(loss=statistics.with_step(self.state.loss, own))
 
     # ------------------------------------------------------------------ a round
+
+    def begin_period(self, clock: int, lr: float | None = None) -> None:
+        """Start a new period at this step; ``lr`` is the agreed rate, by default this rank's."""
+        own = self.context.engine.lr()
+        self.assign(period=Period(clock, own if lr is None else lr, own))
+
+    def sends(self, at: State) -> list[list[Tensor]]:
+        """Return what the extensions send with each parameter."""
+        return list(chain(*(each.sends(self.context, at) for each in self._extensions)))
 
     @contextmanager
     def _in_round(self) -> Iterator[None]:
@@ -167,20 +230,21 @@ class Rounds(Worker):
 
     def _round(self, clock: int, background: bool, call: Call) -> Call:
         """Run the round of step ``clock``: agree, plan, launch; in the foreground, apply too."""
-        context, waited = self.context, self.context.traffic()[1]
+        context = self.context
+        waited = context.traffic()[1]
         with record_function("consensus_opt::round"), self._in_round():
             at = self.state._replace(clock=clock)
-            agreed, x, sends, check = self._agree(call, at, may_go_ahead=background)
+            start = self.checks.before_round(call, at, context.engine.lr(), background)
+            agreed, x, _, check = start
             if agreed.call is not Call.STEP or agreed.is_void:
                 return agreed.call
             self.begin_period(agreed.clock, agreed.lr)
-            start = self.state._replace(clock=agreed.clock, launched=None)
+            at = self.state._replace(clock=agreed.clock, launched=None)
             needs_snapshot = background and context.method.delay > 1
-            snapshot = start.buffers.copy_of("snapshot", x) if needs_snapshot else None
-            flight = self._launch(start, x, sends, background, snapshot, check)
-            flight.note(agreed)
+            snapshot = at.buffers.copy_of("snapshot", x) if needs_snapshot else None
+            flight = self._launch(at, start, background, snapshot)
             if flight.plan.forgets_frozen:
-                self._assign(moved=frozenset())
+                self.assign(moved=frozenset())
             if not background:
                 with context.timer.waiting(x.device):
                     self.workers.commit(flight.wait, background=False)
@@ -193,46 +257,42 @@ class Rounds(Worker):
         return Call.STEP
 
     def _launch(
-        self,
-        start: State,
-        x: Buckets,
-        sends: list[Tensor],
-        background: bool,
-        snapshot: Buckets | None,
-        check: Check | None = None,
+        self, at: State, start: Start, background: bool, snapshot: Buckets | None
     ) -> Flight:
-        """Plan the round that begins from ``start``, and send its first buckets."""
+        """Plan the round that begins from ``at``, and send its first buckets."""
         context = self.context
+        agreed, x, sends, check = start
         write_back = write_back_of(context.method, background)(x, snapshot, self._scratch)
         if context.is_elastic and not write_back.in_background:
             self._back_up(x, sends)
         sent = context.traffic()[0]
-        planned = plan(context, start, snapshot or x)
+        planned = plan(context, at, snapshot or x)
         for extension in self._extensions:
-            extension.before_round(context, start)
-        start = start._replace(
-            has_arrived=start.has_arrived and "compressors" not in planned.changes
-        )
-        flight = Flight(context, start, planned, write_back)
-        flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches
+            extension.before_round(context, at)
+        at = at._replace(has_arrived=at.has_arrived and "compressors" not in planned.changes)
+        flight = Flight(context, at, planned, write_back)
+        flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches, a new reference
         self._flight = flight if background else None
-        self._deferred_check = None if check is None else (check, flight)
-        self._assign(**planned.changes, launched=start if background else None)
+        self.checks.deferred = None if check is None else (check, flight)
+        self.assign(**planned.changes, launched=at if background else None)
         ahead.note_layout(context, self.state, x)
         flight.launch(sends, check)
+        flight.note(agreed)
         return flight
 
     def _apply(self, flight: Flight, before_step: bool = False) -> None:
-        """Run the ``after_round`` hooks on a committed round, and write back its result."""
-        context, self._backups = self.context, []
+        """Learn from a committed round's headers, and write back its result."""
+        context = self.context
+        self._backups = []
+        self.state, flight.write_back.gate = feedback.observe(context, self.state, flight.plan)
         with self.workers.applying(flight.context.transport), flight.applying():
             for extension in self._extensions:
                 result = flight.write_back.x
-                self._assign(**extension.after_round(context, self.state, flight.plan, result))
+                self.assign(**extension.after_round(context, self.state, flight.plan, result))
         context.refresh(before_step)
         exchanges = self.state.exchanges + flight.plan.outcome.exchanges * flight.plan.part.size
         is_repeated = repeats(context, self.state)
-        self._assign(rounds=self.state.rounds + (not is_repeated), exchanges=exchanges)
+        self.assign(rounds=self.state.rounds + (not is_repeated), exchanges=exchanges)
         parameters = flight.write_back.parameters
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(parameters.rows)
@@ -248,10 +308,10 @@ class Rounds(Worker):
             timer.stop(self.state.clock + 1)
         with timer.waiting(self._flight.write_back.x.device) if self._flight else nullcontext():
             self.drain()
-        flight, self._flight = self._flight, None
-        if flight is None:
+        if (flight := self._flight) is None:
             return
-        self._assign(launched=None)
+        self._flight = None
+        self.assign(launched=None)
         flight.write_back.check_unchanged(flight.plan.clock)
         with self._in_round():
             flight.wait()
@@ -267,12 +327,39 @@ class Rounds(Worker):
             names = "period", "moved", "gradients", "loss", "update", "has_arrived"
             at_launch = {name: getattr(launched, name) for name in names}
             at = self.state._replace(**at_launch, clock=launched.clock)
-            agreed, x, sends, _ = self._agree(Call.STEP, at, lr=launched.period.agreed_lr)
-            now, at_launch["period"] = self.state, launched.period._replace(agreed_lr=agreed.lr)
-            start = now._replace(**at_launch, clock=agreed.clock, launched=None)
-            snapshot = now.buffers.get("snapshot", x) if self.context.method.delay > 1 else None
-            self._launch(start, x, sends, True, snapshot).note(agreed)
-            self._assign(gradients=now.gradients, loss=now.loss)  # keep the sums since the launch
+            start = self.checks.before_round(Call.STEP, at, launched.period.agreed_lr, False)
+            now = self.state
+            at_launch["period"] = launched.period._replace(agreed_lr=start.agreed.lr)
+            at = now._replace(**at_launch, clock=start.agreed.clock, launched=None)
+            has_snapshot = self.context.method.delay > 1
+            snapshot = now.buffers.get("snapshot", start.x) if has_snapshot else None
+            self._launch(at, start, True, snapshot)
+            self.assign(gradients=now.gradients, loss=now.loss)  # keep the sums since the launch
+
+    def drain(self) -> None:
+        """Wait for the messages of the background round, and raise if its check has failed."""
+
+        def wait() -> None:
+            with self.context.guard.hold():
+                self.checks.resolve_deferred()
+
+        self.workers.commit(wait, background=True)
+
+    def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
+        """Compare the ranks before a call other than a round; the caller holds the guard."""
+        return self.checks.before_call(call, extra or {})
+
+    def gather_in_node(self) -> None:
+        """Complete the round in flight, as a rank of this node does that is in ``step()``."""
+        if self._flight is not None:
+            with self.workers.applying(self._flight.context.transport):
+                self._flight.gather_in_node()
+
+    def drop_flight(self) -> None:
+        """Drop the background round and the last sketches: parameters were replaced."""
+        self._flight = None
+        self.state = resets.without_flight(self.context, self.state)
+        self.checks.has_agreed &= not self.context.write_back.adds_differences  # a part is skipped
 
     def accept_writes(self) -> None:
         """Tell the background round that ``averaged()`` has restored the parameters."""
@@ -285,27 +372,105 @@ class Rounds(Worker):
             self._first_step()
         context = self.context
         is_early = (context.method.overlap and not context.join) or is_awaited(context, self.state)
-        call = self._run(self.state.clock, background=False, call=Call.ENDED)
+        with self.writing():
+            call = self._run(self.state.clock, background=False, call=Call.ENDED)
         if call is Call.STEP and is_early:
-            self._assign(clock=self.state.clock - 1)  # the others have not taken that step yet
+            self.assign(clock=self.state.clock - 1)  # the others have not taken that step yet
         return call
+
+    # ------------------------------------------------------------------ other workers or weights
+
+    def connect(
+        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
+    ) -> None:
+        """Switch to this transport; ``shards`` stays unchanged if None."""
+        method = self.context.method
+        shards = shards or self.context.shards
+        self.workers.check(transport)
+        method.validate(transport.size)
+        check_transport(transport, method.compress, method.topology is not None)
+        self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
+        if restarted:
+            self._reset_workers("the workers were restarted")
+            self.assign(period=Period())
+        self._set_rank(transport.size, transport.rank)
+
+    def save(self) -> dict[str, Any]:
+        """Return the state for a checkpoint; other ranks need not call it."""
+        if self.checks.deferred is not None and self.checks.deferred[0].not_finite():
+            self.drain()  # it raises, before NaN replaces the last good checkpoint
+        launched = self.state.launched
+        if self._flight is not None and launched is not None:
+            launched = self._flight.saved(launched)
+        return to_dict(self.context, self.state._replace(launched=launched))
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Resume from what :meth:`save` returned, in this release or an earlier one."""
+        before = self.state
+        self.state = from_dict(self.context, state)
+        self._flight = self.checks.deferred = None
+        self._has_stepped = False
+        self.context.inventory.announce()
+        if self.state.clock != before.clock:
+            self.context.diagnostics.watch(None)
+        if before.workers is not None:
+            self._set_rank(before.workers, before.worker)
+
+    def reset_memory(self) -> None:
+        """Drop the state tied to the old weights, after new ones were loaded without any state."""
+        self.drop_flight()
+        self.assign(buffers=BufferStore(), outer=None, compressors=(), writes=Writes())
+        control_variates.reset(self.context.engine.state)
+        self._has_stepped = False
+
+    def _set_rank(self, workers: int, worker: int | None) -> None:
+        """Set world size and rank in the state; reset what another size or rank invalidates."""
+        if self.state.workers not in (None, workers):
+            self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
+        elif self.state.worker != worker and self.context.method.remembers_others:
+            self.assign(exchanges=0)  # the next handshake shows it, and all ranks reset
+        self.assign(workers=workers, worker=worker)
+        self.checks.has_agreed = False
+
+    def _reset_workers(self, why: str) -> None:
+        self.state = resets.for_other_workers(self.context, self.state, why)
+        self._flight = self.checks.deferred = None
 
     # ------------------------------------------------------------------ for elastic jobs
 
+    def change_workers(self, transport: Transport) -> None:
+        """Continue after a membership change. A committed round stays in flight, unsaved."""
+        self.assign(workers=transport.size, worker=transport.rank)
+        self.connect(transport)
+        self.state = self.state.reset()._replace(launched=None)
+        self.checks.deferred = None
+        self.context.timer.of_workers = {}
+        control_variates.reset(self.context.engine.state)
+
+    def after_handover(self, order: Mapping[str, int], exchanges: int) -> None:
+        """Continue after worker 0 has sent its parameters and state to all new workers."""
+        self.checks.to_broadcast = []
+        self.configure(order=order)
+        self.assign(exchanges=exchanges, writes=Writes())
+
     def savepoint(self) -> Callable[[], None]:
         """Return ``rollback()``, which undoes the next round."""
-        state, order, added = self.state, self.context.order, self._to_broadcast
+        state = self.state
+        order = self.context.order
+        added = self.checks.to_broadcast
 
         def rollback() -> None:
             for values, copy in self._backups:
                 values.copy_(copy)
-            self.state, self._to_broadcast, self._backups = state, added, []
-            self._flight = self._deferred_check = None
+            self.state = state
+            self.checks.to_broadcast = added
+            self._backups = []
+            self._flight = self.checks.deferred = None
             self.configure(order=order)
 
         return rollback
 
-    def _back_up(self, x: Buckets, sends: list[Tensor]) -> None:
+    def _back_up(self, x: Buckets, sends: Sequence[Tensor]) -> None:
         keeps = self.context.method.average_keeps
         written = {"": x, **{name: self.state.buffers.get(name, x) for name in keeps}}
         written |= {"sends": self.context.cut(sends)} if sends else {}

@@ -1,6 +1,6 @@
 """The checkpointed state of rounds.
 
-It is immutable. ``Rounds`` and its base ``Worker`` replace it; other code returns ``Changes``.
+It is immutable. ``Rounds`` and its ``Checks`` replace it; other code returns ``Changes``.
 Only model-sized tensors (``buffers``, ``compressors``, ``outer``) change in place.
 """
 
@@ -13,8 +13,10 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.drift import Drift
+from consensus_opt.methods.steering import SteeringState
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.transports.compressors import Compressor
+from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.transports.compressors import AnyCompressor, ModelCompressor
 
 Changes: TypeAlias = dict[str, Any]
 """New values for fields of the state."""
@@ -51,14 +53,16 @@ class State(NamedTuple):
         workers: Number of workers.
         worker: The rank of this worker.
         has_averaged: Whether these workers have made a round together since the last reset.
-        control: The state of the control.
+        control: The state of a periodic method's control.
+        steering: That of a streamed method.
+        writes: What tells a streamed method that the script has written parameters.
         moved: Positions in the optimizer of the parameters that trained since the last round.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
         loss: The same for the reported loss.
         update: The sketch of this worker's last update, until a streamed round has sent it.
         drift: How far local steps move a worker.
         outer: The outer optimizer's "kind", parameter "group", and "values" by parameter.
-        compressors: Those with error feedback, one for each bucket of all parts.
+        compressors: Those with error feedback, one for each bucket, or one for the model.
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
         has_arrived: In a saved ``launched``, whether ``compressors`` hold the round's result.
@@ -74,21 +78,29 @@ class State(NamedTuple):
     worker: int | None = None
     has_averaged: bool = False
     control: Mapping[str, float] = {}
+    steering: SteeringState = SteeringState()
+    writes: Writes = Writes()
     moved: frozenset[int] = frozenset()
     gradients: Tensor = NO_STEPS
     loss: Tensor = NO_STEPS
     update: Tensor | None = None
     drift: Drift = Drift()
     outer: dict[str, Any] | None = None
-    compressors: Sequence[Compressor] = ()
+    compressors: Sequence[AnyCompressor] = ()
     compressed: Sequence[int] | None = None
     launched: State | None = None
     has_arrived: bool = False
+
+    @property
+    def model_compressor(self) -> ModelCompressor | None:
+        """The compressor, if one serves the whole model."""
+        first = next(iter(self.compressors), None)
+        return first if isinstance(first, ModelCompressor) else None
 
     def reset(self) -> State:
         """Return the state without what is invalid after the workers change.
 
         The peak learning rate and the size of the drift stay: DPPF's strengths follow from them.
         """
-        drift = self.drift._replace(rows=None)
-        return self._replace(has_averaged=False, control={}, drift=drift, compressors=())
+        state = self._replace(control={}, steering=SteeringState(), writes=Writes(), compressors=())
+        return state._replace(has_averaged=False, drift=self.drift._replace(rows=None))

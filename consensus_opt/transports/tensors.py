@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -30,7 +30,8 @@ def in_memory_order(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     if real.is_contiguous():
         return real
-    strides, axes = real.stride(), range(len(batch), real.dim())
+    strides = real.stride()
+    axes = range(len(batch), real.dim())
     return real.permute(*range(len(batch)), *sorted(axes, key=lambda axis: -strides[axis]))
 
 
@@ -96,7 +97,7 @@ def layout(tensor: Tensor, batch: tuple[int, ...] = ()) -> str:
 
 
 def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return the views to search for NaN: all values, except in a large model on the CPU.
+    """Return the views to search for NaN and writes: all values, except of a large CPU model.
 
     There a pass over memory takes a tenth of a round, so only a matrix's first row and column are
     read. A gradient is an outer product, so a NaN in a batch fills whole rows or columns.
@@ -108,6 +109,16 @@ def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
         is_matrix = tensor.is_cpu and tensor.dim() > 1
         views += [tensor[:1], tensor[:, :1]] if is_large and is_matrix else [tensor]
     return views
+
+
+def norms(tensors: Sequence[Tensor], order: float = 2) -> Tensor:
+    """Return the norm of each tensor in one vector, in fp32 or wider and with few launches."""
+    halves = [tensor for tensor in tensors if tensor.itemsize == 2]
+    others = [tensor for tensor in tensors if tensor.itemsize != 2]
+    found = torch._foreach_norm(halves, order, dtype=torch.float32) if halves else ()
+    found += torch._foreach_norm(others, order) if others else ()
+    device = next((each.device for each in found if not each.is_cpu), found[0].device)
+    return torch.stack([each if each.device == device else each.to(device) for each in found])
 
 
 def distinct(tensors: Iterable[Tensor]) -> list[Tensor]:

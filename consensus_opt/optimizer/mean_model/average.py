@@ -163,7 +163,7 @@ class MeanModel:
             rounds.handshake(call, layouts(context, "untrained parameter", untrained) | policy)
 
     def _replace(self, buffers: Buffers) -> None:
-        with Modes(self.models).training():
+        with self._rounds.writing(), Modes(self.models).training():
             make_writable(self.models)
             self._average(buffers)
             self._rounds.drop_flight()

@@ -6,7 +6,6 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds.extensions.control_variates import ControlVariates
 from consensus_opt.rounds.extensions.drift import DriftMeter
 from consensus_opt.rounds.extensions.extension import Extension
-from consensus_opt.rounds.extensions.feedback import Feedback
 from consensus_opt.rounds.extensions.optimizer_state import OptimizerState
 from consensus_opt.rounds.extensions.outer_step import OuterStep
 from consensus_opt.rounds.extensions.quasi_global_momentum import QuasiGlobalMomentum
@@ -26,8 +25,6 @@ def extensions_of(method: Method) -> list[Extension]:
         found.append(Translation())
     if method.outer is not None:
         found.append(OuterStep(method.outer))
-    if method.measures_updates:
-        found.append(Feedback())
-    elif method.force.radius is not None and not method.adds_differences:
+    if method.force.radius is not None and not method.adds_differences:
         found.append(DriftMeter())
     return found

@@ -18,6 +18,8 @@ class Step(Protocol):
 
     has_gradients: bool
     """Whether gradients are final before the update: no closure, no loss scale in them."""
+    is_compiled: bool
+    """Whether ``torch.compile`` traces the update, and so compiles it anew for other settings."""
     update: Callable[..., Any]
     """The inner optimizer's ``step``; ``before_update`` may wrap it."""
 
@@ -49,5 +51,5 @@ class Extension:
         """Run when a round is planned, before its first bucket is sent."""
 
     def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
-        """Correct the round's result ``x`` in place; return fields for ``Rounds`` to assign."""
+        """Correct a periodic round's result ``x`` before it is written; return new state."""
         return {}

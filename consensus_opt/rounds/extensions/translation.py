@@ -24,6 +24,7 @@ from typing import Any
 
 from torch import Tensor
 
+from consensus_opt.methods.tuning import MAX_BETA2, SMALL_RATE
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.extension import Extension, Step
 from consensus_opt.rounds.monitoring.run_log import LOG
@@ -31,10 +32,6 @@ from consensus_opt.rounds.state import State
 
 _ADAM_CLASSES = {"torch": ("Adam", "AdamW"), "deepspeed": ("FusedAdam", "DeepSpeedCPUAdam")}
 """By package. A subclass may mean something else by its settings."""
-_MAX_BETA2 = 0.995
-"""Upper bound of a translated beta2: the second moment still has to follow the gradients."""
-_SMALL_RATE = 0.003
-"""A learning rate up to this fraction of the weights' root mean square does no such harm."""
 
 
 class Translation(Extension):
@@ -43,17 +40,18 @@ class Translation(Extension):
     _has_logged = False
 
     def before_update(self, context: Context, state: State, step: Step) -> None:
-        workers, lr = context.transport.size, context.engine.lr()
-        if workers > 1:
-            rms = state.control.get("rms", 0.0) if context.method.steering else 0.0
-            most = max(state.peak_lr, _SMALL_RATE * rms)
+        lr = context.engine.lr()
+        if (workers := context.transport.size) > 1:
+            rms = state.steering.coarse_rms if step.is_compiled else state.steering.rms
+            most = max(state.peak_lr, SMALL_RATE * rms if context.method.steering else 0.0)
             gain = min(math.sqrt(workers), most / lr) if 0 < lr < most else 1.0
             block = partial(context.engine.around_update, partial(self._translated, context, gain))
             step.update = partial(_inside, block, step.update)
 
     @contextmanager
     def _translated(self, context: Context, gain: float, optimizer: Any) -> Iterator[None]:
-        kind, workers = type(optimizer), context.transport.size
+        kind = type(optimizer)
+        workers = context.transport.size
         is_known = kind.__name__ in _ADAM_CLASSES.get(kind.__module__.partition(".")[0], ())
         groups = list(optimizer.param_groups) if is_known else []
         new = [_settings(optimizer, group, workers, gain) for group in groups]
@@ -83,9 +81,9 @@ def _settings(optimizer: Any, group: dict[str, Any], workers: int, gain: float) 
     """Return a group's translated settings; numbers that are tensors stay tensors."""
     beta1, beta2 = group["betas"]
     if isinstance(beta2, Tensor):  # a comparison would cause a host sync
-        beta2 = beta2.pow(1 / workers).clamp(max=_MAX_BETA2).maximum(beta2)
+        beta2 = beta2.pow(1 / workers).clamp(max=MAX_BETA2).maximum(beta2)
     else:
-        beta2 = max(beta2, min(beta2 ** (1 / workers), _MAX_BETA2))
+        beta2 = max(beta2, min(beta2 ** (1 / workers), MAX_BETA2))
     is_decoupled = group.get("decoupled_weight_decay", type(optimizer).__name__ == "AdamW")
     is_decoupled = getattr(optimizer, "adam_w_mode", is_decoupled)  # DeepSpeed's name for it
     return {
@@ -100,7 +98,7 @@ def _report(
 ) -> str:
     when = "once it falls, never above its peak"
     if is_steered:
-        when = f"but not above its peak or {_SMALL_RATE} of the weights' size, whichever is larger"
+        when = f"but not above its peak or {SMALL_RATE} of the weights' size, whichever is larger"
     changes = {
         f"{name} {float(a):.4g} -> {float(b):.4g}; "
         for was, now in zip(old, new, strict=True)

@@ -13,8 +13,8 @@ from consensus_opt.rounds.monitoring import idle_settings, unaveraged
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.rounds.plan import repeats
 from consensus_opt.rounds.state import State
+from consensus_opt.rounds.streaming.parts import repeats
 from consensus_opt.rounds.write_back import WriteBack
 
 _PATIENCE = 20
@@ -33,26 +33,27 @@ class Monitor:
 
     def __init__(self) -> None:
         self.sinks: Sequence[Sink] = ()
-        self.log, self.waited = RunLog(), 0.0
+        self.log = RunLog()
+        self.waited = 0.0
         self.expected_steps: int | None = None
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
-        self._limited = 0.0  # the control's count of limited steps, after the last exchange
+        self._limited = 0  # the control's count of limited steps, after the last exchange
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
 
     def start(self, context: Context, state: State) -> None:
         """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context)
-        self._limited = state.control.get("limited", 0)
+        self._limited = state.steering.limited
         self.log.start(context, state)
         idle_settings.check_workers(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
-        before, self._limited = self._limited, state.control.get("limited", 0)
-        limit = _limit(flight, state, self._limited > before)
+        limit = _limit(flight, state, state.steering.limited > self._limited)
+        self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
@@ -60,7 +61,7 @@ class Monitor:
         if self._first is not None:
             return
         record = self.log.add(record, context, flight.write_back.parameters)
-        if state.control.get("limited") == _PATIENCE and context.is_rank_0:
+        if state.steering.limited == _PATIENCE and context.is_rank_0:
             context.diagnostics.warn_once("limited", _above_target(context, record))
         for sink in self.sinks:
             tell(sink, record)
@@ -79,7 +80,8 @@ def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:
 
 
 def _above_target(context: Context, record: RoundRecord) -> str:
-    steering, spell = context.method.steering, context.engine.spell
+    steering = context.method.steering
+    spell = context.engine.spell
     assert steering is not None
     limits = [spell("max_bytes", steering.max_bytes)] if steering.max_bytes else []
     limits.append(spell("max_exchanges", steering.max_exchanges))
@@ -92,9 +94,11 @@ def _above_target(context: Context, record: RoundRecord) -> str:
 
 def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | None:
     """Return the argument that has kept control from sending more, as the user writes it."""
-    method, spell, outcome = flight.context.method, flight.context.engine.spell, flight.plan.outcome
+    method = flight.context.method
+    spell = flight.context.engine.spell
+    outcome = flight.plan.outcome
     if (steering := method.steering) is not None and is_steering_limited:
-        if state.control["level"] < 1 + steering.max_exchanges:
+        if (state.steering.level or 0) < 1 + steering.max_exchanges:
             return spell("max_bytes", steering.max_bytes)
         return spell("max_exchanges", steering.max_exchanges)
     if isinstance(method.control, KeepBelow) and outcome.target is not None:
@@ -106,38 +110,46 @@ def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | Non
 def _rank(context: Context) -> int | None:
     if context.transport.batch:
         return None
-    rank, (*inside, across) = 0, context.transport.levels()
+    rank = 0
+    *inside, across = context.transport.levels()
     for level in across, *inside, context.shards:
         rank = rank * level.size + level.rank
     return rank
 
 
+def _distance(flight: Flight) -> tuple[float | None, str]:
+    """Return the consensus distance, if the round knows it, and its source."""
+    plan = flight.plan
+    if plan.measured is not None:
+        return plan.measured.reading.distance, "sketch"
+    if plan.outcome.distance is not None or plan.matrices is not None:
+        return plan.outcome.distance, "sketch"
+    if plan.spread is not None:
+        return plan.spread.squared.mean().sqrt().item(), "sketch"
+    return 0.0 if flight.gives_average else None, "exact"
+
+
 def _record(flight: Flight, state: State, waited: float, limit: str | None) -> RoundRecord:
     context = flight.context
-    plan, own, step_times = flight.plan, context.own, context.timer.of_workers
+    plan = flight.plan
+    step_times = context.timer.of_workers
     if step_times and context.timer.seconds:  # under gossip they are only the neighbours'
         step_times = {context.transport.rank: context.timer.seconds} | step_times
-    distance, source, radius, pushed = plan.outcome.distance, "sketch", None, False
+    distance, source = _distance(flight)
+    radius = None
+    pushed = plan.strength < plan.pull and plan.measured is not None
     if plan.spread is not None:
-        radius = own(plan.spread.squared).mean().sqrt().item()
-        pushed = bool((own(plan.spread.pushes) > 0).all())
-    target = plan.outcome.target
-    if plan.measured is not None:
-        reading, target = plan.measured[0], state.control.get("target")
-        distance, pushed = reading.distance, plan.strength < plan.pull
-        radius = reading.radius if context.method.pushes else None
-    elif distance is None and plan.matrices is None:
-        if plan.spread is not None:
-            distance = plan.spread.squared.mean().sqrt().item()
-        elif flight.gives_average:
-            distance, source = 0.0, "exact"
+        radius = context.own(plan.spread.squared).mean().sqrt().item()
+        pushed = bool((context.own(plan.spread.pushes) > 0).all())
+    elif plan.measured is not None and context.method.pushes:
+        radius = plan.measured.reading.radius
     return RoundRecord(
         step=max(plan.clock, state.clock),
         round=state.rounds,
         exchanges=plan.outcome.exchanges,
         distance=distance,
         distance_source=None if distance is None else source,
-        target=target,
+        target=state.steering.target if context.method.steering else plan.outcome.target,
         radius=radius,
         pull=plan.pull,
         push=plan.push,

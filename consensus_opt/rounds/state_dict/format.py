@@ -18,6 +18,7 @@ import torch
 
 from consensus_opt.methods import Method
 from consensus_opt.methods.drift import Drift
+from consensus_opt.methods.steering import SteeringState
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.outer_step import kind
@@ -25,15 +26,21 @@ from consensus_opt.rounds.handshake import fingerprint
 from consensus_opt.rounds.state import Changes, Period, State
 from consensus_opt.rounds.state_dict.keys import Keys
 from consensus_opt.rounds.state_dict.upgrades import VERSION, Saved, upgrade
-from consensus_opt.transports.compressors import Compressor, restored
+from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.transports.compressors import AnyCompressor, restored
 
 _PEAK, _PEAK_AFTER_RESET = "peak lr", "peak lr after a reset"
+_STEERING = {name.replace("_", " "): name for name in SteeringState._fields}
+"""The field of ``SteeringState`` for each saved key."""
 _SUMS = ("gradients", "loss")
 
 
 def to_dict(context: Context, state: State) -> Saved:
     """Return the state for a checkpoint. Of a round in flight it has the start, not the result."""
-    keys, launched, drift = Keys(context.inventory), state.launched, state.drift
+    keys = Keys(context.inventory)
+    launched = state.launched
+    drift = state.drift
+    writes = {"writes": json.dumps(found)} if (found := state.writes.saved()) else {}
     buffers = {n: v for n, v in state.buffers.values().items() if launched or n != "snapshot"}
     return {
         "version": VERSION,
@@ -43,6 +50,7 @@ def to_dict(context: Context, state: State) -> Saved:
         and _progress(launched, keys) | _sums(launched) | {"arrived": launched.has_arrived},
         "history": {
             **_sums(state),
+            **writes,
             "compressed": [
                 list(each.copy("cpu").buffers) for each in (launched or state).compressors
             ],
@@ -60,10 +68,14 @@ def to_dict(context: Context, state: State) -> Saved:
 
 def _progress(state: State, keys: Keys) -> Saved:
     peak = {_PEAK if state.has_averaged else _PEAK_AFTER_RESET: state.peak_lr}
+    values = (
+        zip(_STEERING, state.steering, strict=True) if state.steering != SteeringState() else ()
+    )
+    control = {**state.control, **{key: value for key, value in values if value is not None}}
     return {
         "clock": state.clock,
         "period": list(state.period),
-        "memory": {**state.control, **(peak if state.has_averaged or state.peak_lr else {})},
+        "memory": control | (peak if state.has_averaged or state.peak_lr else {}),
         "moved": keys.save_positions(state.moved),
     }
 
@@ -82,16 +94,23 @@ def without_tensors(saved: Saved) -> Saved:
 
 def from_dict(context: Context, saved: Saved) -> State:
     """Return the state that was saved, for this method and these parameters."""
-    saved, method, keys = upgrade(saved), context.method, Keys(context.inventory)
-    history, launched = saved["history"], saved["travelling"]
-    control, rows = dict((launched or saved)["memory"]), history["drift"]["rows"]
+    saved = upgrade(saved)
+    method = context.method
+    keys = Keys(context.inventory)
+    history = saved["history"]
+    launched = saved["travelling"]
+    rows = history["drift"]["rows"]
+    control = dict((launched or saved)["memory"])
+    steered = control.keys() & _STEERING.keys() if method.adds_differences else ()
     state = State(
         _buffers(method, saved, keys),
         **{name: saved[name] for name in ("rounds", "exchanges", "workers", "worker")},
         **_read_progress(saved | history, keys),
         has_averaged=_PEAK in control,
         peak_lr=control.pop(_PEAK, control.pop(_PEAK_AFTER_RESET, 0.0)),
+        steering=SteeringState(**{_STEERING[key]: control.pop(key) for key in steered}),
         control=control,
+        writes=Writes.loaded(json.loads(history.get("writes", "{}"))),
         drift=Drift(**history["drift"] | {"rows": rows and np.array(rows)}),
         outer=history["outer"] and _outer(method, history["outer"], keys),
         compressors=_compressors(method, saved),
@@ -123,7 +142,8 @@ def _read_progress(saved: Saved, keys: Keys) -> Changes:
 
 
 def _buffers(method: Method, saved: Saved, keys: Keys) -> BufferStore:
-    buffers, wanted = saved["history"]["kept"], method.keeps
+    buffers = saved["history"]["kept"]
+    wanted = method.keeps
     wanted += ["snapshot"] if saved["travelling"] and method.delay > 1 else []
     if unused := [name for name in buffers if name not in wanted]:
         warn_of_loss(f"the saved {' and '.join(unused)}", "this method keeps no such values")
@@ -166,13 +186,15 @@ def _compressed_by(method: Method, workers: int | None) -> Saved:
     return {"compress": method.compress, "mixing": fingerprint(json.dumps(rows)), **parts}
 
 
-def _compressors(method: Method, saved: Saved) -> list[Compressor]:
-    buffers, by = saved["history"]["compressed"], json.loads(saved["history"]["compressed by"])
+def _compressors(method: Method, saved: Saved) -> list[AnyCompressor]:
+    buffers = saved["history"]["compressed"]
+    by = json.loads(saved["history"]["compressed by"])
     if not any(buffers):
         return []
     if "text" in by:  # version 8 has the average's repr: compare the fields that it names
         fields = partial(re.findall, r"\w+=[\w.']+|[\d.]+")
-        now, is_gossip = iter(fields(repr(method.average))), method.topology is not None
+        now = iter(fields(repr(method.average)))
+        is_gossip = method.topology is not None
         fits = by["compress"] == method.compress and is_gossip == ("topology=" in by["text"])
         fits = fits and not method.adds_differences
         fits = fits and (not is_gossip or all(field in now for field in fields(by["text"])))

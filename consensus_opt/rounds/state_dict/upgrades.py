@@ -15,7 +15,8 @@ Saved: TypeAlias = dict[str, Any]
 
 def _from_8(saved: Saved) -> Saved:
     """Version 9 names parameters, and saves what a round in flight was launched with."""
-    history, moved = saved["history"], list(map(str, saved["moved"]))
+    history = saved["history"]
+    moved = list(map(str, saved["moved"]))
     by = json.loads(history["compressed by"])
     by = {"compress": None if by["compress"] == "None" else by["compress"], "text": by["average"]}
     launched = saved["travelling"] and {"period": saved["period"], "moved": moved}
@@ -31,12 +32,12 @@ def _from_9(saved: Saved) -> Saved:
     return saved | {"travelling": saved["travelling"] and saved["travelling"] | {"arrived": False}}
 
 
-def _from_10(saved: Saved) -> Saved:
-    """Version 11 may hold the state of one-bit messages, and the sketch of the last update."""
-    return saved
-
-
-UPGRADES: dict[int, Callable[[Saved], Saved]] = {8: _from_8, 9: _from_9, 10: _from_10}
+UPGRADES: dict[int, Callable[[Saved], Saved]] = {
+    8: _from_8,
+    9: _from_9,
+    10: dict,  # 11 may hold the state of one-bit messages, and the sketch of the last update
+    11: dict,  # 12 may hold the norms by which a streamed method finds writes, and their count
+}
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1
 

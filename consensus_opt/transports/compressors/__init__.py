@@ -1,47 +1,72 @@
-"""Compressors: how the values of one bucket are encoded and averaged between workers.
+"""Compressors: how values are encoded and averaged between workers.
 
-A new one derives from :class:`Compressor` in a file of this folder, and gets its name in ``KINDS``
-and in :func:`compressor`. A round calls ``average`` or ``difference`` for each bucket.
+A new one is a file in this folder and a row of :data:`KINDS`. It derives from :class:`Compressor`,
+which averages one bucket, or from :class:`ModelCompressor`, which control can steer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple, TypeAlias
 
 from torch import Tensor
 
 from consensus_opt.transports.compressors.codecs import HALF
 from consensus_opt.transports.compressors.differences import HalfDifferences
 from consensus_opt.transports.compressors.error_feedback import ErrorFeedback
+from consensus_opt.transports.compressors.model import ModelCompressor
 from consensus_opt.transports.compressors.one_bit import OneBit
 from consensus_opt.transports.compressors.plain import Compressor
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
 
-__all__ = ["KINDS", "ONE_BIT", "Compressor", "check_transport", "compressor", "restored"]
+__all__ = ["KINDS", "AnyCompressor", "Compressor", "ModelCompressor"]
+
+AnyCompressor: TypeAlias = Compressor | ModelCompressor
+
+
+class Kind(NamedTuple):
+    """What a value of ``compress=`` means.
+
+    Attributes:
+        make: Returns a new compressor, or one with the saved buffers that it is given.
+        for_differences: Takes its place where rounds only ask for ``mean - value``.
+        needs_fixed_graph: Whether neighbours keep references of each other in gossip.
+    """
+
+    make: Callable[..., AnyCompressor]
+    for_differences: Callable[[], Compressor] | None = None
+    needs_fixed_graph: bool = False
+
 
 ONE_BIT = "1bit"
-KINDS = (*HALF, "int8", ONE_BIT)
+KINDS = {
+    "bf16": Kind(partial(ErrorFeedback, "bf16"), partial(HalfDifferences, "bf16")),
+    "fp16": Kind(partial(ErrorFeedback, "fp16"), partial(HalfDifferences, "fp16")),
+    "int8": Kind(partial(ErrorFeedback, "int8"), needs_fixed_graph=True),
+    ONE_BIT: Kind(OneBit, needs_fixed_graph=True),
+}
 """The values of ``compress=``, other than None."""
 
 
-def compressor(kind: str | None, for_differences: bool) -> Compressor:
-    """Return a new compressor for one bucket.
-
-    Args:
-        kind: One of ``KINDS``, or None.
-        for_differences: Whether rounds only ask it for ``mean - value``.
-    """
+def compressor(kind: str | None, for_differences: bool) -> AnyCompressor:
+    """Return a new compressor; ``for_differences`` if rounds only ask for ``mean - value``."""
     if kind is None:
         return Compressor()
-    if kind == ONE_BIT:
-        return OneBit()
-    return HalfDifferences(kind) if for_differences and kind in HALF else ErrorFeedback(kind)
+    row = KINDS[kind]
+    return row.for_differences() if for_differences and row.for_differences else row.make()
 
 
-def restored(kind: str, buffers: Sequence[Tensor]) -> Compressor:
+def model_compressor(kind: str | None) -> type[ModelCompressor] | None:
+    """Return the class of this kind, if one instance of it serves the whole model."""
+    make = KINDS[kind].make if kind else None
+    return make if isinstance(make, type) and issubclass(make, ModelCompressor) else None
+
+
+def restored(kind: str, buffers: Sequence[Tensor]) -> AnyCompressor:
     """Return a stateful compressor with a copy of these saved buffers."""
-    return (OneBit(buffers) if kind == ONE_BIT else ErrorFeedback(kind, buffers)).copy()
+    return KINDS[kind].make(buffers).copy()
 
 
 def check_transport(transport: Transport, kind: str | None, is_gossip: bool) -> None:

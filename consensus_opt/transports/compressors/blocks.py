@@ -7,10 +7,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors.model import Runs
 from consensus_opt.transports.compressors.signs import BLOCK, clear_padding
 
 _CPU_CHUNK = 1 << 19
@@ -29,22 +31,26 @@ class Blocks:
     """
 
     def __init__(self, x: Buckets, group: int) -> None:
-        self.x, self.group, widths = x, group, [row.shape[-1] for row in x.rows]
-        self.widths = widths
-        *self.starts, used = self.starts_of(x)
+        self.x = x
+        self.group = group
+        self.widths = [row.shape[-1] for row in x.rows]
+        *self.starts, used = accumulate((-(-width // BLOCK) for width in self.widths), initial=0)
         self.count = -(-used // group) * group
-        starts = zip(self.starts, widths, strict=True)
+        starts = zip(self.starts, self.widths, strict=True)
         short = {start + width // BLOCK: width % BLOCK for start, width in starts if width % BLOCK}
         short |= dict.fromkeys(range(used, self.count), 0)
         self._short = list(short)
         lengths = torch.full((self.count,), BLOCK, dtype=torch.float32, device="cpu")
         lengths[self._short] = lengths.new_tensor(list(short.values()))
         self.lengths = lengths.to(x.device)
+        self._sampled: tuple[Runs, Tensor] | None = None
 
-    @staticmethod
-    def starts_of(x: Buckets) -> list[int]:
-        """Return the first block of each tensor, and the block after the last one."""
-        return list(accumulate((-(-row.shape[-1] // BLOCK) for row in x.rows), initial=0))
+    def sample(self, values: Tensor, runs: Runs) -> Tensor:
+        """Return these runs of a tensor of shape ``batch + (count, BLOCK)``."""
+        if self._sampled is None or self._sampled[0] is not runs:
+            places = [np.arange(length) + self.starts[i] * BLOCK + at for i, at, length in runs]
+            self._sampled = runs, torch.from_numpy(np.concatenate(places)).to(self.x.device)
+        return values.flatten(-2).index_select(-1, self._sampled[1])
 
     def chunks(self, first: int, count: int, total: int) -> Iterator[tuple[slice, slice]]:
         """Yield the blocks of ``count`` of ``total`` equal parts, which wrap around at the end.
@@ -54,12 +60,14 @@ class Blocks:
         """
         most = (_CPU_CHUNK if self.x.device.type == "cpu" else 1 << 23) // BLOCK
         length = max(1, most // (self.group * math.prod(self.x.batch))) * self.group
-        groups, done = self.count // self.group, 0
+        groups = self.count // self.group
+        done = 0
         for parts in (first, min(first + count, total)), (0, first + count - total):
             start, stop = (groups * each // total * self.group for each in parts)
             for at in range(start, stop, length):
                 size = min(length, stop - at)
-                yield slice(at, at + size), slice(done, done := done + size)
+                yield slice(at, at + size), slice(done, done + size)
+                done += size
 
     def read(self, at: slice) -> Tensor:
         """Return a copy of these blocks in fp32, shape ``batch + (k, BLOCK)``."""
@@ -83,7 +91,9 @@ class Blocks:
 
     def views(self, at: slice, values: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         """Return the parameters in these blocks, and their places in ``values``."""
-        flat, parameters, places = values.flatten(-2), [], []
+        flat = values.flatten(-2)
+        parameters: list[Tensor] = []
+        places: list[Tensor] = []
         first = bisect_right(self.starts, at.start) - 1
         for i in range(first, bisect_right(self.starts, at.stop - 1)):
             offset = (self.starts[i] - at.start) * BLOCK

@@ -14,8 +14,6 @@ Gossip. Each worker has its own reference, and keeps ``c_m = sum_j W[m, j] (r_j 
 
     q_m = Q(x_m - r_m),    r_m <- r_m + q_m,    x_m <- x_m + pull c_m
 
-State changes only when a transfer is applied, so a round in flight can be dropped or repeated.
-
 Sources: Koloskova et al., "Decentralized Stochastic Optimization and Gossip Algorithms with
 Compressed Communication" (CHOCO-SGD), ICML 2019; Tang et al., "1-bit Adam", ICML 2021.
 """
@@ -31,20 +29,20 @@ from torch import Tensor
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors.blocks import Blocks
-from consensus_opt.transports.compressors.plain import Compressor, Part
+from consensus_opt.transports.compressors.model import ModelCompressor, Probe, Runs
+from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES, decode, encode
-from consensus_opt.transports.compressors.transfers import (
-    Exchange,
-    ShardedMean,
-    Swap,
-    Transfer,
-)
+from consensus_opt.transports.compressors.transfers import Exchange, ShardedMean, Swap, Transfer
 from consensus_opt.transports.tensors import checksum
 from consensus_opt.transports.transport import Pending, Transport
 
+_CHECKED_BLOCKS = 1024
+_MAX_CHECK_CYCLES = 16
+"""A checksum covers about that many blocks or more, and all of them within this many cycles."""
 
-class OneBit(Compressor):
-    """Compresses any parts of the whole model, from and to the parameters' own memory.
+
+class OneBit(ModelCompressor):
+    """Sends the signs of ``x - r``.
 
     Args:
         buffers: Its saved state: r; e or c; the sizes of the tensors; and a part and a message for
@@ -52,18 +50,22 @@ class OneBit(Compressor):
             two.
     """
 
-    is_stateful = works_on_parameters = True
+    block_values = BLOCK
+    block_bytes = BLOCK_BYTES
 
     def __init__(self, buffers: Sequence[Tensor] = ()) -> None:
         self._state = list(buffers[:3])
-        saved = map(Tensor.tolist, buffers[3::2])
-        parts = (Part(int(a), int(b), pull, int(c), int(d)) for a, b, pull, c, d, _ in saved)
+        parts = [
+            Part(int(number), int(total), pull, int(size), int(steps))
+            for number, total, pull, size, steps, _ in map(Tensor.tolist, buffers[3::2])
+        ]
         self._saved = list(zip(parts, buffers[4::2], strict=True))
         self._earlier: list[Transfer] = []
+        self._transfers: list[Transfer] = []  # of the current round, the earlier ones first
         self._blocks: Blocks | None = None
 
     @property
-    def buffers(self) -> list[Tensor]:  # type: ignore[override]
+    def buffers(self) -> list[Tensor]:
         found = list(self._state)
         for part, message in self._saved + [(each.part, each.message) for each in self._earlier]:
             found += [torch.tensor(part, dtype=torch.float64, device="cpu"), message]
@@ -73,41 +75,57 @@ class OneBit(Compressor):
         return [(part, False) for part, _ in self._saved] + [(t.part, True) for t in self._earlier]
 
     def drop_transfers(self) -> None:
-        self._saved, self._earlier = [], []
+        self._saved = []
+        self._earlier = []
 
-    def copy(self, device: str | None = None) -> Compressor:
-        return OneBit([each.to(device=device, copy=True) for each in self.buffers])
+    def reset(self) -> None:
+        self._state = []
 
-    def blocks(self, transport: Transport, x: Buckets, is_gossip: bool) -> Blocks:
-        """Return the layout, in which each group has one block for each rank that averages."""
+    def _layout(self, transport: Transport, x: Buckets, is_gossip: bool) -> Blocks:
+        """Return the blocks, of which each group has one for each rank that averages."""
         ranks = math.prod(level.size for level in transport.levels())
         group = 1 if is_gossip or transport.size <= 2 else ranks
         if self._blocks is None or (self._blocks.x, self._blocks.group) != (x, group):
             self._blocks = Blocks(x, group)
         return self._blocks
 
-    def reference(self, blocks: Blocks) -> Tensor | None:
-        """Return r, shape ``batch + (blocks, BLOCK)``; None if there is none for this layout."""
+    def _has_reference(self, blocks: Blocks) -> bool:
+        """Tell whether there is an r for this layout, and move it to the parameters' device."""
         if not self._state or self._state[0].shape != (*blocks.x.batch, blocks.count, BLOCK):
-            return None
-        if self._state[2].tolist() != blocks.widths:
-            return None
+            return False
         self._state[:2] = [each.to(blocks.x.device) for each in self._state[:2]]
-        return self._state[0]
+        return self._state[2].tolist() == blocks.widths
 
-    def prepare(self, transport: Transport, x: Buckets, is_gossip: bool) -> None:
+    def probe(
+        self, transport: Transport, x: Buckets, is_gossip: bool, sample: Runs, cycle: int
+    ) -> Probe:
+        blocks = self._layout(transport, x, is_gossip)
+        if not (blocks.count and self._has_reference(blocks)):
+            return Probe(blocks.count, blocks.group)
+        reference, correction, _ = self._state
+        stride = min(1 + blocks.count // _CHECKED_BLOCKS, _MAX_CHECK_CYCLES)
+        bits = reference[..., cycle % stride :: stride, :].view(torch.int32)
+        return Probe(
+            blocks.count,
+            blocks.group,
+            blocks.sample(reference, sample),
+            blocks.sample(correction, sample) if is_gossip else None,
+            bits.sum((-2, -1), dtype=torch.int32),
+        )
+
+    def _make_reference(self, transport: Transport, blocks: Blocks, is_gossip: bool) -> None:
         """Begin with worker 0's values as r; that costs a broadcast unless all are identical."""
-        blocks = self.blocks(transport, x, is_gossip)
-        if self.reference(blocks) is not None:
-            return
-        self._state, shape = [], (*x.batch, blocks.count, BLOCK)
-        reference = torch.zeros(shape, dtype=torch.float32, device=x.device)
+        self.reset()
+        x = blocks.x
+        reference = torch.zeros(*x.batch, blocks.count, BLOCK, dtype=torch.float32, device=x.device)
         if blocks.count:
             parameters, places = blocks.views(slice(0, blocks.count), reference)
             torch._foreach_copy_(places, parameters)
         reference.nan_to_num_(0.0, 0.0, 0.0)
-        checksums = transport.gather(checksum(reference, x.batch).unsqueeze(-1))
-        if (checksums != checksums[0]).any():
+        own = checksum(reference, x.batch).unsqueeze(-1)
+        for level in transport.levels():  # the ranks of a node may differ in the last bit
+            own = level.gather(own).flatten()
+        if (own != own[0]).any():
             length = max(1, transport.bucket_bytes // reference.itemsize)
             for bucket in torch.split(reference.flatten(-2), length, -1):
                 transport.broadcast(bucket)
@@ -121,9 +139,10 @@ class OneBit(Compressor):
 
     def encode(
         self, transport: Transport, x: Buckets, part: Part, mixing: MixingMatrix | None
-    ) -> list[Transfer]:
-        """Return the transfers of a round: those that are still in flight, and one for the part."""
-        blocks = self.blocks(transport, x, mixing is not None)
+    ) -> list[Tensor]:
+        blocks = self._layout(transport, x, mixing is not None)
+        if not self._has_reference(blocks):
+            self._make_reference(transport, blocks, mixing is not None)
         chunks = list(blocks.chunks(part.number, part.size, part.total))
         shape = *x.batch, chunks[-1][1].stop if chunks else 0, BLOCK_BYTES
         message = torch.empty(shape, dtype=torch.uint8, device=x.device)
@@ -132,36 +151,36 @@ class OneBit(Compressor):
             values = blocks.difference(at, self._state[0])
             encode(values, blocks.lengths[at], gain, message[..., sent, :])
         kind = Exchange if mixing is not None else ShardedMean if blocks.group > 1 else Swap
-        unsent = (*self._saved, (part, message))
-        made = [
-            kind(transport, blocks, p, m.to(x.device), mixing, self._state[1]) for p, m in unsent
+        self._transfers = self._earlier + [
+            kind(transport, blocks, p, m.to(x.device), mixing, self._state[1])
+            for p, m in (*self._saved, (part, message))
         ]
-        for transfer in (transfers := self._earlier + made):  # none is applied after a later one
+        for transfer in self._transfers:  # none is applied after a later one
             transfer.part = transfer.part._replace(steps=min(transfer.part.steps, part.steps))
-        return transfers
+        return [tensor for each in self._transfers for tensor in each.tensors()]
 
-    @staticmethod
-    def exchange(transfers: Sequence[Transfer]) -> Iterator[Pending]:
-        """Start the new transfers, then wait for those that this round applies."""
-        for transfer in transfers:
+    def _due(self) -> list[Transfer]:
+        return [each for each in self._transfers if each.is_due]
+
+    def exchange(self) -> Iterator[Pending]:
+        for transfer in self._transfers:
             yield from transfer.start()
-        yield from (transfer.last for transfer in transfers if transfer.is_due)
+        yield from (transfer.last for transfer in self._due())
 
-    def apply(self, transfers: Sequence[Transfer], x: Buckets, strength: float) -> None:
-        """Move the parameters and r by the transfers that are due; keep the others in flight.
+    def gather_in_node(self) -> None:
+        for transfer in self._due():
+            transfer.gather_in_node()
 
-        The change of the parameters is multiplied by ``strength``.
-        """
-        for transfer in (each for each in transfers if each.is_due and self._state):
+    def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
+        for transfer in self._due() if self._state else ():
             blocks = transfer.blocks if transfer.blocks.x is x else Blocks(x, transfer.blocks.group)
             for at, sent in transfer.chunks:
                 own = decode(transfer.message[..., sent, :])
                 change = transfer.update(own, self._state[0][..., at, :], at, sent)
-                blocks.add(at, change, strength * transfer.factor)
-        self._saved, self._earlier = [], [each for each in transfers if not each.is_due]
+                blocks.add(
+                    at, change if gate is None else change * gate, strength * transfer.factor
+                )
+        self._saved = []
+        self._earlier = self._transfers = [each for each in self._transfers if not each.is_due]
         for transfer in self._earlier:
             transfer.part = transfer.part._replace(steps=transfer.part.steps - 1)
-
-    def reset(self) -> None:
-        """Forget the reference; the round in flight then changes nothing."""
-        self._state = []

@@ -1,4 +1,4 @@
-"""The interface of compressors, and the one that sends values as they are."""
+"""The interface of compressors of buckets, and the one that sends values as they are."""
 
 from __future__ import annotations
 
@@ -51,11 +51,10 @@ class Compressor:
         is_stateful: Whether ``buffers`` carry state from round to round. That state is bound to one
             bucket, and is saved in checkpoints.
         buffers: That state.
-        works_on_parameters: Whether one compressor serves all buckets, without a copy of them.
     """
 
     dtype: torch.dtype | None = None
-    is_stateful = works_on_parameters = False
+    is_stateful = False
     buffers: Sequence[Tensor] = ()
 
     def average(
@@ -94,16 +93,6 @@ class Compressor:
     def received(self) -> Compressor:
         """Return a compressor that reads the result of the last ``send``, and sends nothing."""
         raise NotImplementedError
-
-    def in_flight(self) -> list[tuple[Part, bool]]:
-        """Return the parts of earlier rounds that are not applied yet, and whether each was sent.
-
-        After a load they have to be sent again.
-        """
-        return []
-
-    def drop_transfers(self) -> None:
-        """Never apply those parts."""
 
     def copy(self, device: str | None = None) -> Compressor:
         """Return a compressor whose state later rounds do not change."""

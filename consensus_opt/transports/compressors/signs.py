@@ -41,7 +41,8 @@ def encode(
         is_dense: Blocks in which a value of 0 is a coincidence, shape ``(..., k)``.
     """
     scratch = values.abs()
-    total, squares = scratch.sum(-1), torch.linalg.vector_norm(values, dim=-1).square_()
+    total = scratch.sum(-1)
+    squares = torch.linalg.vector_norm(values, dim=-1).square_()
     is_negative = scratch.mul_(values).sum(-1) < 0
     has_zeros = torch.ne(values, 0, out=scratch).sum(-1) < lengths  # floats compare much faster
     if is_dense is not None:
@@ -63,7 +64,7 @@ def encode(
 def decode(message: Tensor) -> Tensor:
     """Return the values of a message, shape ``(..., k, BLOCK)``; the padding holds anything."""
     codes = _scales(message).unsqueeze(-1)
-    rows = message[..., :-2].int().add_((codes & 1).int(), alpha=256)
+    rows = message[..., :-2].int().add_(codes & 1, alpha=256)
     values = _levels(message.device).index_select(0, rows.view(-1)).view(*rows.shape[:-1], BLOCK)
     return values.mul_((codes & -2).view(torch.bfloat16).float())
 

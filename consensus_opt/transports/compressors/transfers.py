@@ -1,11 +1,12 @@
 """The messages of one-bit rounds. Each phase is one message to each peer, whatever the model.
 
-The ranks of a node hold the same message. Each sends a shard of it, and they all-gather what has
-arrived, while it is still compressed. ``one_bit.py`` has the formulas.
+Each rank of a node sends a shard of the message. The ranks all-gather what they have sent and what
+has arrived, while it is still compressed. ``one_bit.py`` has the formulas.
 """
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
@@ -26,6 +27,8 @@ from consensus_opt.transports.compressors.signs import (
 )
 from consensus_opt.transports.transport import Done, Pending, Transport
 
+_ALIGNMENT = 16
+"""NCCL is slow with messages that are not aligned to this many bytes."""
 _MEAN_GAIN = 1.25
 """The quantizer's gain for the mean of a shard in a step that waits: its residual lags less."""
 
@@ -53,8 +56,12 @@ class Transfer(ABC):
         mixing: MixingMatrix | None,
         state: Tensor,
     ) -> None:
-        self.blocks, self.part, self.message = blocks, part, message
-        self._transport, self._mixing, self._state = transport, mixing, state
+        self.blocks = blocks
+        self.part = part
+        self.message = message
+        self._transport = transport
+        self._mixing = mixing
+        self._state = state
         self.chunks = list(blocks.chunks(part.number, part.size, part.total))
         self.last: Pending = Done()
         self._is_started = not self.chunks
@@ -76,9 +83,23 @@ class Transfer(ABC):
             yield from self._send()
 
     def gather_in_node(self) -> None:
-        """Complete the results on all ranks of this worker."""
-        for result in self.results if self.chunks else ():
-            self._transport.put_together(self._flat(result))
+        """Complete the message and the results on all ranks of this worker, in one all-gather.
+
+        Ranks that differ in the last bit make different messages. All have to apply the one that
+        was sent, or the workers' references would drift apart.
+        """
+        ranks = math.prod(level.size for level in self._transport.levels()[:-1])
+        if ranks == 1 or not self.chunks:
+            return
+        tensors = [self.message, *self.results]
+        width = -(-self.message.numel() // (ranks * _ALIGNMENT)) * _ALIGNMENT
+        rows = self.message.new_empty(ranks, len(tensors), width)
+        own = torch.stack([self._shard(each) for each in tensors])
+        self._shard(rows).view(-1, width)[:, : own.shape[1]] = own
+        self._transport.put_together(rows.view(-1))
+        shards = [shard for each in tensors for shard in each.view(-1).tensor_split(ranks)]
+        received = (row for each in rows.unbind(1) for row in each)
+        torch._foreach_copy_(shards, [r[: len(s)] for s, r in zip(shards, received, strict=True)])
 
     def _advance(self, reference: Tensor, mean: Tensor) -> None:
         """Move the shared reference, without a fused multiply-add: not all processors have one."""
@@ -125,7 +146,8 @@ class Swap(Transfer):
         return [torch.empty_like(self.message) for _ in self._peers]
 
     def _send(self) -> Iterator[Pending]:
-        across, own = self._transport.levels()[-1], self._shard(self.message)
+        across = self._transport.levels()[-1]
+        own = self._shard(self.message)
         incoming = list(zip(self._peers, self.results, strict=True))
         if across.batch:
             for peers, result in incoming:
@@ -155,7 +177,8 @@ class Exchange(Swap):
         return self._mixing.sends(rank)
 
     def update(self, own: Tensor, reference: Tensor, at: slice, sent: slice) -> Tensor:
-        self.factor, correction = self.part.pull, self._state[..., at, :]
+        self.factor = self.part.pull
+        correction = self._state[..., at, :]
         for peers, result in zip(self._peers, self.results, strict=True):
             weights = [weight for _, weight in peers]
             factor = own.new_tensor(weights)[:, None, None] if len(peers) > 1 else weights[0]
@@ -186,7 +209,8 @@ class ShardedMean(Transfer):
         return slice(blocks.start // self.blocks.group, blocks.stop // self.blocks.group)
 
     def _send(self) -> Iterator[Pending]:
-        across, rows = self._transport.levels()[-1], self._by_owner(self.message)
+        across = self._transport.levels()[-1]
+        rows = self._by_owner(self.message)
         received = torch.empty_like(rows)
         yield all_to_all(across, rows.flatten(-2), received.flatten(-2))
         lengths = self._by_owner(self.blocks.lengths.unsqueeze(-1).expand(*across.batch, -1, 1))
@@ -194,7 +218,8 @@ class ShardedMean(Transfer):
         means = rows.new_empty(*across.batch, 1, rows.shape[-2], BLOCK_BYTES)
         for chunk in self.chunks:
             at, sent = map(self._groups, chunk)
-            messages, message = received[..., sent, :], means[..., 0, sent, :]
+            messages = received[..., sent, :]
+            message = means[..., 0, sent, :]
             mean = decode(messages).mean(-3).add_(self._state[..., at, :])
             gain = _MEAN_GAIN if self.part.is_awaited else 1.0
             clear_padding(mean, lengths[..., at])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import warnings
 from functools import partial
 from typing import Any
 
@@ -26,11 +27,32 @@ def test_ranks_follow_the_simulation_and_resume(ranks: int) -> None:
     run_ranks(ranks, as_ranks)
 
 
+def perturb(x: torch.Tensor, size: float, *_: Any) -> None:
+    x.data.add_(x.grad.roll(1), alpha=size)
+
+
+def assert_one_reference(wrap: Any, rank: int) -> None:
+    """A node's ranks take slightly different steps, and so flip some signs differently."""
+    for name in "in the background", "waiting", "ring":
+        model, optimizer = one_bit.start(wrap, name)
+        optimizer.inner.register_step_post_hook(partial(perturb, model[0], 1e-4 * (rank % 2)))
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", ".*references")
+            x = one_bit.train(model, optimizer, [rank // 2], range(one_bit.STEPS))
+        reference = optimizer.workers.compressors[0].buffers[0]
+        optimizer.mean_of(0)
+        dist.all_gather_object(every := [None] * dist.get_world_size(), (x, reference))
+        assert 0 < (every[rank][0] - every[rank ^ 1][0]).abs().max() < 0.01, name
+        for other in [rank ^ 1] if name == "ring" else range(len(every)):
+            assert torch.equal(every[other][1], reference), name
+
+
 def as_nodes(rank: int) -> None:
     nodes = dist.get_world_size() // 2
     lists = [[2 * m, 2 * m + 1] for m in range(nodes)], [[*range(k, 2 * nodes, 2)] for k in (0, 1)]
     levels = (TorchTransport(dist.new_subgroups_by_enumeration(each)[0]) for each in lists)
     wrap = partial(ConsensusOptimizer, transport=HierarchicalTransport(*levels))
+    assert_one_reference(wrap, rank)
     if nodes == 2:
         one_bit.assert_as_simulated(wrap, rank // 2, nodes)
         return

@@ -9,58 +9,20 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from consensus_opt import (
-    ConsensusOptimizer,
     Method,
-    RoundRecord,
-    StackedTransport,
     controlled_streaming,
     dppf,
     local_sgd,
     streaming,
 )
 from consensus_opt.rounds import reference
+from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import same
 
-ADAM, SGD = partial(torch.optim.Adam, lr=0.01), partial(torch.optim.SGD, lr=0.01, momentum=0.9)
 one_bit = partial(streaming, compress="1bit", translate=False)
-
-
-class Run:
-    """Workers whose gradients are noise, so that only rounds hold them together."""
-
-    def __init__(
-        self, method: Method, n: int = 4, inner: Any = ADAM, sizes: Any = (4000, 96), **like: Any
-    ) -> None:
-        torch.manual_seed(0)
-        self.x = nn.ParameterList(torch.randn(k, **like).repeat(n, 1) for k in sizes)
-        self.records: list[RoundRecord] = []
-        self.optimizer = ConsensusOptimizer(
-            inner(self.x.parameters()),
-            method,
-            model=self.x,
-            transport=StackedTransport(n),
-            telemetry=self.records.append,
-            total_steps=400,
-        )
-
-    def train(self, steps: int, change: Callable[..., object] = lambda *_: None) -> Run:
-        for _ in range(steps):
-            torch.manual_seed(self.optimizer.clock + 1)
-            for p in self.x:
-                p.grad = torch.randn_like(p)
-            with torch.no_grad():
-                change(*self.x)
-            self.optimizer.step()
-        return self
-
-    def values(self) -> Tensor:
-        return torch.cat(list(self.x), 1).detach()
-
-    def distance(self) -> float:
-        return self.optimizer.consensus_distance()
 
 
 def test_two_workers_follow_the_reference() -> None:
@@ -139,7 +101,7 @@ def test_weights_that_the_script_writes_stay_and_do_not_scatter_the_workers(
     written = run.values()
     for _ in range(30):
         assert run.train(1).values()[:, 78:].std(0).norm() < 3 * before
-    torch.testing.assert_close(run.values(), written, atol=0.005, rtol=1e-6)
+    torch.testing.assert_close(run.values(), written, atol=0.005, rtol=1e-6)  # the 30 updates
 
 
 def test_weights_that_are_loaded_again_after_a_few_steps_stay_as_they_are() -> None:
@@ -320,6 +282,26 @@ def test_a_small_constant_rate_is_raised_and_a_large_one_is_not() -> None:
         )
         run.train(3)
         assert rates == pytest.approx(3 * [gain * lr])
+
+
+@pytest.mark.parametrize("way", ["step", "inner step", "tensor rate"])
+def test_a_compiled_step_is_compiled_once_while_the_weights_change_their_size(way: str) -> None:
+    torch.compiler.reset()
+    lr = torch.tensor(2e-3) if way == "tensor rate" else 2e-3  # its gain follows the weights' size
+    run, eager = (Run(controlled_streaming(), 8, partial(ADAM, lr=lr), [256]) for _ in range(2))
+    graphs: list[Any] = []
+    compiled = run.optimizer.inner if way == "inner step" else run.optimizer
+    compiled.step = torch.compile(compiled.step, backend=lambda g, _: graphs.append(g) or g.forward)
+    shrink = lambda weight: weight.grad.add_(weight, alpha=3)  # noqa: E731
+    run.train(2, shrink)
+    assert (first := len(graphs))
+    torch.testing.assert_close(
+        run.train(8, shrink).values().mean(0),
+        eager.train(10, shrink).values().mean(0),
+        atol=3e-3,
+        rtol=0,
+    )
+    assert len(graphs) == first
 
 
 def test_each_part_meets_all_neighbours_of_a_graph_that_changes() -> None:

@@ -20,7 +20,7 @@ from consensus_opt.rounds.handshake import Header
 from consensus_opt.rounds.plan import plan
 from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import Compressor
+from consensus_opt.transports.compressors import AnyCompressor
 
 
 class Layout(NamedTuple):
@@ -28,7 +28,7 @@ class Layout(NamedTuple):
 
     method: Method
     x: Buckets
-    compressors: Sequence[Compressor]
+    compressors: Sequence[AnyCompressor]
 
 
 def note_layout(context: Context, state: State, x: Buckets) -> None:
@@ -39,12 +39,12 @@ def note_layout(context: Context, state: State, x: Buckets) -> None:
 
 def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
     """Tell whether the next round has the agreed layout, and a thread can wait for its check."""
-    agreed, transports = context.transport.agreed, (context.transport, context.shards)
+    agreed = context.transport.agreed
     if agreed is None or agreed.x is not x or list(agreed.compressors) != list(state.compressors):
         return False
     has_thread = all(
         t.starts_in_thread and (t.takes_threads or t.waits_on_device)
-        for t in transports
+        for t in (context.transport, context.shards)
         if t.size > 1
     )
     needs_headers_now = context.diagnostics.watched is not None or context.timer.given is not None

@@ -1,0 +1,275 @@
+"""One consistency check between ranks, as it opens each collective call (contract C3).
+
+A check sends messages in ``start``, ``wait`` and ``end``, and returns or raises in ``result``. In a
+streamed round the first three run in the background with the payload; see ``streaming/``.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from itertools import chain
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from consensus_opt.methods.force import Force
+from consensus_opt.rounds import finite
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import (
+    CALLS,
+    FILE_CALLS,
+    Agreement,
+    Call,
+    Difference,
+    Header,
+    agreement,
+    describe,
+    explain,
+    fingerprint,
+    first_difference,
+)
+from consensus_opt.rounds.state import State
+from consensus_opt.rounds.streaming import meter, parts
+from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import model_compressor
+from consensus_opt.transports.compressors.model import Probe
+from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.tensors import probes
+from consensus_opt.transports.transport import Done, Pending
+
+_AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
+_HEAD_START = 0.002
+"""Seconds for a backend's own thread to send the header, which is due before the payload is."""
+
+
+class Check:
+    """Compares this rank's header with those of all others, without changing any state.
+
+    Args:
+        context: Of this worker.
+        state: Of this worker, with the clock of the call.
+        call: What this rank is about to do.
+        extra: Describes what else has to be identical.
+        sends: What extensions send with each parameter.
+        lr: The learning rate that this rank proposes.
+        is_ahead: Whether the payload is sent without waiting for the check.
+
+    Attributes:
+        own: The header of this rank.
+        period: The period before the call, which a discarded round restores.
+        headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
+        not_finite: Returns what ``finite.count`` says of this rank's parameters.
+        on_end: Sends what follows the check's last message.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        state: State,
+        call: Call,
+        extra: str,
+        sends: Sequence[list[Tensor]],
+        lr: float,
+        is_ahead: bool = False,
+    ) -> None:
+        self._context = context
+        self.call = call
+        parameters = context.participants(state.moved)
+        self._x = parameters.x
+        self.period = state.period
+        self._levels = [*reversed(context.transport.levels())]
+        self._levels += [context.shards] if context.shards.size > 1 else []
+        self._texts = {"fingerprint": parameters.text, "extra": extra, "replica": self._replica()}
+        self.headers: list[Header] = []
+        self.on_end: Callable[[], None] = lambda: None
+        self._difference: Difference | None = None
+        self._their_texts: list[str] = []
+        self.not_finite = finite.start_count([], [])
+        if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
+            sent = list(chain(*sends))
+            searched = parameters.probes + probes(sent)
+            self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
+        self._measurement: Callable[[], Tensor] | None = None
+        if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
+            self._measurement = _start_measurement(context, state, parameters.meter, parameters.x)
+        diagnostics = context.diagnostics
+        is_step = call is Call.STEP
+        is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
+        self.own = Header(
+            call=CALLS.index(call),
+            clock=state.clock,
+            exchanges=state.exchanges,
+            lr=lr,
+            sample=diagnostics.changed(parameters.x.rows) if is_watched else 0,
+            step_time=context.timer.seconds if is_step else 0.0,
+            is_ahead=is_ahead,
+            buffers=diagnostics.learning_buffers[1],
+            parts=parts.part_of(context, state).size if is_ahead else 0,
+            fingerprint=fingerprint(parameters.text),
+            extra=fingerprint(extra),
+            replica=fingerprint(self._texts["replica"]),
+        )
+
+    def _replica(self) -> str:
+        if len(self._levels) == 1:
+            return ""
+        context = self._context
+        return describe(
+            {"worker": context.transport.rank, "method": context.method_text, "join": context.join}
+        )
+
+    def _own_row(self) -> Tensor:
+        self.own = self.own._replace(not_finite=self.not_finite())
+        return torch.tensor(self.own, dtype=torch.float64, device="cpu")
+
+    def start(self) -> None:
+        """Start to gather one header of each worker."""
+        across = self._levels[0]
+        # Rows have one length for all calls and methods, so that ranks can tell when these differ.
+        measured = torch.zeros(*across.batch, meter.WIDTH, dtype=torch.float32, device="cpu")
+        measured = measured if self._measurement is None else self._measurement()
+        own = torch.cat(
+            [self._own_row().expand(*across.batch, -1), measured.view(torch.float64)], -1
+        )
+        self._pending: Pending = Done()
+        if self.own.is_ahead:
+            self._rows = own.new_empty(across.size, own.shape[-1])
+            self._pending = across.start_gather(own, self._rows)
+            if (streamed := self._context.method.parts) and streamed.delay > 1:
+                time.sleep(_HEAD_START)
+        else:
+            self._rows = across.gather(own)
+
+    def wait(self) -> None:
+        """Complete the gather, then gather the results among the ranks of this worker."""
+        if self.headers:
+            return
+        self._pending.wait()
+        rows = self._rows
+        for level in self._levels[1:]:
+            rows = level.gather(rows.flatten())
+        headers, self._measured = rows.view(-1, self._rows.shape[-1]).tensor_split(
+            [len(self.own)], 1
+        )
+        self.headers = [Header(*row) for row in headers.tolist()]
+        self._difference = first_difference(self.headers, self._context.transport.size)
+
+    def end(self) -> None:
+        """Gather the descriptions, if their hashes differ."""
+        if self._difference is not None and self._difference.field != "call":
+            texts = [self._texts[self._difference.field]]
+            for level in self._levels:
+                texts = list(chain(*map(json.loads, gather_texts(level, json.dumps(texts)))))
+            self._their_texts = texts
+        self.on_end()
+
+    def is_void(self) -> bool:
+        """Tell, after ``wait``, whether a payload that was sent ahead has to be discarded."""
+        ahead = next((header for header in self.headers if header.is_ahead), None)
+        if ahead is None:
+            return False
+        if self._difference is not None:
+            return True
+        has_state = bool(self._context.transport.agreed.compressors)
+        for workers in self._by_rank():
+            agreed = agreement(workers)
+            fits = agreed.extras_match and agreed.exchanges == ahead.exchanges
+            is_finite = len({header.not_finite for header in workers}) == 1
+            if not (fits and is_finite) or (has_state and not agreed.clocks_match):
+                return True
+        return False
+
+    def result(self) -> Agreement:
+        """Return the agreement of all ranks; this sends no message.
+
+        Raises:
+            RankMismatchError: On all ranks, if they differ.
+            NotFiniteError: On all ranks, if one would corrupt the others.
+        """
+        if self._difference is not None:
+            raise explain(self._difference, self.headers, self._their_texts)
+        by_rank = self._by_rank()
+        # The ranks of a node follow its first one, and each shard decides for itself.
+        workers = by_rank[self._context.shards.rank * len(by_rank) // self._context.shards.size]
+        agreed = agreement(workers)._replace(is_void=self.is_void())
+        if self._measurement is not None:
+            shape = self._context.shards.size, -1, len(workers), meter.WIDTH
+            rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
+            agreed = agreed._replace(measurements=rows.double().numpy())
+        for headers in by_rank if agreed.call in _AVERAGING else ():
+            finite.check(self._context, dict(enumerate(headers)), self._x, all_know=True)
+        self._monitor(dict(enumerate(workers)))
+        return agreed
+
+    def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
+        """Compare headers with the neighbours only, instead of ``start`` ... ``result``.
+
+        Raises:
+            RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
+        """
+        transport = cast(PointToPoint, self._context.transport)
+        rows = transport.gather_neighbours(self._own_row(), mixing).tolist()
+        own = self.own
+        peers = (peer for peer, _ in mixing.receives(transport.rank))
+        headers = {peer: Header(*row) for peer, row in zip(peers, rows, strict=True)}
+        for peer, header in headers.items():
+            if header.fingerprint != own.fingerprint:
+                transport.give_up(
+                    f"rank {peer} has other parameters or another method than rank "
+                    f"{transport.rank}; call add_param_group and change requires_grad in the same "
+                    "step on all ranks"
+                )
+            if header.clock != own.clock:
+                transport.give_up(
+                    f"rank {peer} is at step {int(header.clock)} and rank {transport.rank} at step "
+                    f"{own.clock}; load the same step on all ranks, and call step() equally often"
+                )
+        finite.check(self._context, {transport.rank: own} | headers, self._x, all_know=False)
+        self._monitor(headers)
+        return agreement([own])
+
+    def _by_rank(self) -> list[list[Header]]:
+        """Return for each rank of a worker the headers of that rank in all workers."""
+        size = self._context.transport.size
+        return [self.headers[start : start + size] for start in range(0, len(self.headers), size)]
+
+    def _monitor(self, headers: dict[int, Header]) -> None:
+        context = self._context
+        if self.call is Call.STEP and not context.transport.batch:
+            timer = context.timer
+            timer.of_workers = {m: each.step_time for m, each in headers.items() if each.step_time}
+            context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
+        elif self.call not in (Call.START, *FILE_CALLS):
+            context.diagnostics.check_steps(self.own, headers)
+
+
+def _start_measurement(
+    context: Context, state: State, sampler: meter.Meter, x: Buckets
+) -> Callable[[], Tensor]:
+    probe = Probe()
+    if (kind := model_compressor(context.method.compress)) is not None:
+        is_gossip = context.method.topology is not None
+        sample = sampler.runs, parts.cycle(context, state)
+        probe = (state.model_compressor or kind()).probe(context.transport, x, is_gossip, *sample)
+    return sampler.start(state.update, probe, state.writes.is_pending, context.engine.is_adaptive())
+
+
+def neighbourhood(context: Context, state: State) -> MixingMatrix | None:
+    """Return the round's graph, if it is enough to compare headers with the neighbours."""
+    method = context.method
+    transport = context.transport
+    if method.topology is None or context.join is not None or context.shards.size > 1:
+        return None
+    if not (isinstance(transport, PointToPoint) and transport.local_headers):
+        return None
+    sends_state = method.state in ("average", "control_variates")  # which some rank may lack
+    needs_all = method.timing.uses_lr or method.force != Force() or sends_state or method.parts
+    if needs_all or context.timer.given is not None:
+        return None
+    matrices = method.average.matrices(transport.size, state.exchanges)
+    return matrices[0] if matrices else None

@@ -1,0 +1,1 @@
+"""What streamed methods add to a round; ``docs/design.md`` walks through one of their steps."""

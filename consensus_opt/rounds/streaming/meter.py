@@ -1,0 +1,206 @@
+"""Measures the workers of a streamed method. The numbers go with the header, so no step waits.
+
+A rank sketches a sample of its parameters, and the change of that sample in its last update. The
+sample consists of short contiguous runs in all tensors, which a GPU gathers in a few kernels.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from consensus_opt.methods import Method
+from consensus_opt.methods.steering import Reading, rounded
+from consensus_opt.rounds.handshake import Agreement
+from consensus_opt.topology.mixing_matrix import Matrix
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import model_compressor
+from consensus_opt.transports.compressors.model import Probe
+from consensus_opt.transports.tensors import start_copy_to_host
+
+_POSITION, _UPDATE = 64, 32
+"""The values of the two sketches."""
+_RUNS, _RUN_LENGTH = 256, 64
+"""The size of the sample."""
+_MASKED = 1e4
+"""Values from this size on are masks, beside which fp32 could not resolve the distance."""
+_PRIME = 16_777_213
+"""The largest one that fp32 holds exactly."""
+_GOSSIP_ROUNDING = 1e-5
+"""Of the norm, times the root of the steps: a hundred times what rounding adds to a reference."""
+
+
+class Scalars(NamedTuple):
+    """What follows the sketches in a measurement.
+
+    Attributes:
+        lag: The norm of ``x - r``, for the compressor's reference r.
+        reference: In gossip, a sketch of r in one number.
+        correction: The same of ``Probe.correction``.
+        is_written: Whether the script has written parameters since r was made.
+        checksum: Of r, modulo ``_PRIME``.
+        has_update: Whether there was an update since the last round.
+        is_adaptive: Whether the optimizer normalizes its updates.
+        epsilon: The precision of most parameters.
+        blocks: See ``Probe``.
+        group: See ``Probe``.
+    """
+
+    lag: Matrix
+    reference: Matrix
+    correction: Matrix
+    is_written: Matrix
+    checksum: Matrix
+    has_update: Matrix
+    is_adaptive: Matrix
+    epsilon: Matrix
+    blocks: Matrix
+    group: Matrix
+
+
+WIDTH = _POSITION + _UPDATE + len(Scalars._fields)
+"""The fp32 values of a measurement; an even number, because they are sent as fp64."""
+
+
+class Measured(NamedTuple):
+    """A round's reading, each worker's sketch of its update, and what has become of the reference.
+
+    It ``is_written`` if the script has written parameters on any rank, and ``is_split`` if ranks
+    disagree about it.
+    """
+
+    reading: Reading
+    updates: Matrix
+    is_written: bool
+    is_split: bool
+
+
+class Meter:
+    """Samples and sketches these parameters; ``runs`` has the tensor, start and length of each."""
+
+    def __init__(self, x: Buckets) -> None:
+        self._x = x
+        self.runs: list[tuple[int, int, int]] = []
+        weights: list[float] = []
+        widths = {i: row.shape[-1] for i, row in enumerate(x.rows) if i not in x.uncounted}
+        total = sum(widths.values())
+        for i, width in widths.items():
+            number = -(-width * _RUNS // max(1, total))
+            is_whole = width <= 2 * number * _RUN_LENGTH
+            number, length = (1, width) if is_whole else (number, _RUN_LENGTH)
+            self.runs += [(i, width * k // number, length) for k in range(number)]
+            weights += [math.sqrt(width / (number * length or 1))] * (number * length)
+        self._views = [x.rows[i].narrow(-1, start, length) for i, start, length in self.runs]
+        padding = -len(weights) % _POSITION
+        dtype = next((row.dtype for row in x.rows), torch.float32)
+        self._views.append(torch.zeros(*x.batch, padding, dtype=dtype, device=x.device))
+        self.runs.append((0, 0, padding))
+        weights += [0.0] * padding
+        signs = np.random.RandomState(0).choice([-1, 1], len(weights))  # a stream that is frozen
+        self._weights = torch.from_numpy((signs * weights).astype(np.float32)).to(x.device)
+        self._is_on_one_device = all(row.device == x.device for row in x.rows)
+        self._zero = self._weights.new_zeros(*x.batch, 1)
+        counts = Counter[float]()
+        for row in x.rows:
+            counts[torch.finfo(row.dtype).eps] += row.numel()
+        self._epsilon = max(counts, key=counts.__getitem__, default=0.0)  # of most values
+
+    @torch.no_grad()
+    def sample(self) -> Tensor:
+        """Return the sample in fp32, with random signs and the whole norm: ``batch + (k,)``."""
+        x = self._x
+        x.load()
+        views = self._views if self._is_on_one_device else [v.to(x.device) for v in self._views]
+        return self._weighted(torch.cat(views, -1).float())
+
+    def _weighted(self, values: Tensor, masks: Tensor | None = None) -> Tensor:
+        counts = (values if masks is None else masks).abs() < _MASKED
+        return torch.where(counts, values, self._zero).mul_(self._weights)
+
+    def update_since(self, sample: Tensor, with_position: bool) -> Tensor:
+        """Return the sketch of the change since that sample, optionally after the sample's."""
+        update = _fold(_UPDATE, self.sample().sub_(sample))
+        return torch.cat([_fold(_POSITION, sample), update], -1) if with_position else update
+
+    @torch.no_grad()
+    def start(
+        self, update: Tensor | None, probe: Probe, is_written: Tensor | None, is_adaptive: bool
+    ) -> Callable[[], Tensor]:
+        """Start a measurement; return what waits for it, shape ``batch + (WIDTH,)``, on the CPU."""
+        batch = self._x.batch
+        sample = self.sample()
+        facts = update is not None, is_adaptive, self._epsilon, probe.blocks, probe.group
+        known = torch.tensor(facts, dtype=torch.float32, device="cpu").expand(*batch, -1)
+        update = self._zero.expand(*batch, _UPDATE) if update is None else update.to(sample)
+        position = [_fold(_POSITION, sample)] if update.shape[-1] == _UPDATE else []
+        floats = start_copy_to_host(torch.cat([*position, update, *self._of(probe, sample)], -1))
+        zero = self._zero.view(torch.int32)[..., 0]
+        exact = (zero if each is None else each for each in (is_written, probe.checksum))
+        columns = [each.to(zero.device).expand(batch) for each in exact]
+        integers = start_copy_to_host(torch.stack(columns, -1))
+        return lambda: torch.cat([floats(), (integers() % _PRIME).float(), known], -1)
+
+    def _of(self, probe: Probe, sample: Tensor) -> list[Tensor]:
+        """Return the first three ``Scalars``."""
+        if probe.reference is None:
+            return [self._zero] * 3
+        reference = self._weighted(probe.reference)
+        lag = torch.linalg.vector_norm(reference - sample, dim=-1, keepdim=True)
+        if probe.correction is None:
+            return [lag, self._zero, self._zero]
+        correction = self._weighted(probe.correction, probe.reference)
+        return [lag, reference.sum(-1, keepdim=True), correction.sum(-1, keepdim=True)]
+
+
+def _fold(size: int, sample: Tensor) -> Tensor:
+    """Return a sketch, as ``consensus_distance.Sketch`` makes it; the sample has its signs."""
+    return sample.view(*sample.shape[:-1], sample.shape[-1] // size, size).sum(-2)
+
+
+def read(agreed: Agreement, method: Method, phase: int) -> Measured:
+    """Evaluate the measurements that came with a round's headers, in this phase of the graph."""
+    assert agreed.measurements is not None
+    every = Scalars(*np.moveaxis(agreed.measurements[..., _POSITION + _UPDATE :], -1, 0))
+    n = len(agreed.measurements)
+    rows = agreed.measurements[:, :, 0]  # the ranks of a node follow its first one
+    first = Scalars(*(each[:, :, 0] for each in every))
+    positions = rows[..., :_POSITION].reshape(n, -1)
+    updates = rows[..., _POSITION : _POSITION + _UPDATE].reshape(n, -1)
+    centred = positions - positions.mean(0)
+    mixing = next(iter(method.average.matrices(n, phase) or ()), None)
+    messages = max(len(mixing.sends(m)) for m in range(n)) if mixing else 2 * (n - 1) / n
+    kind = model_compressor(method.compress)
+    block_values, block_bytes = (kind.block_values, kind.block_bytes) if kind else (0, 0)
+    blocks = float(first.blocks.sum()) / n
+    has_update = first.has_update.any(1)
+    norm = _norm(positions)
+    reading = Reading(
+        distance=_norm(centred),
+        radius=_norm(centred - (mixing.weights @ centred if mixing else 0)),
+        step=_norm(updates[has_update]) if has_update.any() else None,
+        lag=_norm(first.lag),
+        norm=norm,
+        rounding=norm * float(first.epsilon.max()) / 2,
+        values=blocks * block_values,
+        exchange_bytes=messages * blocks * block_bytes,
+        spare_bytes=messages * (float(first.group.sum()) / n) * block_bytes,
+        is_adaptive=bool(first.is_adaptive.all()),
+        workers=n,
+    )
+    is_split = bool(np.ptp(every.checksum, axis=2 if mixing else (0, 2)).any())
+    if mixing:  # each worker has its own reference, which the neighbours' corrections have to fit
+        error = _norm(mixing.weights @ first.reference - first.reference - first.correction)
+        is_split |= error > _GOSSIP_ROUNDING * norm * agreed.clock**0.5 + 0.1 * reading.distance
+    is_common = agreed.clocks_match and agreed.extras_match  # else there is a new reference already
+    return Measured(reading, updates, bool(every.is_written.any()), is_split and is_common)
+
+
+def _norm(rows: Matrix) -> float:
+    """Return the root mean square of the workers' norms."""
+    return rounded(math.sqrt((rows**2).sum() / len(rows)))

@@ -1,0 +1,137 @@
+"""What a script writes between two steps stays as written, and references that split are mended."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from consensus_opt import Method, controlled_streaming, dppf, streaming
+from tests.support.noise import ADAM, SGD, Run
+from tests.support.problems import same
+
+ODD = torch.arange(4000) % 2 == 1
+METHODS: dict[str, tuple[Method, int, Any]] = {
+    "recommended": (controlled_streaming(), 3, ADAM),
+    "two workers": (controlled_streaming(), 2, ADAM),
+    "waiting": (controlled_streaming(), 3, SGD),
+    "delay": (controlled_streaming(share=0.125, delay=4), 3, ADAM),
+    "ring": (controlled_streaming(topology="ring"), 4, ADAM),
+    "fp16": (streaming(), 3, ADAM),
+    "fp32": (streaming(compress=None), 4, ADAM),
+    "int8": (streaming(compress="int8"), 4, ADAM),
+    "DPPF": (dppf(2, stream=True), 3, SGD),
+}
+
+
+def freeze(run: Run, where: Tensor) -> Callable[..., None]:
+    """Stop the updates of these values, and return what masks their gradients."""
+    for name in {"exp_avg", "momentum_buffer"} & (held := run.optimizer.state[run.x[0]]).keys():
+        held[name][:, where] = 0
+    return lambda weight, _: weight.grad.masked_fill_(where, 0)
+
+
+def rebind(p: nn.Parameter) -> None:
+    p.data = p.data.masked_fill(ODD, 0)
+
+
+WRITES: dict[str, tuple[Tensor, Callable[[Any], object]]] = {
+    "pruned": (ODD, lambda p: p.detach().masked_fill_(ODD, 0)),
+    "new memory": (ODD, rebind),
+    "initialized": (ODD | ~ODD, lambda p: p.data.copy_(torch.randn(4000))),
+    "a few values": (torch.arange(4000) // 4 == 700, lambda p: p.data[:, 2800:2804].fill_(0.25)),
+    "hardly moved": (ODD, lambda p: p.data.copy_(torch.where(ODD, p.data[0] * 1.001, p.data))),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("name", METHODS)
+def test_what_all_workers_write_stays_bitwise(name: str, write: str) -> None:
+    run = Run(*METHODS[name]).train(7)
+    where, change = WRITES[write]
+    change(run.x[0])
+    written = run.x[0][:, where].clone()
+    mask = freeze(run, where)
+    for _ in range(12):
+        assert torch.equal(run.train(1, mask).x[0][:, where], written)
+
+
+@pytest.mark.parametrize("name", ["recommended", "delay", "fp16"])
+@pytest.mark.parametrize("way", ["synchronize first", "synchronize then", "resume first", "resume"])
+def test_a_write_survives_the_calls_around_it(name: str, way: str) -> None:
+    def call(run: Run) -> Run:
+        if way.startswith("synchronize"):
+            run.optimizer.synchronize()
+            return run
+        resumed = Run(*METHODS[name])
+        resumed.optimizer.load_state_dict(copy.deepcopy(run.optimizer.state_dict()))
+        resumed.x.load_state_dict(run.x.state_dict())
+        return resumed
+
+    run = Run(*METHODS[name]).train(7)
+    run = call(run) if way.endswith("first") else run
+    run.x[0].data[:, 5:9] = 0
+    mask = freeze(run, (torch.arange(4000) >= 5) & (torch.arange(4000) < 9))
+    run = run if way.endswith("first") else call(run)
+    assert not run.train(12, mask).x[0][:, 5:9].any()
+
+
+def test_gradual_pruning_is_exact_beside_a_tensor_that_is_clipped_in_every_step() -> None:
+    run = Run(controlled_streaming(), 3)
+    mask: Callable[..., None] = freeze(run, ODD & ~ODD)
+    for level in range(1, 8):
+        for _ in range(10):
+            run.train(1, mask).x[1].data.clamp_(-0.1, 0.1)
+        assert not run.x[0][:, torch.arange(4000) % 16 < level - 1].any()
+        where = torch.arange(4000) % 16 < level
+        run.x[0].data[:, where] = 0
+        mask = freeze(run, where)
+
+
+@pytest.mark.parametrize("method", [controlled_streaming(), streaming(4)], ids=["control", "fixed"])
+@pytest.mark.parametrize("period", [1, 2, 4])
+def test_frequent_writes_stop_no_rounds_and_cost_no_broadcasts(method: Method, period: int) -> None:
+    run, usual = Run(method), Run(method).train(60)
+    for _ in range(60 // period):
+        run.train(period).x[0].data.mul_(0.999)
+    assert run.distance() < 1.3 * usual.distance()
+    assert max(each.bytes_sent for each in run.records[30:]) < run.values().nbytes
+
+
+def test_a_write_that_changes_nothing_changes_no_bit() -> None:
+    run = Run(controlled_streaming()).train(9)
+    own = run.x[0].detach().clone()
+    with torch.no_grad():
+        run.x[0].zero_().copy_(own)
+    assert same(run.train(9).values(), Run(controlled_streaming()).train(18).values())
+
+
+def test_a_small_write_is_found_in_half_precision() -> None:
+    run = Run(controlled_streaming(), 3, partial(SGD, lr=0.1), dtype=torch.bfloat16).train(7)
+    run.x[0].data[:, :8] = 0
+    assert not run.train(12, freeze(run, torch.arange(4000) < 8)).x[0][:, :8].any()
+
+
+@pytest.mark.parametrize("name", ["recommended", "two workers", "waiting", "ring"])
+def test_workers_whose_references_differ_say_so_and_repair_it(name: str) -> None:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*references")
+        run = Run(*METHODS[name]).train(30)
+    usual = run.distance()
+    reference = run.optimizer.workers.compressors[0].buffers[0]
+    if name == "ring":
+        reference[1] += 0.01
+    else:
+        reference[1, 3, 7] = reference[1, 3, 7].nextafter(torch.tensor(9.0))
+    with pytest.warns(UserWarning, match="references of the compression differ at step 3[12]"):
+        run.train(20)
+    reference = run.optimizer.workers.compressors[0].buffers[0]
+    assert name == "ring" or same(reference, reference[:1].expand_as(reference))
+    assert run.distance() < 1.3 * usual
+    assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == 1
