@@ -9,6 +9,7 @@ import atexit
 import ctypes
 import gc
 import importlib
+import inspect
 import os
 import pickle
 import runpy
@@ -16,6 +17,7 @@ import signal
 import socket
 import sys
 import threading
+import weakref
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -33,8 +35,12 @@ MODULES = (
     "torch.distributed.checkpoint",
     "torch.distributed.launcher",
     "torch._dynamo.backends.common",
+    "torch.distributed.fsdp",
+    "torch.utils.cpp_extension",
+    "click",
     "networkx",
     "pytest",
+    "quantiphy",
     "sklearn.datasets",
     "sklearn.metrics",
     "sklearn.model_selection",
@@ -51,6 +57,7 @@ def preload() -> None:
         importlib.import_module(name)
     kept |= {k: v for k, v in sys.modules.items() if k not in ("sys", "builtins", "__main__")}
     skip_teardown(kept)
+    index_modules()
     gc.freeze()
     gc.enable()
 
@@ -61,10 +68,22 @@ def skip_teardown(modules: dict[str, ModuleType]) -> None:
     A program's own modules and libraries end as always: their exit handlers run before these.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
+    for finalizer in list(weakref.finalize._registry):  # torch unregisters each of its operators
+        finalizer.atexit = False
     libc = ctypes.CDLL(None)
     if hasattr(libc, "on_exit"):
         libc.on_exit(libc._exit, None)
         libc.__cxa_atexit(libc.fflush, None, None)
+
+
+def index_modules() -> None:
+    """Fill the cache of ``inspect``, which searches all modules for each frame that is not in it.
+
+    torchrun calls ``inspect.stack()`` in each step of its rendezvous.
+    """
+    inspect.getmodule(inspect.currentframe())
+    for name in ("runpy", "importlib._bootstrap", "importlib._bootstrap_external"):
+        inspect.modulesbyfile[f"<frozen {name}>"] = name
 
 
 def accept(listener: socket.socket) -> socket.socket:
