@@ -6,7 +6,7 @@ the exit status are passed on. Even and odd ranks use different servers, so that
 hash seed and addresses as new processes do.
 
 This holds for all jobs of ``launchers.execute``, but for those with ``FRESH`` in their environment.
-With ``FRESH_RANK_0`` the launcher and rank 0 start and end as a user's processes do.
+With ``FRESH_RANK_0`` rank 0 starts and ends as a user's process does.
 ``pytest --no-preload`` turns it off.
 """
 

@@ -26,11 +26,11 @@ def conditions() -> tuple[object, ...]:
 
 def hand_over(command: list[str]) -> None:
     """Let a server run the command, and end as it does; return if the server declines."""
-    rank = next((os.environ[name] for name in _RANKS if name in os.environ), "0")
+    rank = next((os.environ[name] for name in _RANKS if name in os.environ), "")
     if rank == os.environ.get("CONSENSUS_OPT_FRESH_RANK"):
         return
     with socket.socket(socket.AF_UNIX) as server, server.makefile("rb") as answers:
-        server.connect(os.path.join(os.environ[SERVERS], str(int(rank) % 2)))
+        server.connect(os.path.join(os.environ[SERVERS], str(int(rank or 0) % 2)))
         socket.send_fds(server, [b"."], [0, 1, 2])
         server.sendall(pickle.dumps((conditions(), command, {**os.environ}, os.getcwd(), sys.path)))
         if (pid := pickle.load(answers)) is None:
