@@ -18,10 +18,12 @@ from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.patching import patched
+from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.fixed_workers import FixedWorkers, Result, Undo
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state import Period
+from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.transport import Transport
 
 _DROPPED = (
@@ -41,7 +43,8 @@ class ElasticWorkers(FixedWorkers):
     def __init__(self, rounds: Rounds, address: str) -> None:
         rounds.configure(is_elastic=True)
         node.check(rounds.context)
-        self._rounds, self._address = rounds, Address.parse(address)
+        self._rounds = rounds
+        self._address = Address.parse(address)
         self._has_entered = self._is_nested = self._has_raised = False
 
     def find_transport(self, timeout: float | None, replica_size: Any) -> Transport:
@@ -70,7 +73,8 @@ class ElasticWorkers(FixedWorkers):
     # ------------------------------------------------------------------ the loop
 
     def loop(self, optimizer: Any, stop: int, stateful: Sequence[Any]) -> Iterator[int]:
-        job, rounds = self._job, self._rounds
+        job = self._job
+        rounds = self._rounds
         self._enter(optimizer, stop, stateful)
         while True:
             job.membership.report(position=(rounds.state.clock, 2 * job.progress.commits))
@@ -135,8 +139,11 @@ class ElasticWorkers(FixedWorkers):
     def _hand_over(
         self, optimizer: handover.Optimizer, stateful: Sequence[Any], is_new: bool
     ) -> bool:
-        job, rounds, received = self._job, self._rounds, dict[str, Any]()
-        across, own = job.transport.levels()[-1], handover.state_of(optimizer, stateful)
+        job = self._job
+        rounds = self._rounds
+        received: dict[str, Any] = {}
+        across = job.transport.levels()[-1]
+        own = handover.state_of(optimizer, stateful)
         is_complete = job.attempt(lambda: received.update(handover.broadcast(across, own, is_new)))
         counts = job.commit(is_complete)
         job.note(has_newcomers=False)
@@ -147,11 +154,11 @@ class ElasticWorkers(FixedWorkers):
             handover.load(received, optimizer, stateful)
             if own_step > rounds.state.clock:
                 job.log(_DROPPED.format(own=own_step, job=rounds.state.clock))
-            rounds.after_handover(
-                received["order"], received["optimizer"]["consensus"]["exchanges"]
-            )
-        elif counts:
-            rounds.after_handover(rounds.context.order, rounds.state.exchanges)
+            rounds.configure(order=received["order"])
+            rounds.assign(exchanges=received["optimizer"]["consensus"]["exchanges"])
+        if counts:  # all have worker 0's values
+            rounds.checks.to_broadcast = []
+            rounds.assign(writes=Writes())
         if rounds.state.period == Period():
             rounds.begin_period(rounds.state.clock)
         self._follow()
@@ -161,16 +168,20 @@ class ElasticWorkers(FixedWorkers):
 
     def run_round(self, run: Callable[[], Call], clock: int, background: bool) -> Call:
         job = self._job
+        rounds = self._rounds
         while job.roster is not None and clock != job.roster.progress.in_flight:
             with ExitStack() as failure:
-                failure.callback(self._rounds.savepoint())
+                failure.callback(rounds.configure, order=rounds.context.order)
+                failure.callback(setattr, rounds.checks, "to_broadcast", rounds.checks.to_broadcast)
+                failure.callback(setattr, rounds, "state", rounds.state)
+                failure.callback(rounds.undo_round)
                 counts = self._launch(run, clock) if background else self._complete(run)
                 if counts:
                     failure.pop_all()
             self._follow()
             if counts:
                 return Call.STEP
-        self._rounds.begin_period(clock)
+        rounds.begin_period(clock)
         return Call.STEP
 
     def _complete(self, run: Callable[[], object]) -> bool:
@@ -210,7 +221,9 @@ class ElasticWorkers(FixedWorkers):
     # ------------------------------------------------------------------ other collective calls
 
     def atomically(self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
-        job, rounds, results = self._job, self._rounds, list[Result]()
+        job = self._job
+        rounds = self._rounds
+        results: list[Result] = []
         rounds.drain()
         while job.roster is not None and not self._is_nested:
             if undo is not None:
@@ -266,13 +279,24 @@ class ElasticWorkers(FixedWorkers):
         """Continue among the members of the latest roster, or alone."""
         job = self._job
         if job.transport is not self._rounds.context.transport:
-            self._rounds.change_workers(job.transport)
+            self._change_workers(job.transport)
         if self.is_left_out and job.membership.record.has_ended:
             job.error = PeerError("the others have ended the job without this node")
 
+    def _change_workers(self, transport: Transport) -> None:
+        """Reset what refers to the earlier members. A committed round stays in flight, unsaved."""
+        rounds = self._rounds
+        rounds.assign(workers=transport.size, worker=transport.rank)
+        rounds.connect(transport)
+        rounds.state = rounds.state.reset()._replace(launched=None)
+        rounds.checks.deferred = None
+        rounds.context.timer.of_workers = {}
+        control_variates.reset(rounds.context.engine.state)
+
     def _explain(self, error: Exception) -> Exception:
         """Return the error of this node alone, for a check between ranks that it has failed."""
-        state, ranks = self._rounds.state, (self._job.transport.rank,)
+        state = self._rounds.state
+        ranks = (self._job.transport.rank,)
         if isinstance(error, NotFiniteError):
             return NotFiniteError(
                 f"this node has NaN or infinity in its parameters at step {state.clock}, and has "

@@ -86,7 +86,7 @@ class ConsensusStrategy(DDPStrategy):
         self.optimizers = [self._replicas.wrap(o, self._method, options) for o in self.optimizers]
         for each in self._wrapped():
             each.workers.handshake(Call.LOAD if trainer.ckpt_path else Call.START)
-            if each.workers.write_back.allows_writes and _calls_closure_once(each.inner):
+            if each.method.adds_differences and _calls_closure_once(each.inner):
                 each.register_step_pre_hook(_gradients_first)
 
     def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:

@@ -13,6 +13,7 @@ from typing_extensions import Unpack
 
 from consensus_opt.deprecation import moved
 from consensus_opt.errors import integer
+from consensus_opt.methods import tuning
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -35,8 +36,6 @@ from consensus_opt.topology.lookup import topology as _resolve
 
 AnyTopology: TypeAlias = str | nx.Graph | Topology
 """A topology, its name, or a networkx graph over the ranks."""
-
-_STEERED_PARTS, _STREAMED_PULL = 256, 1.5
 
 __getattr__ = moved(__name__, POLICIES="consensus_opt.methods.method.POLICIES")
 
@@ -82,7 +81,7 @@ def controlled_streaming(
             number of exchanges that each step waits for.
         wait: With ``share=1``, wait for the exchange.
     """
-    method = streaming(_STEERED_PARTS, translate=translate, compress="1bit", topology=topology)
+    method = streaming(tuning.PARTS, translate=translate, compress="1bit", topology=topology)
     assert method.parts is not None
     control = Steering(target, max_bytes, max_exchanges, share, wait)
     return replace(method, control=control, parts=replace(method.parts, delay=delay))
@@ -91,7 +90,7 @@ def controlled_streaming(
 def streaming(
     period: int = 2,
     *,
-    pull: float = _STREAMED_PULL,
+    pull: float = tuning.PULL,
     translate: bool = True,
     compress: str | None = "fp16",
     topology: AnyTopology | None = None,
@@ -119,7 +118,7 @@ def streaming(
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
-    pull = _streamed_pull(average, compress) if pull is _STREAMED_PULL else pull  # unless given
+    pull = _streamed_pull(average, compress) if pull is tuning.PULL else pull  # unless given
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)
     return Method(
         average=average, overlap=True, compress=compress, parts=parts, translate=translate
@@ -128,10 +127,11 @@ def streaming(
 
 def _streamed_pull(average: Average, compress: str | None) -> float:
     if isinstance(average, AllReduce):
-        return _STREAMED_PULL
+        return tuning.PULL
     if compress != "1bit":
         return 1.0
-    return 0.75 if isinstance(average.topology, Undirected) else 0.5  # references lag behind
+    is_undirected = isinstance(average.topology, Undirected)
+    return tuning.PULL_ONE_BIT_GOSSIP if is_undirected else tuning.PULL_ONE_BIT_DIRECTED
 
 
 def local_sgd(period: int, **options: Unpack[Options]) -> Method:

@@ -1,7 +1,8 @@
 """The constants of streamed methods and their control, each with its origin.
 
 *Tuned* ones were chosen on seeds 0 and 1 of the tasks of ``benchmarks.one_bit``. The others were
-*set* for the reason given, and no kept run compares them with other values.
+*set* for the reason given, and no kept run compares them with other values. Those of the quantizer
+stand beside it, in ``transports/compressors/``.
 """
 
 # Control. A target is in step sizes; see steering.py for these, and for the level.

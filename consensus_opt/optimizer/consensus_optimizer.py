@@ -135,7 +135,7 @@ class ConsensusOptimizer(Collectives):
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
         warn_of_sync_batch_norm(self.models)
-        if context.write_back.allows_writes and model is not None and not context.engine.weights():
+        if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped

@@ -60,7 +60,7 @@ def stop_with_others(rounds: Rounds) -> None:
     if not (is_due(rounds.context, rounds.state) or is_awaited(rounds.context, rounds.state)):
         return
     with rounds.context.guard.hold():
-        ended = list(rounds.handshake(Call.ASK).ended)
+        ended = list(rounds.checks.before_call(Call.ASK).ended)
     if ended:
         raise EndOfDataError(
             f"ranks {ended} have run out of data before step {rounds.state.clock + 1}, and "

@@ -57,7 +57,7 @@ class Loads:
             clock = optimizer.clock
             # Clipping by load_state_dict in every step must not keep a part from being averaged.
             is_repeated = self._loaded_at >= 0 and clock - self._loaded_at <= _cycle(optimizer)
-            if not (is_repeated and optimizer.workers.write_back.allows_writes):
+            if not (is_repeated and optimizer.method.adds_differences):
                 optimizer.reset_memory()
             self._loaded_at = clock
         self.clear()

@@ -23,7 +23,7 @@ def of_number(rounds: Rounds, value: float | Tensor) -> float:
     context.check_outside_join("mean_of()")
     own = one_number(value, context.transport.batch)
     with context.guard.hold():
-        rounds.handshake(Call.MEAN_OF)
+        rounds.checks.before_call(Call.MEAN_OF)
         own = context.transport.of_worker(own.unsqueeze(-1))
         rows = context.transport.gather(total(own, context.shards) / context.shards.size)
     return float(rows.mean())
@@ -40,7 +40,7 @@ def of_outputs(rounds: Rounds, outputs: Tensor) -> Tensor:
     mean = outputs.detach().clone(memory_format=torch.contiguous_format)
     transport = rounds.context.transport
     with rounds.context.guard.hold():
-        rounds.handshake(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
+        rounds.checks.before_call(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
         transport.mean(mean.view(*transport.batch, -1))
     return mean[0] if transport.batch else mean
 

@@ -71,7 +71,7 @@ class Workers:
         """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective."""
         self._rounds.drain()
         with self._rounds.context.guard.hold():
-            self._rounds.handshake(call)
+            self._rounds.checks.before_call(call)
 
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""

@@ -54,7 +54,7 @@ class Start(NamedTuple):
 
 
 class Checks:
-    """The checks of one worker. Callers hold the guard, except for :meth:`start`.
+    """The checks of one worker. Callers of ``before_call`` and ``before_round`` hold the guard.
 
     Attributes:
         deferred: The check that was sent with the round in flight, and that round.
@@ -95,16 +95,17 @@ class Checks:
         """Give all ranks rank 0's values of new parameters in the next round."""
         self.to_broadcast = [*self.to_broadcast, *tensors]
 
-    def before_call(self, call: Call, extra: Mapping[str, object]) -> Agreement:
+    def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Agree on a call other than a round; ``extra`` describes what else must be identical."""
-        self.resolve_deferred()
+        self._resolve_deferred()
         self._owner.gather_in_node()
         at = self._owner.state
         lr = self._owner.context.engine.lr()
-        agreed = self._compare(self._check(call, at, describe(extra), [], lr), at)
+        text = describe(extra or {})
+        agreed = self._compare(self._check(call, at, text, [], lr), at)
         while agreed.is_void and call not in FILE_CALLS:
             at = self._after_void(at, agreed)
-            agreed = self._compare(self._check(call, at, describe(extra), [], lr), at)
+            agreed = self._compare(self._check(call, at, text, [], lr), at)
         if call not in FILE_CALLS:
             self._align(call, at)
         return agreed
@@ -137,8 +138,12 @@ class Checks:
         x.load()
         return Start(agreed, x, list(chain(*sends)))
 
-    def resolve_deferred(self) -> None:
-        """Evaluate the check that was sent with the last round."""
+    def wait(self) -> None:
+        """Wait for the round in flight, and evaluate the check that was sent with it."""
+        with self._owner.context.guard.hold():
+            self._resolve_deferred()
+
+    def _resolve_deferred(self) -> None:
         if self.deferred is None:
             return
         check, flight = self.deferred
@@ -183,7 +188,7 @@ class Checks:
         if check.call not in FILE_CALLS:
             self._adopt(agreed, at.clock)
             # Only a round shows whose turn it is: another worker may hold one that this one lost.
-            knows_turn = agreed.call is Call.STEP or not context.write_back.adds_differences
+            knows_turn = agreed.call is Call.STEP or not context.method.adds_differences
             self.has_agreed = (self.has_agreed or knows_turn) and not agreed.is_void
         return agreed
 

@@ -112,7 +112,7 @@ def _compressors(
     context: Context, state: State, x: Buckets, part: Part, changes: Changes
 ) -> Sequence[AnyCompressor]:
     """Return the compressors of a part; error feedback is reset if the parameters change."""
-    make = partial(compressor, context.method.compress, context.write_back.adds_differences)
+    make = partial(compressor, context.method.compress, context.method.adds_differences)
     if not (first := make()).is_stateful:
         return [first] * len(part.of(x))
     serves_model = isinstance(first, ModelCompressor)

@@ -1,13 +1,13 @@
 """``Rounds`` counts steps, launches a round when one is due, and applies its result.
 
-``self.state`` is the current state. ``at`` and ``start`` are copies with the clock of one round:
-one step ahead with ``overlap``, and behind when a resumed run relaunches a round.
+``self.state`` is the current state. ``at`` is a copy with the clock of one round: one step ahead
+with ``overlap``, and behind when a resumed run relaunches a round.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -28,7 +28,7 @@ from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.handshake import Agreement, Call
+from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan
@@ -121,25 +121,28 @@ class Rounds:
             meter = now if now is not None and now.runs == meter.runs else meter
             self.assign(update=meter.update_since(sample, is_awaited(context, self.state)))
         self._mark_moved()
+        self._note_values()
         if not context.method.mix_first:
             self._count_step()
         elif context.method.overlap and is_due(context, self.state):
             self._run_ahead()
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
-        self._note_values()
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""
         waits = is_awaited(self.context, self.state)
         in_background = self.context.join is None
+        has_new_values = bool(self.checks.to_broadcast)
         while waits or in_background:
             turn = self.state.exchanges
             self._run(self.state.clock + 1, in_background)
             if waits:
                 self.apply_flight()
             if self.state.exchanges == turn or not repeats(self.context, self.state):
-                return
+                break
+        if waits or has_new_values:
+            self._note_values()
 
     def _count_step(self) -> None:
         context = self.context
@@ -182,7 +185,7 @@ class Rounds:
             self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
 
     def _note_values(self) -> None:
-        if self.context.write_back.allows_writes and self.context.has_rounds:
+        if self.context.method.adds_differences and self.context.has_rounds:
             parameters = self.context.participants(self.state.moved)
             self.assign(writes=self.state.writes.noted(parameters))
 
@@ -338,16 +341,7 @@ class Rounds:
 
     def drain(self) -> None:
         """Wait for the messages of the background round, and raise if its check has failed."""
-
-        def wait() -> None:
-            with self.context.guard.hold():
-                self.checks.resolve_deferred()
-
-        self.workers.commit(wait, background=True)
-
-    def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
-        """Compare the ranks before a call other than a round; the caller holds the guard."""
-        return self.checks.before_call(call, extra or {})
+        self.workers.commit(self.checks.wait, background=True)
 
     def gather_in_node(self) -> None:
         """Complete the round in flight, as a rank of this node does that is in ``step()``."""
@@ -359,7 +353,7 @@ class Rounds:
         """Drop the background round and the last sketches: parameters were replaced."""
         self._flight = None
         self.state = resets.without_flight(self.context, self.state)
-        self.checks.has_agreed &= not self.context.write_back.adds_differences  # a part is skipped
+        self.checks.has_agreed &= not self.context.method.adds_differences  # a part is skipped
 
     def accept_writes(self) -> None:
         """Tell the background round that ``averaged()`` has restored the parameters."""
@@ -438,37 +432,12 @@ class Rounds:
 
     # ------------------------------------------------------------------ for elastic jobs
 
-    def change_workers(self, transport: Transport) -> None:
-        """Continue after a membership change. A committed round stays in flight, unsaved."""
-        self.assign(workers=transport.size, worker=transport.rank)
-        self.connect(transport)
-        self.state = self.state.reset()._replace(launched=None)
-        self.checks.deferred = None
-        self.context.timer.of_workers = {}
-        control_variates.reset(self.context.engine.state)
-
-    def after_handover(self, order: Mapping[str, int], exchanges: int) -> None:
-        """Continue after worker 0 has sent its parameters and state to all new workers."""
-        self.checks.to_broadcast = []
-        self.configure(order=order)
-        self.assign(exchanges=exchanges, writes=Writes())
-
-    def savepoint(self) -> Callable[[], None]:
-        """Return ``rollback()``, which undoes the next round."""
-        state = self.state
-        order = self.context.order
-        added = self.checks.to_broadcast
-
-        def rollback() -> None:
-            for values, copy in self._backups:
-                values.copy_(copy)
-            self.state = state
-            self.checks.to_broadcast = added
-            self._backups = []
-            self._flight = self.checks.deferred = None
-            self.configure(order=order)
-
-        return rollback
+    def undo_round(self) -> None:
+        """Restore the tensors that a failed round has changed, and forget its flight."""
+        for values, copy in self._backups:
+            values.copy_(copy)
+        self._backups = []
+        self._flight = self.checks.deferred = None
 
     def _back_up(self, x: Buckets, sends: Sequence[Tensor]) -> None:
         keeps = self.context.method.average_keeps

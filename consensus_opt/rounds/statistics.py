@@ -15,8 +15,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.rounds.context import Context
-from consensus_opt.transports.tensors import local
-from consensus_opt.transports.transport import arithmetic_dtype
+from consensus_opt.transports.tensors import local, norms
 
 
 def gradients_of_step(context: Context) -> Tensor | None:
@@ -31,7 +30,8 @@ def gradients_of_step(context: Context) -> Tensor | None:
 
 def loss_of_step(context: Context, loss: Any) -> Tensor:
     """Return a reported loss as one finite number for each worker; NaN ranks as the worst."""
-    own, shape = torch.as_tensor(loss).detach().double(), context.transport.batch
+    own = torch.as_tensor(loss).detach().double()
+    shape = context.transport.batch
     if own.numel() != math.prod(shape):
         raise ValueError(
             f"the loss that was reported has the shape {tuple(own.shape)}, and "
@@ -47,15 +47,10 @@ def squared_gradients(parameters: Sequence[Tensor], stacked: bool = False) -> Te
     dense = [g.coalesce().values() if g.is_sparse else g for g in found]
     if not dense:
         return None
-    if stacked:
-        norms = [torch.linalg.vector_norm(g.reshape(len(g), -1), dim=-1) for g in dense]
-    else:
-        half = [g for g in dense if arithmetic_dtype(g.dtype) != g.dtype]
-        full = [g for g in dense if arithmetic_dtype(g.dtype) == g.dtype]
-        norms = list(torch._foreach_norm(full)) if full else []
-        norms += torch._foreach_norm(half, 2, torch.float32) if half else []
-    together = torch.stack([norm.to(norms[0].device) for norm in norms]).double()
-    return together.square().sum(0)
+    if not stacked:
+        return norms(dense).double().square().sum()
+    rows = [torch.linalg.vector_norm(g.reshape(len(g), -1), dim=-1) for g in dense]
+    return torch.stack([row.to(rows[0].device) for row in rows]).double().square().sum(0)
 
 
 def with_step(sums: Tensor, value: Tensor) -> Tensor:

@@ -54,14 +54,12 @@ class WriteBack:
     Attributes:
         in_background: Whether the model may compute while the round is in flight.
         adds_differences: Whether the result is ``average - value``, and not the new values.
-        allows_writes: Whether the script may write and load parameters in every step, although a
-            round is always in flight.
         x: The values of the round; in ``applying`` its result.
         flat: Flat buffers with the values and for the result, if ``Staging`` asked for them.
         gate: A streamed round leaves the parameters as they are if this holds False.
     """
 
-    in_background = adds_differences = allows_writes = False
+    in_background = adds_differences = False
     gate: Tensor | None = None
 
     def __init__(self, parameters: Buckets, snapshot: Buckets | None, scratch: BufferStore) -> None:

@@ -112,11 +112,11 @@ def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
 
 
 def norms(tensors: Sequence[Tensor], order: float = 2) -> Tensor:
-    """Return the norm of each tensor in one vector, in fp32 or wider and with few launches."""
+    """Return the tensors' norms in one vector, in fp32 or wider; half precision comes last."""
     halves = [tensor for tensor in tensors if tensor.itemsize == 2]
     others = [tensor for tensor in tensors if tensor.itemsize != 2]
-    found = torch._foreach_norm(halves, order, dtype=torch.float32) if halves else ()
-    found += torch._foreach_norm(others, order) if others else ()
+    found = list(torch._foreach_norm(others, order)) if others else []
+    found += torch._foreach_norm(halves, order, dtype=torch.float32) if halves else []
     device = next((each.device for each in found if not each.is_cpu), found[0].device)
     return torch.stack([each if each.device == device else each.to(device) for each in found])
 

@@ -160,7 +160,9 @@ class MeanModel:
         with context.guard.hold():
             untrained = self._frozen() if call is Call.DISTANCE else self._untrained()
             policy = {"buffers": buffers if isinstance(buffers, str) else "Recompute"}
-            rounds.handshake(call, layouts(context, "untrained parameter", untrained) | policy)
+            rounds.checks.before_call(
+                call, layouts(context, "untrained parameter", untrained) | policy
+            )
 
     def _replace(self, buffers: Buffers) -> None:
         with self._rounds.writing(), Modes(self.models).training():

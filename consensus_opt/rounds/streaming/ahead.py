@@ -33,7 +33,7 @@ class Layout(NamedTuple):
 
 def note_layout(context: Context, state: State, x: Buckets) -> None:
     """Record the layout of a streamed round, so that the next one can be sent ahead."""
-    if context.write_back.adds_differences:  # only these can be discarded without side effects
+    if context.method.adds_differences:  # only these can be discarded without side effects
         context.transport.agreed = Layout(context.method, x, state.compressors)
 
 

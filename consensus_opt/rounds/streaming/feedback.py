@@ -90,9 +90,8 @@ def _heeds_writes(context: Context, steering: SteeringState, plan: Plan) -> bool
 def _with_write_debt(context: Context, state: State, plan: Plan, is_written: bool) -> SteeringState:
     interval = _write_interval(context, plan)
     debt = state.steering.write_debt + interval * is_written - (not repeats(context, state))
-    return state.steering._replace(
-        write_debt=min(max(0, debt), (tuning.WRITE_BURST + 1) * interval)
-    )
+    most = (tuning.WRITE_BURST + 1) * interval
+    return state.steering._replace(write_debt=min(max(0, debt), most))
 
 
 def _with_lag(state: SteeringState, reading: Reading) -> tuple[SteeringState, bool]:

@@ -17,7 +17,7 @@ from consensus_opt.transports.transport import Pending, Transport
 class AddDifference(WriteBack):
     """Sends one part, and computes ``x <- x + pull (average - sent)`` there."""
 
-    in_background = adds_differences = allows_writes = True
+    in_background = adds_differences = True
 
     def stage(self, staging: Staging) -> None:
         assert isinstance(staging.compressor, Compressor)
@@ -58,7 +58,7 @@ class AddDifference(WriteBack):
 class AddDecoded(WriteBack):
     """The same without a copy: a compressor of the whole model reads and adds in place."""
 
-    in_background = adds_differences = allows_writes = True
+    in_background = adds_differences = True
 
     def stage(self, staging: Staging) -> None:
         assert isinstance(staging.compressor, ModelCompressor)

@@ -63,6 +63,11 @@ class Writes(NamedTuple):
         is_pending = is_new if self.is_pending is None else is_new | self.is_pending.to(now.device)
         return Writes(recent=recent, is_new=is_new, is_pending=is_pending)
 
+    def shows_finite(self, parameters: Participants) -> bool:
+        """Tell whether norms on the host, just noted, spare a search for NaN."""
+        found = self.norms if self.source is parameters else None
+        return found is not None and found.is_cpu and bool(found.isfinite().all())
+
     def saved(self) -> dict[str, Any]:
         """Return the state in plain types."""
         held = {"norms": self.norms, "recent": self.recent, "is_pending": self.is_pending}
