@@ -25,6 +25,7 @@ from consensus_opt import (
     QuadraticSync,
     Sketch,
     consensus_control,
+    controlled_streaming,
     dppf,
     dsgd_ac,
     gossip_sgd,
@@ -295,3 +296,46 @@ STREAMING_CASES = st.builds(
     calls=st.lists(CALLS.filter(lambda c: c[0] not in ("add", "freeze")), min_size=6, max_size=24),
 )
 """The set of trained parameters stays the same, and so do the parts."""
+
+
+GRAPHS = st.sampled_from([None, None, None, *FIXED, "exponential"])
+DELAYS = st.sampled_from([1, 2, 2, 3, 8])
+CONTROLLED = st.builds(
+    controlled_streaming,
+    target=st.sampled_from([None, None, 0.1, 1.4, 6.0]),
+    max_exchanges=st.sampled_from([4, 4, 1, 0]),
+    topology=GRAPHS,
+    delay=DELAYS,
+    translate=st.booleans(),
+)
+
+
+@st.composite
+def one_bit_streaming(draw: st.DrawFn) -> Method:
+    period = draw(st.integers(1, 5))
+    delay = draw(st.integers(1, period))
+    return streaming(period, compress="1bit", topology=draw(GRAPHS), delay=delay)
+
+
+ONE_BIT = st.one_of(
+    CONTROLLED,
+    st.builds(
+        controlled_streaming,
+        share=st.sampled_from([0.25, 0.3, 0.7, 1.0, 2.0, 3.0]),
+        topology=GRAPHS,
+        delay=DELAYS,
+    ),
+    one_bit_streaming(),
+    st.builds(dppf, SMALL, stream=st.just(True), lam=st.one_of(st.none(), STRENGTHS)),
+)
+LARGE_SPECS = st.builds(replace, SPECS, shape=st.sampled_from([(256,), (257,), (3, 200), (1500,)]))
+"""Parameters that fill one block of signs, or several."""
+ONE_BIT_CASES = st.builds(
+    replace,
+    CASES,
+    n=st.sampled_from([2, 2, 2, 3, 3, 4, 5, 8, 1]),
+    specs=st.lists(st.one_of(LARGE_SPECS, SPECS), min_size=1, max_size=4),
+    method=st.booleans().flatmap(lambda is_any: ONE_BIT if is_any else CONTROLLED),
+    make=st.one_of(OPTIMIZERS, SHORT_MEMORY),
+    broadcast=st.sampled_from([True, True, False]),
+).filter(_fits)

@@ -1,6 +1,6 @@
-"""Random trainings of stacked workers, call by call against matrices in float64.
+"""Random trainings of stacked workers, call by call against matrices in float64 or invariants.
 
-300 of them in CI; 3,000 fresh ones with CONSENSUS_OPT_LONG=1.
+200 of them in CI; 4,000 fresh ones with CONSENSUS_OPT_LONG=1.
 """
 
 from __future__ import annotations
@@ -8,38 +8,58 @@ from __future__ import annotations
 import json
 import tempfile
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 
-from tests.fuzz.cases import CASES, STREAMING_CASES, Case
+from tests.fuzz.cases import CASES, ONE_BIT_CASES, STREAMING_CASES, Case
+from tests.fuzz.one_bit import Twins
 from tests.fuzz.run import Run
 from tests.fuzz.streaming import StreamingRun
 from tests.support.thoroughness import examples
 
 
-@examples(200)
+@examples(50, 1000)
+@given(ONE_BIT_CASES)
+def test_a_random_training_in_one_bit_keeps_its_mean_resumes_bitwise_and_converges(
+    case: Case,
+) -> None:
+    with quiet_log() as log:
+        twins = Twins(case, log)
+        follow(twins, case, log)
+        twins.run.check_that_workers_meet()
+
+
+@examples(100, 2000)
 @given(CASES)
 def test_each_call_of_a_random_training_does_what_matrices_say(case: Case) -> None:
-    check(Run, case)
+    with quiet_log() as log:
+        follow(Run(case, log), case, log)
 
 
-@examples(100)
+@examples(50, 1000)
 @given(STREAMING_CASES)
 def test_each_call_of_a_random_streaming_training_moves_the_part_in_turn(case: Case) -> None:
-    check(StreamingRun, case)
+    with quiet_log() as log:
+        follow(StreamingRun(case, log), case, log)
 
 
-def check(kind: type[Run], case: Case) -> None:
+@contextmanager
+def quiet_log() -> Iterator[Path]:
+    """Yield a file for the records of a training whose warnings are ignored."""
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        log = Path(folder, "rounds.jsonl")
-        run = kind(case, log)
-        for name, argument in case.calls:
-            run.call(name, argument)
-        lines = log.read_text().splitlines() if log.exists() else []
-        assert [json.loads(line) for line in lines] == [
-            pytest.approx(asdict(record), nan_ok=True) for record in run.records
-        ]
+        yield Path(folder, "rounds.jsonl")
+
+
+def follow(run: Run | Twins, case: Case, log: Path) -> None:
+    for name, argument in case.calls:
+        run.call(name, argument)
+    lines = log.read_text().splitlines() if log.exists() else []
+    assert [json.loads(line) for line in lines] == [
+        pytest.approx(asdict(record), nan_ok=True) for record in run.records
+    ]
