@@ -158,7 +158,7 @@ def _read_idx(path: Path, dimensions: int) -> Tensor:
     if not path.is_file():
         raise FileNotFoundError(
             f"{path} is missing. Fashion-MNIST comes with `apt install dataset-fashion-mnist`, or "
-            f"give the folder of its four .gz files with --data-dir"
+            f"pass the folder of its four .gz files as data_dir"
         )
     content = gzip.decompress(path.read_bytes())
     header = 4 * (1 + dimensions)

@@ -1,40 +1,15 @@
-"""The tables and figures of all studies, and the summary of one training."""
+"""The tables and figures of all studies."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
 Run = Mapping[str, Any]
-LABELS = {
-    "train_loss": ("Training loss (mean over the workers)", "cross-entropy"),
-    "consensus_distance": ("Consensus distance (end of the epoch)", "distance from the mean model"),
-    "test_accuracy": ("Test accuracy (line: mean model, band: workers)", "fraction"),
-}
 COLOURS = ("#4c4c4c", "#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00")
-
-
-def summary(result: Mapping[str, Any]) -> str:
-    """Task, accuracies, traffic and time of one run in four lines."""
-    sent, reference = result["bytes_per_worker"], result["sync_bytes_per_worker"]
-    share = result["share_of_sync_bytes"]
-    compared = "" if share is None else f", {share:.1%} of the {reference / 1e6:.1f} MB of sync"
-    own = " / ".join(f"{result[f'worker_accuracy_{name}']:.1%}" for name in ("min", "mean", "max"))
-    options, workers = result["options"], result["workers"]
-    lines = (
-        f"{result['method']} on {workers} worker{'s' * (workers > 1)} ({result['engine']}): "
-        f"{options['model']} with {result['parameters']:,} parameters on {options['data']}, "
-        f"{result['step']} steps" + (", DIVERGED" if result["diverged"] else ""),
-        f"test accuracy   mean model {result['test_accuracy']:.1%}, workers {own} (min/mean/max)",
-        f"communication   {result['rounds']} rounds, {sent / 1e6:.1f} MB sent a worker{compared}",
-        f"time            {result['train_seconds']:.1f} s in the training loop, "
-        f"{result['seconds']:.1f} s in all",
-    )
-    return "\n".join(lines)
 
 
 def spread(values: Sequence[float], digits: int = 1) -> str:
@@ -101,20 +76,3 @@ def style(axes: Any, title: str, legend: str = "best", **labels: Any) -> None:
     axes.grid(alpha=0.25, linewidth=0.6)
     if axes.get_legend_handles_labels()[0]:
         axes.legend(frameon=False, fontsize=9, loc=legend)
-
-
-def draw(epochs: Sequence[Run], path: Path) -> None:
-    """Draw loss, consensus distance and accuracy of one training over its epochs."""
-    x = [epoch["epoch"] for epoch in epochs]
-
-    def panel(key: str, axes: Any) -> None:
-        axes.plot(x, [epoch[key] for epoch in epochs], color=COLOURS[1])
-        if key == "test_accuracy":
-            low, high = ([end(epoch["worker_accuracy"]) for epoch in epochs] for end in (min, max))
-            axes.fill_between(x, low, high, color=COLOURS[1], alpha=0.15, linewidth=0)
-            axes.set_ylim(min(low[len(x) // 4 :]) - 0.01, 1.005)  # the start would flatten the rest
-        title, unit = LABELS[key]
-        scale = "log" if key == "train_loss" else "linear"
-        style(axes, title, xlabel="epoch", ylabel=unit, yscale=scale)
-
-    figure(path, [partial(panel, key) for key in LABELS], columns=3)

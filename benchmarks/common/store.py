@@ -10,9 +10,15 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from benchmarks.train.options import positive_int
-
 Run = dict[str, Any]
+
+
+def positive_int(text: str) -> int:
+    """Read an option that counts something."""
+    if not text.isdecimal() or int(text) < 1:
+        wanted = "a whole number from 1 up, such as 4"
+        raise argparse.ArgumentTypeError(f"{text!r} is not allowed; write {wanted}")
+    return int(text)
 
 
 def command_line(study: str, description: str, jobs: bool = True) -> argparse.ArgumentParser:

@@ -1,4 +1,4 @@
-"""Does all work on this node's GPUs? Ranks over NCCL, and trainings by every engine.
+"""Does `controlled_streaming()` work on this node's GPUs, under every launcher? Do the others?
 
     make gpu
 
@@ -14,7 +14,6 @@ import json
 import os
 import shutil
 import sys
-import tempfile
 import threading
 import time
 import warnings
@@ -28,14 +27,16 @@ from typing import Any, NoReturn
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.nn.utils import parameters_to_vector
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim import SGD
 
 import consensus_opt as co
-from benchmarks.common import launchers
+from benchmarks.common import data
+from benchmarks.common.evaluate import accuracy
 from benchmarks.common.measuring import among_ranks, command_line, medians, write_json
-from benchmarks.gpu import hidden
-from benchmarks.parity.runs import METHODS, against_stacked
+from benchmarks.gpu import example, hidden
+from benchmarks.parity import runs as parity
+from benchmarks.parity.runs import RECOMMENDED, SETUPS, Setup
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.elastic import store
@@ -45,33 +46,74 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 TIME = 720.0
 """Seconds for all checks together."""
 LIMIT = 90.0
+APART = 0.01
+"""How far a parameter may be from that of stacked workers, relative to the largest one."""
+APART_IN_ONE_BIT = 0.25
+"""The same for the norm of all differences, relative to the way that the worker has come.
+
+A GPU may round differently for stacked workers. That turns a few signs, and those turn others.
+"""
 Findings = dict[str, Any]
 
 
 def methods(worker: Worker) -> Findings:
     """Compare each method with the same training of stacked workers."""
-    every = METHODS | {
+    others = {
         "overlap": co.gossip_sgd("ring", overlap=True),
         "delay, bf16": co.local_sgd(4, delay=2, compress="bf16"),
         "streaming": co.streaming(),
     }
-    return differences(every, worker)
+    return differences(SETUPS | {name: Setup(each) for name, each in others.items()}, worker)
 
 
 def replicas(worker: Worker) -> Findings:
     """Do the same with `replica_size=2`: DDP averages gradients while a round is in flight."""
     if worker.size < 4:
         return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
-    every = {"overlap": co.local_sgd(4, overlap=True), "delay": co.local_sgd(4, delay=2)}
-    return differences(every | {"streaming": co.streaming()}, worker, "node")
+    others = {
+        "overlap": Setup(co.local_sgd(4, overlap=True)),
+        "delay": Setup(co.local_sgd(4, delay=2)),
+        "streaming": Setup(co.streaming()),
+    }
+    return differences(RECOMMENDED | others, worker, "node")
 
 
-def differences(
-    every: dict[str, co.Method], worker: Worker, sharding: str | None = None
-) -> Findings:
-    found = {n: against_stacked(m, worker, 12, sharding)["difference"] for n, m in every.items()}
-    assert all(difference < 0.01 for difference in found.values()), found
-    return {"largest difference, relative": found}
+def differences(setups: dict[str, Setup], worker: Worker, sharding: str | None = None) -> Findings:
+    found = {n: parity.against_stacked(each, worker, 12, sharding) for n, each in setups.items()}
+    for name, each in found.items():
+        key, most = (
+            ("share_of_way", APART_IN_ONE_BIT) if name in RECOMMENDED else ("difference", APART)
+        )
+        assert each[key] < most, f"{name}: {each}"
+    return {"largest difference, relative": {n: each["difference"] for n, each in found.items()}}
+
+
+def learns_in_shards(worker: Worker, sharding: str) -> Findings:
+    """Train on digits with replicas of two shards; the model of each worker has to know them."""
+    if worker.size < 4:
+        return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
+    split = data.load("digits").to(worker.device)
+    found = {}
+    for name, setup in RECOMMENDED.items():
+        ended, decisions, _ = parity.train(setup, split, worker, 60, sharding)
+        model = parity.model_of(split)
+        vector_to_parameters(ended, model.parameters())
+        (least,) = min(worker.gather([accuracy(model, split.test_x, split.test_y)]))
+        *_, distance, target = decisions[-1].tolist()
+        found[name] = {"accuracy": least, "distance": distance, "target": target}
+        assert least > 0.8, found
+        assert 0 < distance < 2 * target, found
+    return found
+
+
+def fsdp2(worker: Worker) -> Findings:
+    """Learn with `fully_shard` inside each worker."""
+    return learns_in_shards(worker, "fsdp2")
+
+
+def zero3(worker: Worker) -> Findings:
+    """Learn with ZeRO-3 inside each worker."""
+    return learns_in_shards(worker, "zero3")
 
 
 def compiled(worker: Worker) -> Findings:
@@ -108,13 +150,16 @@ class Odd(nn.Module):
 def dead_rank(worker: Worker) -> Findings:
     """Let the last rank end without a word; the others have to name it in time."""
     dead = worker.size - 1
-    step = stepper(worker, co.local_sgd(1), TorchTransport(timeout=10.0))
-    step()
+    step = stepper(worker, co.controlled_streaming(share=0.25), TorchTransport(timeout=10.0))
+    for _ in range(4):
+        step()
     if worker.rank == dead:
         os._exit(0)
-    begun, raised = time.perf_counter(), None
+    begun = time.perf_counter()
+    raised = None
     try:
-        step()
+        for _ in range(4):  # a round in the background fails in a later step
+            step()
     except co.PeerError as error:
         raised = error
     assert raised is not None, "a round without one of the ranks raised nothing"
@@ -131,7 +176,8 @@ def elastic(worker: Worker) -> Findings:
     port = worker.transport.gather(torch.tensor([bound.get().port if worker.first else 0]))[0]
     torch.distributed.destroy_process_group()
     os.environ.update({STORE: f":{int(port)}", "RANK": "0", "WORLD_SIZE": "1"})
-    model, method = Odd().to(worker.device), co.gossip_sgd("ring", 2, overlap=True)
+    model = Odd().to(worker.device)
+    method = co.controlled_streaming(share=0.25)
     optimizer = co.ConsensusOptimizer(SGD(model.parameters(), lr=0.01), method, model=model)
     for step in optimizer.steps(16):
         if step == 7 and worker.rank == worker.size - 1:
@@ -141,7 +187,8 @@ def elastic(worker: Worker) -> Findings:
         optimizer.step()
     optimizer.synchronize()
     found = {"nodes": optimizer.transport.size, "rounds": optimizer.rounds}
-    assert found == {"nodes": worker.size - 1, "rounds": 7}, found
+    assert found["nodes"] == worker.size - 1, found
+    assert found["rounds"] >= (12 if worker.size > 2 else 5), found  # a single node has none
     assert optimizer.consensus_distance() < 1e-5
     time.sleep(worker.first)  # the others may need its store for their last vote
     return found
@@ -152,6 +199,7 @@ def waits(worker: Worker) -> Findings:
     if worker.device.type == "cpu":
         return {"left out": "there is no GPU to wait for"}
     allowed = {  # one wait of each round checks that the parameters are finite
+        "controlled_streaming": (co.controlled_streaming(share=0.25), 0),
         "local SGD": (co.local_sgd(2), 1),
         "gossip": (co.gossip_sgd("ring", 2), 1),
         "streaming": (co.streaming(), 0),
@@ -183,8 +231,10 @@ def overlap(worker: Worker) -> Findings:
     """Time steps with rounds that are waited for, and with rounds in the background."""
     contenders = {
         "no round": co.local_sgd(1 << 20),
-        "a round": co.local_sgd(4),
+        "controlled_streaming(share=0.25)": co.controlled_streaming(share=0.25),
+        "controlled_streaming(share=2)": co.controlled_streaming(share=2),
         "streaming()": co.streaming(),
+        "a round": co.local_sgd(4),
         "overlap=True": co.local_sgd(4, overlap=True),
         "delay=4": co.local_sgd(4, delay=4),
         "delay=4, bf16": co.local_sgd(4, delay=4, compress="bf16"),
@@ -221,24 +271,24 @@ def stepper(worker: Worker, method: co.Method, transport: Any = None) -> Callabl
 
 def cost(worker: Worker) -> Findings:
     """Time rounds of ResNet-50's size beside a bare all-reduce, with the memory that they take."""
-    return rounds_runs.measure(rounds_runs.resnet50_shapes(), 9, device=worker.device)
+    shapes = rounds_runs.resnet50_shapes()[: 161 if worker.device.type == "cuda" else 40]
+    return rounds_runs.measure(shapes, 9, device=worker.device)
 
 
-_CHECKS = (methods, replicas, compiled, dead_rank, elastic, waits, overlap, cost)
+_CHECKS = (methods, replicas, compiled, dead_rank, elastic, waits, overlap, cost, fsdp2, zero3)
 CHECKS = {each.__name__: each for each in _CHECKS}
 """What ranks do together; rank 0 returns what it found."""
-ENGINES = {
-    "fsdp2": ("torch", "torchrun", ["--sharding=fsdp2"]),
-    "zero3": ("deepspeed", "torchrun", ["--sharding=zero3"]),
-    "horovod": ("horovod", "horovodrun-gloo", ["--engine=horovod"]),
-    "mpi": ("mpi4py", "mpirun", ["--engine=mpi"]),
+EXAMPLES = {
+    "ddp": ("torch", "torchrun", "torch"),
+    "horovod": ("horovod", "horovodrun-gloo", "horovod"),
+    "mpi": ("mpi4py", "mpirun", "mpi"),
 }
-"""Whole trainings: the package that each needs, its launcher, and options of `benchmarks.train`."""
+"""Trainings by examples/imagenet.py: the package that each needs, its launcher, and its engine."""
 
 
 def be_checked(name: str, device: str, file: Path) -> NoReturn:
     """Be one of the ranks of a check."""
-    if name == "replicas":  # as docs/large-models.md tells users to
+    if name in ("replicas", "fsdp2", "zero3"):  # as docs/large-models.md tells users to
         os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
     with launch(device, "torch") as worker:
         found = CHECKS[name](worker)
@@ -247,29 +297,20 @@ def be_checked(name: str, device: str, file: Path) -> NoReturn:
         os._exit(0)  # NCCL may wait for ever for a rank that is dead
 
 
-def train_by(engine: str, device: str, ranks: int, timeout: float) -> Findings:
-    """Train digits by an engine."""
-    _, launcher, options = ENGINES[engine]
-    with tempfile.TemporaryDirectory() as out:
-        line = ["--epochs=8", f"--device={device}", f"--out={out}", *options]
-        line.append(f"--replica-size={ranks // 2}")
-        launchers.run(launcher, ranks, "benchmarks.train", line, timeout).checked()
-        accuracy = json.loads(Path(out, "result.json").read_text())["test_accuracy"]
-    assert accuracy > 0.8, accuracy
-    return {"accuracy": accuracy}
-
-
 def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     """Run one check in processes of its own, and return what came out, or what went wrong."""
-    package, kind, _ = (ENGINES | hidden.LAUNCHERS).get(name, ("torch", "torchrun", None))
+    usual = "deepspeed" if name == "zero3" else "torch", "torchrun", "torch"
+    package, kind, engine = (EXAMPLES | hidden.LAUNCHERS).get(name, usual)
     if not find_spec(package):
         return {"left out": f"{package} is not installed"}
     if kind == "mpirun" and not shutil.which(kind):
         return {"left out": "mpirun is not installed"}
+    if name in EXAMPLES and not example.has_torchvision():
+        return {"left out": "torchvision is not installed"}
     begun = time.monotonic()
     try:
-        if name in ENGINES:
-            found = train_by(name, device, ranks, timeout)
+        if name in EXAMPLES:
+            found = example.train(engine, kind, device, ranks, timeout)
         elif name in hidden.LAUNCHERS:
             line = [name, f"--device={device}"]
             found = among_ranks(kind, ranks, hidden.__name__, line, timeout)
@@ -284,7 +325,7 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
     parser = command_line("gpu", __doc__)
-    everything = [*hidden.LAUNCHERS, *CHECKS, *ENGINES]
+    everything = [*hidden.LAUNCHERS, *CHECKS, *EXAMPLES]
     parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")

@@ -1,4 +1,7 @@
-"""Is the round of `streaming()` hidden? The recommended lines, timed under one launcher.
+"""Is the round of `controlled_streaming()` hidden? The recommended lines, under one launcher.
+
+The shares are fixed at what control usually chooses, so that timings repeat: with Adam a quarter of
+the model in the background, and with SGD two exchanges for which each step waits.
 
 `make gpu` runs this on one node, whose ranks form two workers. To measure your network, start it on
 all nodes with the launcher and options of your training; each node is then a worker:
@@ -35,7 +38,12 @@ LAUNCHERS = {
 """For each one the package that it needs, its kind in `launchers`, and its engine in `launch`."""
 SIZES = {"cuda": (8192, 2048, 20), "cpu": (16, 64, 3)}
 """By device: the batch, the width of eight layers (34 M parameters on a GPU), steps in a timing."""
-TIMINGS = ("no rounds", "streaming()", "round awaited")
+TIMINGS = {
+    "no rounds": co.local_sgd(1 << 20),
+    "in the background": co.controlled_streaming(share=0.25),
+    "that round awaited": co.controlled_streaming(share=0.25, delay=1),
+    "steps that wait": co.controlled_streaming(share=2),
+}
 _MEASURABLE = 0.03
 """The share of a step that an awaited round has to take, for its hidden share to mean something."""
 
@@ -82,7 +90,7 @@ def _under_deepspeed(model: nn.Module, optimizer: Any, block: dict[str, Any]) ->
 
 
 def measure(worker: Worker) -> dict[str, Any]:
-    """Return the seconds of a step without rounds, with them, and with each awaited at once."""
+    """Return the seconds of a step for each of the `TIMINGS`."""
     batch, width, steps = SIZES[worker.device.type]
     replica_size = "node" if (local_size() or worker.size) < worker.size else worker.size // 2
     torch.manual_seed(worker.rank)
@@ -92,31 +100,34 @@ def measure(worker: Worker) -> dict[str, Any]:
         model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8))).to(worker.device)
         return training(worker, model, method, replica_size)
 
-    def run(step: Callable[[Tensor], None], optimizer: Any, awaits: bool = False) -> None:
+    def run(step: Callable[[Tensor], None], optimizer: Any, awaits: bool) -> None:
         for number in range(1, steps + 1):
             step(x)
-            if (awaits or number == steps) and optimizer.transport.drain:
-                optimizer.transport.drain()
+            if awaits or number == steps:
+                optimizer.connect()  # waits for the round in flight
 
-    alone, streamed = start(co.local_sgd(1 << 20)), start(co.streaming())
-    actions = partial(run, *alone), partial(run, *streamed), partial(run, *streamed, awaits=True)
-    seconds = medians(worker.transport, dict(zip(TIMINGS, actions, strict=True)), 3, warm_up=1)
-    workers = streamed[1].transport.size
-    found = {"workers": f"{workers} x {worker.size // workers}", "rounds": streamed[1].rounds}
+    trainings = {name: start(method) for name, method in TIMINGS.items()}
+    actions = {n: partial(run, *each, n == "that round awaited") for n, each in trainings.items()}
+    seconds = medians(worker.transport, actions, 3, warm_up=1)
+    _, optimizer = trainings["in the background"]
+    workers = optimizer.transport.size
+    found = {"workers": f"{workers} x {worker.size // workers}", "rounds": optimizer.rounds}
+    for _, each in trainings.values():
+        each.synchronize()  # no round stays in flight
     return found | {name: each / steps for name, each in seconds.items()}
 
 
 def table(results: Mapping[str, Mapping[str, Any]]) -> str:
     """Return a Markdown table of what `measure` found, by launcher."""
-    rows = [["launcher", "workers x ranks", *TIMINGS, "hidden"], ["---"] * 6]
+    rows = [["launcher", "workers x ranks", *TIMINGS, "hidden"], ["---"] * 7]
     for name, found in results.items():
         if "workers" not in found:
-            rows.append([name, found.get("left out", "failed"), *[""] * 4])
+            rows.append([name, found.get("left out", "failed"), *[""] * 5])
             continue
-        none, streamed, awaited = (found[timing] for timing in TIMINGS)
+        none, streamed, awaited, _ = (found[timing] for timing in TIMINGS)
         is_measurable = awaited - none > _MEASURABLE * none
         hidden = f"{(awaited - streamed) / (awaited - none):.0%}" if is_measurable else "too short"
-        times = (f"{1000 * each:.1f} ms" for each in (none, streamed, awaited))
+        times = (f"{1000 * found[timing]:.1f} ms" for timing in TIMINGS)
         rows.append([name, found["workers"], *times, hidden])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 

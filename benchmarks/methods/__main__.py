@@ -16,8 +16,8 @@ from typing import Any
 
 from benchmarks.common import store
 from benchmarks.common.report import markdown, spread
+from benchmarks.common.store import positive_int
 from benchmarks.methods.runs import DATA, METHODS, train, wanted
-from benchmarks.train.options import positive_int
 
 
 def table(runs: Sequence[dict[str, Any]]) -> str:

@@ -3,11 +3,11 @@
     python -m benchmarks.parity --json runs/parity.json
 
 Each launcher trains with each method from the same seeds on the same images, and so do stacked
-workers in one process, to which all others are compared. Gossip adds the same terms in the same
-order everywhere, and must give identical bits. Where all workers average, each engine sums in its
-own order, and the parameters may differ by rounding: by 1e-6 of the largest of them. A controlled
-run must make the same exchanges in each round, on all ranks and under all launchers. The exit
-status is 1 where a method does worse.
+workers in one process, to which all others are compared. Gossip and `controlled_streaming()` add
+the same terms in the same order everywhere. They must give identical bits, and make the same
+exchanges in each round on all ranks. In an all-reduce each engine sums in its own order, and the
+parameters may differ by rounding: by 1e-6 of the largest of them. The exit status is 1 where a
+method does worse.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch import Tensor
 
 from benchmarks.common import data, launchers, report
 from benchmarks.common.measuring import command_line, write_json
-from benchmarks.parity.runs import METHODS, stacked
+from benchmarks.parity.runs import RECOMMENDED, SETUPS, stacked
 from consensus_opt import Gossip
 
 ROUNDING = 1e-6
@@ -61,7 +61,7 @@ class Trained:
 
     Attributes:
         parameters: of all workers, (n, P).
-        decisions: step, exchanges, distance and target of each round, (n, rounds, 4).
+        decisions: step, exchanges, share, distance and target of each round, (n, rounds, 5).
     """
 
     parameters: Tensor
@@ -80,16 +80,17 @@ def run(kind: str, n: int, steps: int, timeout: float = 240.0) -> dict[str, Trai
         ranks = [torch.load(Path(folder, f"{rank}.pt")) for rank in range(n)]
     return {
         name: Trained(*(torch.stack(each) for each in zip(*(r[name] for r in ranks), strict=True)))
-        for name in METHODS
+        for name in SETUPS
     }
 
 
 def reference(n: int, steps: int) -> dict[str, Trained]:
     """The same of stacked workers, on one thread as the workers: the bits depend on it."""
-    split, threads = data.load("digits"), torch.get_num_threads()
+    split = data.load("digits")
+    threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        ended = {name: stacked(method, split, n, steps) for name, method in METHODS.items()}
+        ended = {name: stacked(setup, split, n, steps) for name, setup in SETUPS.items()}
     finally:
         torch.set_num_threads(threads)
     return {name: Trained(rows, log.repeat(n, 1, 1)) for name, (rows, log, _) in ended.items()}
@@ -104,7 +105,7 @@ def _difference(name: str, found: Trained, expected: Trained) -> Difference:
     largest = (found.parameters - expected.parameters).abs().max().item()
     relative = largest / expected.parameters.abs().max().item()
     same_bits = torch.equal(found.parameters, expected.parameters)
-    if isinstance(METHODS[name].average, Gossip):
+    if name in RECOMMENDED or isinstance(SETUPS[name].method.average, Gossip):
         allowed = same_bits and decided_alike(found, expected)
     else:
         allowed = relative <= ROUNDING
@@ -116,8 +117,9 @@ def decided_alike(found: Trained, expected: Trained) -> bool:
 
     The sums behind a distance and a target are taken in fp32, and by each engine in its own order.
     """
-    together, others = found.decisions, expected.decisions
-    if together.shape != others.shape or not torch.equal(together[..., :2], others[..., :2]):
+    together = found.decisions
+    others = expected.decisions
+    if together.shape != others.shape or not torch.equal(together[..., :3], others[..., :3]):
         return False
     return torch.allclose(together, others, rtol=REASONS, atol=1e-9, equal_nan=True)
 
@@ -125,9 +127,9 @@ def decided_alike(found: Trained, expected: Trained) -> bool:
 def show(differences: dict[str, dict[str, Difference]], n: int, steps: int) -> None:
     """Print a table: a line for each launcher, a column for each method."""
     title = f"Largest difference of a parameter from {n} stacked workers after {steps} steps"
-    caption = f"allowed: none in gossip and control, else {ROUNDING:g} of the largest parameter"
+    caption = f"allowed: none in one bit and gossip, else {ROUNDING:g} of the largest parameter"
     rows = [[kind, *map(_cell, row.values())] for kind, row in differences.items()]
-    report.show(report.table(title, ["launcher", *METHODS], rows, caption))
+    report.show(report.table(title, ["launcher", *SETUPS], rows, caption))
 
 
 def _cell(difference: Difference) -> str:

@@ -14,10 +14,10 @@ from pathlib import Path
 from benchmarks import network
 from benchmarks.common import cifar, store
 from benchmarks.common.measuring import on_ranks
+from benchmarks.common.store import positive_int
 from benchmarks.race import diloco, losses, report, scores, seconds
 from benchmarks.race.contenders import CONTENDERS, DDP, DILOCO
 from benchmarks.race.tasks import IMAGES, TASKS
-from benchmarks.train.options import positive_int
 
 _LINE = "{task}, {workers} workers, link {link}, {name} {variant}: {seconds} s a step"
 

@@ -26,13 +26,12 @@ from tqdm.contrib.logging import logging_redirect_tqdm
 from benchmarks import network
 from benchmarks.common import report
 from benchmarks.common.measuring import on_ranks
-from benchmarks.common.store import Run
+from benchmarks.common.store import Run, positive_int
 from benchmarks.common.tasks import LANGUAGE_MODEL, Task
 from benchmarks.network import loopback
 from benchmarks.race.contenders import ALONE, DDP, FP16, OURS, Training, size_in_bytes
 from benchmarks.race.report import COLOURS
 from benchmarks.race.seconds import slowest
-from benchmarks.train.options import positive_int
 
 TASK = replace(LANGUAGE_MODEL, steps=600, warm_up=0.1)
 TRAINING_SECONDS = 120

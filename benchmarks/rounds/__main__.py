@@ -26,8 +26,8 @@ from typing import Any
 from benchmarks import network
 from benchmarks.common import report
 from benchmarks.common.measuring import among_ranks, be_a_rank, command_line, write_json
+from benchmarks.common.store import positive_int
 from benchmarks.rounds import against, runs
-from benchmarks.train.options import positive_int
 from consensus_opt.cli import units
 
 TIMEOUT = 3600.0

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from benchmarks.common import report
 from benchmarks.common.measuring import among_ranks, command_line, write_json
-from benchmarks.parity.runs import against_stacked
+from benchmarks.parity.runs import Setup, against_stacked
 from benchmarks.train.launch import launch
 from benchmarks.train.trainer import SHARDINGS
 from consensus_opt import easgd
@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.rank_of:
         with launch() as worker:
-            found = {s: against_stacked(easgd(2, 0.2), worker, 6, s) for s in options.setups}
+            found = {s: against_stacked(Setup(easgd(2, 0.2)), worker, 6, s) for s in options.setups}
             write_json(options.rank_of if worker.first else None, found)
         return 0
     found = among_ranks("torchrun", 4, "benchmarks.sharded", ["--setups", *options.setups])
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     headings = ["setup", "relative difference", "bytes of a rank"]
     report.show(report.table("Replicas of two ranks against whole ones", headings, rows))
     write_json(options.json, found)
-    return int(not all(good(**row) for row in found.values()))
+    return int(not all(good(r["difference"], r["share_of_bytes"]) for r in found.values()))
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""The trainer of real ranks, for every launcher and engine."""
+"""What checks on real ranks share: joining them under any launcher, and a training loop."""

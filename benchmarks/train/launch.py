@@ -56,10 +56,6 @@ class Worker:
         ).tolist()
         return rows
 
-    def mean(self, value: float) -> float:
-        """The mean of every worker's number."""
-        return sum(row[0] for row in self.gather([value])) / self.size
-
 
 @contextmanager
 def launch(device: str = "cpu", engine: str | None = None) -> Iterator[Worker]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch.nn.functional as F
@@ -20,8 +20,8 @@ from consensus_opt.integrations import fsdp
 SHARDINGS = ("node", "fsdp2", "zero1", "zero2", "zero3")
 
 
-def fit(network: Any, optimizer: Any, batches: Iterable[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
-    """Take a step for each batch and yield its loss; no optimizer where backward() steps."""
+def fit(network: Any, optimizer: Any, batches: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """Take a step for each batch."""
     network.train()
     for images, labels in batches:
         loss = F.cross_entropy(network(images), labels)
@@ -29,11 +29,9 @@ def fit(network: Any, optimizer: Any, batches: Iterable[tuple[Tensor, Tensor]]) 
             network.backward(loss)
             network.step()
         else:
-            (optimizer or network).zero_grad()
+            optimizer.zero_grad()
             loss.backward()
-            if optimizer is not None:
-                optimizer.step()
-        yield loss.detach()
+            optimizer.step()
 
 
 def lr_factor(schedule: str, warmup: float, steps: int) -> Callable[[int], float]:
@@ -54,7 +52,7 @@ def lr_factor(schedule: str, warmup: float, steps: int) -> Callable[[int], float
 def distribute(
     model: nn.Module,
     optimizer: Optimizer,
-    method: Method | dict[str, Any] | None,
+    method: Method,
     worker: Worker,
     sharding: str | None = None,
     replica_size: int = 2,
@@ -62,11 +60,8 @@ def distribute(
 ) -> tuple[Any, Any]:
     """Return what to call and what to step, so that the workers train one model together.
 
-    The method is None for synchronous SGD, and may be a whole DeepSpeed configuration. With one of
-    `SHARDINGS`, a worker has `replica_size` ranks.
+    With one of `SHARDINGS`, a worker has `replica_size` ranks.
     """
-    if method is None:
-        return _average_gradients(model, optimizer, worker)
     if sharding == "node":
         network = DistributedDataParallel(model)
         more |= {"model": network, "replica_size": replica_size}
@@ -87,40 +82,17 @@ def distribute(
     return model, ConsensusOptimizer(optimizer, method, **more)
 
 
-def _average_gradients(
-    model: nn.Module, optimizer: Optimizer, worker: Worker
-) -> tuple[nn.Module, Any]:
-    """Synchronous SGD, as users of each engine write it."""
-    if worker.engine in ("torch", "deepspeed"):
-        return DistributedDataParallel(model), optimizer
-    if worker.engine == "horovod":
-        import horovod.torch as hvd
-
-        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-        return model, hvd.DistributedOptimizer(optimizer, model.named_parameters())
-
-    def average(*_: Any) -> None:
-        for parameter in model.parameters():
-            worker.transport.mean(parameter.grad.view(-1))
-
-    optimizer.register_step_pre_hook(average)
-    return model, optimizer
-
-
 def _engine(
-    model: nn.Module, optimizer: Optimizer, config: Any, stage: int = 0, **more: Any
+    model: nn.Module, optimizer: Optimizer, method: Method, stage: int = 0, **more: Any
 ) -> tuple[Any, Any]:
-    """Return a DeepSpeed engine and its optimizer, for a configuration or a method."""
+    """Return a DeepSpeed engine and its optimizer."""
     from consensus_opt.integrations import deepspeed
 
-    if isinstance(config, Method):  # DeepSpeed clips at norm 1 by default
-        config = {
-            "train_micro_batch_size_per_gpu": 1,
-            "gradient_clipping": 0.0,
-            "consensus": {"method": config},
-        }
-    config["consensus"] |= more
-    if stage:
-        config["zero_optimization"] = {"stage": stage}
+    config = {
+        "train_micro_batch_size_per_gpu": 1,
+        "gradient_clipping": 0.0,  # DeepSpeed clips at norm 1 by default
+        "zero_optimization": {"stage": stage},
+        "consensus": {"method": method, **more},
+    }
     engine = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
     return engine, deepspeed.consensus_of(engine)

@@ -1,11 +1,9 @@
-"""The training loop, its data and its files, up to real runs of two processes."""
+"""What the studies share: data, models, scores, and the start of ranks."""
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import gzip
-import json
 import math
 from pathlib import Path
 
@@ -13,8 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.common import data, evaluate, launchers, models, report
-from benchmarks.train import options, record
+from benchmarks.common import data, evaluate, launchers, models, store
 from benchmarks.train.trainer import lr_factor
 
 
@@ -160,23 +157,11 @@ def test_learning_rate_warms_up_then_falls() -> None:
     assert [cosine(k) for k in (0, 50, 100)] == pytest.approx([1, 0.5, 0])
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ["--epochs", "0"],
-        ["--lr", "-1"],
-        ["--period", "2.5"],
-        ["--method", "hogwild"],
-        ["--alpha", "1.5"],
-        ["--topology", "moebius"],
-    ],
-)
-def test_bad_options_end_the_program(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize("text", ["0", "-1", "2.5", "many"])
+def test_a_bad_count_ends_the_program(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        options.parse(arguments)
-    assert arguments[1] in capsys.readouterr().err
+        store.command_line("study", "").parse_args([f"--jobs={text}"])
+    assert f"'{text}' is not allowed; write a whole number" in capsys.readouterr().err
 
 
 def test_score_counts_right_answers_over_batches() -> None:
@@ -189,76 +174,9 @@ def test_score_counts_right_answers_over_batches() -> None:
     assert loss == pytest.approx((count - 1) * right + wrong, rel=1e-5)
 
 
-def _epoch(**changes: float) -> record.Epoch:
-    one = record.Epoch(
-        epoch=1,
-        step=12,
-        lr=0.1,
-        train_loss=0.5,
-        test_loss=0.4,
-        test_accuracy=0.9,
-        worker_accuracy=(0.8, 0.9),
-        consensus_distance=0.25,
-        rounds=3,
-        bytes_per_worker=60.0,
-        train_seconds=1.5,
-    )
-    return dataclasses.replace(one, **changes)
-
-
-def _result(last: record.Epoch, method: str) -> dict:
-    asked = options.parse(["--method", method])
-    rest = {"size": 2, "engine": "gloo", "parameters": 10, "test_images": 10, "seconds": 2.0}
-    return record.result(last, asked, **rest)
-
-
-def test_a_run_that_diverged_still_leaves_valid_json(tmp_path: Path) -> None:
-    last = _epoch(train_loss=math.nan, consensus_distance=math.inf)
-    record.append(tmp_path, last)
-    record.write(tmp_path, _result(last, "dppf"))
-    text = (tmp_path / record.RESULT).read_text() + (tmp_path / record.METRICS).read_text()
-    assert "NaN" not in text
-    assert "Infinity" not in text
-    assert record.read_metrics(tmp_path)[0]["consensus_distance"] is None
-    assert record.read_result(tmp_path)["diverged"] is True
-    assert "DIVERGED" in report.summary(record.read_result(tmp_path))
-    report.draw(record.read_metrics(tmp_path), tmp_path / record.REPORT)
-    assert (tmp_path / record.REPORT).read_bytes().startswith(b"\x89PNG")
-
-
-def torchrun(arguments: list[str], timeout: float) -> launchers.Run:
-    return launchers.run("torchrun", 2, "benchmarks.train", arguments, timeout).checked()
-
-
-@pytest.mark.timeout(150)
-@pytest.mark.parametrize("method", ["sync", "dppf"])
-def test_two_processes_train_measure_and_report(method: str, tmp_path: Path) -> None:
-    arguments = ["--epochs=2", "--batch-size=16", "--model=mlp", f"--method={method}"]
-    done = torchrun([*arguments, f"--out={tmp_path}"], timeout=90)
-    result = json.loads((tmp_path / "result.json").read_text())
-    epochs = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
-
-    steps = 2 * math.ceil(1437 / 32)
-    rounds = steps if method == "sync" else steps // 4
-    assert (result["workers"], result["step"], result["rounds"]) == (2, steps, rounds)
-    # A ring all-reduce over two workers sends 2 (2 - 1)/2 times the model from each of them.
-    sketches = rounds * 513 * 8 * (method == "dppf")
-    assert result["bytes_per_worker"] - sketches == rounds * 4 * 8970
-    assert result["sync_bytes_per_worker"] == steps * 4 * 8970
-    assert result["test_accuracy"] > 0.7
-    assert len(result["worker_accuracy"]) == 2
-    assert [epoch["epoch"] for epoch in epochs] == [1, 2]
-    assert epochs[1]["train_loss"] < epochs[0]["train_loss"]
-    assert (epochs[1]["consensus_distance"] > 0) == (method == "dppf")
-    assert (tmp_path / "report.png").stat().st_size > 0
-    assert "of the 3.2 MB of sync" in done.output
-
-
-@pytest.mark.timeout(150)
-def test_a_worker_that_fails_ends_the_run_with_its_message(tmp_path: Path) -> None:
-    arguments = ["--data=fashion_mnist", f"--data-dir={tmp_path}", f"--out={tmp_path}"]
-    with pytest.raises(launchers.LaunchError, match="apt install dataset-fashion-mnist"):
-        torchrun(arguments, timeout=90)
+def test_a_rank_that_fails_ends_the_run_with_its_message() -> None:
+    with pytest.raises(launchers.LaunchError, match="No module named absent"):
+        launchers.run("torchrun", 2, "absent").checked()
 
 
 def _running(argument: str) -> list[str]:
@@ -273,7 +191,6 @@ def _running(argument: str) -> list[str]:
 
 @pytest.mark.timeout(150)
 def test_a_run_out_of_time_leaves_no_process_behind(tmp_path: Path) -> None:
-    arguments = ["--method=sync", "--epochs=100000", f"--out={tmp_path}"]
     with pytest.raises(launchers.LaunchError, match="not done within"):
-        torchrun(arguments, timeout=4)
+        launchers.run("torchrun", 2, "tests.benchmarks.idle", [str(tmp_path)], timeout=3)
     assert not _running(str(tmp_path))

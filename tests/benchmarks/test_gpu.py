@@ -12,23 +12,44 @@ import torch
 
 from benchmarks.gpu import __main__ as gpu
 from benchmarks.gpu import hidden
+from benchmarks.parity.runs import RECOMMENDED
 from benchmarks.train.launch import choose_gpu
+from tests.benchmarks.marks import long
 
 
-@pytest.mark.timeout(500)
-def test_checks_run_without_a_gpu_through_the_same_code(
+def test_the_recommended_method_is_checked_without_a_gpu_through_the_same_code(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(gpu, "LIMIT", 200.0)
+    monkeypatch.setattr(gpu, "LIMIT", 300.0)
     file = tmp_path / "gpu.json"
-    line = ["--device=cpu", f"--json={file}", "--checks", "methods", "dead_rank", "waits"]
-    assert gpu.main([*line, "elastic", "--ranks=2"]) == 0
-    found = json.loads(file.read_text())
-    assert found["methods"]["largest difference, relative"]["ring gossip"] == 0
-    assert "rank 1 does not answer" in found["dead_rank"]["message"]
-    assert found["waits"]["left out"]
+    assert gpu.main(["--device=cpu", f"--json={file}", "--ranks=2", "--checks", "methods"]) == 0
+    found = json.loads(file.read_text())["methods"]["largest difference, relative"]
+    assert list(found.items())[:2] == [(name, 0) for name in RECOMMENDED]
+    assert found["ring gossip"] == 0
 
 
+@long
+@pytest.mark.parametrize(
+    ("name", "ranks", "key"),
+    [
+        ("dead_rank", 2, "message"),
+        ("elastic", 4, "nodes"),
+        ("waits", 2, "left out"),
+        ("overlap", 2, "times local steps"),
+        ("cost", 2, "controlled_streaming(), waiting"),
+        ("fsdp2", 4, "controlled, AdamW"),
+        pytest.param("zero3", 4, "controlled, AdamW", marks=pytest.mark.deepspeed),
+        ("ddp", 2, "accuracy"),
+        pytest.param("horovod", 2, "accuracy", marks=pytest.mark.horovod),
+        pytest.param("mpi", 2, "accuracy", marks=pytest.mark.mpi),
+    ],
+)
+def test_the_other_checks_pass_without_a_gpu(name: str, ranks: int, key: str) -> None:
+    found = gpu.check(name, "cpu", ranks, timeout=500)
+    assert key in found, found
+
+
+@long
 @pytest.mark.parametrize(
     "launcher",
     [
@@ -46,7 +67,7 @@ def test_the_recommended_lines_are_timed_under_each_launcher(
     status = gpu.main(["--device=cpu", f"--ranks={ranks}", "--checks", launcher])
     shown = capsys.readouterr().out
     assert status == 0, shown
-    assert '"rounds": 24' in shown  # one in each step of streaming()
+    assert '"rounds": 12' in shown  # one in each step
     assert shown.splitlines()[-1].startswith(f"| {launcher} | 2 x {ranks // 2} | ")
 
 
@@ -54,11 +75,15 @@ def test_the_table_gives_the_hidden_share_of_a_round() -> None:
     def timed(*seconds: float) -> dict[str, object]:
         return {"workers": "2 x 8", **dict(zip(hidden.TIMINGS, seconds, strict=True))}
 
-    results = {"a": timed(0.1, 0.11, 0.2), "b": timed(0.1, 0.1, 0.101), "c": {"failed": "why"}}
+    results = {
+        "a": timed(0.1, 0.11, 0.2, 0.3),
+        "b": timed(0.1, 0.1, 0.101, 0.2),
+        "c": {"failed": "why"},
+    }
     assert hidden.table(results).splitlines()[2:] == [
-        "| a | 2 x 8 | 100.0 ms | 110.0 ms | 200.0 ms | 90% |",
-        "| b | 2 x 8 | 100.0 ms | 100.0 ms | 101.0 ms | too short |",
-        "| c | failed |  |  |  |  |",
+        "| a | 2 x 8 | 100.0 ms | 110.0 ms | 200.0 ms | 300.0 ms | 90% |",
+        "| b | 2 x 8 | 100.0 ms | 100.0 ms | 101.0 ms | 200.0 ms | too short |",
+        "| c | failed |  |  |  |  |  |",
     ]
 
 
@@ -82,9 +107,12 @@ def test_without_a_gpu_nothing_is_written(
     assert not list(tmp_path.iterdir())
 
 
+@long
 def test_replicas_with_a_round_in_flight_train_as_stacked_workers() -> None:
-    found = gpu.check("replicas", "cpu", 4, timeout=200)
-    expected = pytest.approx({"overlap": 0, "delay": 0, "streaming": 0}, abs=1e-3)
+    found = gpu.check("replicas", "cpu", 4, timeout=500)
+    expected = pytest.approx(
+        dict.fromkeys([*RECOMMENDED, "overlap", "delay", "streaming"], 0), abs=1e-3
+    )
     assert found.get("largest difference, relative") == expected, found
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.common.launchers import ROOT
 from benchmarks.memory import __main__ as memory
+from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 
 
@@ -14,7 +15,12 @@ def measure(rank: int, case: str) -> float:
 
 
 @pytest.mark.parametrize(
-    ("case", "least", "most"), [("local_sgd(2)", 0, 0.5), ("local_sgd(2, delay=2)", 1.9, 2.5)]
+    ("case", "least", "most"),
+    [
+        ("controlled_streaming()", 1.0, 1.9),
+        pytest.param("local_sgd(2)", 0, 0.5, marks=long),
+        pytest.param("local_sgd(2, delay=2)", 1.9, 2.5, marks=long),
+    ],
 )
 def test_the_peak_shows_the_copies_that_a_method_keeps(
     case: str, least: float, most: float

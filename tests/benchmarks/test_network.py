@@ -1,4 +1,4 @@
-"""Predictions against real exchanges over slow links; nothing of them is left behind.
+"""Slow links between network namespaces; nothing of them is left behind.
 
 Only root can make network namespaces. In CI a root that cannot is a failure; elsewhere, and for
 other users, what is missing is said and the tests are left out.
@@ -19,15 +19,15 @@ from pathlib import Path
 import pytest
 
 from benchmarks import network
-from benchmarks.network import __main__ as study
 from benchmarks.nodes import __main__ as nodes
-from consensus_opt.topology import OnePeerExponential, Ring, Star
+from benchmarks.rounds import __main__ as rounds
+from tests.benchmarks.marks import long
 
 ROOT = Path(__file__).resolve().parents[2]
 BANDWIDTH = 100e6 / 8
 ENDLESS = """
 from benchmarks import network
-network.among(2, 125e3, "benchmarks.network", ["--repetitions=1000"])
+network.among(2, 125e3, "tests.benchmarks.idle", [])
 """
 LINE = [sys.executable, "-c", ENDLESS]
 
@@ -67,20 +67,14 @@ def wait_for(condition: Callable[[], bool], seconds: float = 60.0) -> None:
         time.sleep(0.05)
 
 
+@long
 @pytest.mark.usefixtures("as_root")
-@pytest.mark.timeout(300)
-def test_no_exchange_is_faster_than_the_links_let_it(tmp_path: Path) -> None:
-    # 100 Mbit/s, so that the links and not the processors are what takes time.
-    file = tmp_path / "network.json"
-    arguments = ["--workers", "4", "--bandwidths", "100Mbit", "--params", "1M"]
-    arguments += ["--repetitions", "4", "--json", str(file)]
-    assert study.main(arguments) in (0, 1)  # 1: the machine was busy
-    rows = {row["what"]: row for row in json.loads(file.read_text())["rows"]}
-    assert set(rows) == {"ring", "one peer", "all-reduce"}
-    for what, model_times in (("ring", 2), ("one peer", 1), ("all-reduce", 1.5)):
-        # What the link alone needs, which nothing can beat: 4 MB or a multiple at 12.5 MB/s.
-        assert rows[what]["predicted"] >= model_times * 4e6 / BANDWIDTH
-        assert rows[what]["error"] > -0.1, rows[what]
+def test_no_round_is_faster_than_the_links_let_it(tmp_path: Path) -> None:
+    file = tmp_path / "rounds.json"
+    line = ["--ranks=2", "--bandwidth=100Mbit", "--tensors=60", "--only=hard", "--repetitions=2"]
+    rounds.main([*line, f"--json={file}"])
+    row = json.loads(file.read_text())["2"]["hard averaging"]
+    assert row["seconds"] > 0.9 * row["bytes"] / BANDWIDTH > 0.2  # a burst may pass at once
 
 
 @pytest.mark.usefixtures("as_root")
@@ -160,22 +154,12 @@ def test_a_rank_that_fails_is_reported_with_what_it_printed() -> None:
     assert ours(os.getpid()) == []
 
 
-def test_other_users_are_told_that_nothing_was_measured(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_other_users_are_told_why_nothing_can_be_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 65534)
-    assert study.main([f"--json={tmp_path / 'network.json'}"]) == 0
-    reason = json.loads((tmp_path / "network.json").read_text())["skipped"]
-    assert "can only be made by root; run it with sudo" in reason
-    assert capsys.readouterr().out == f"SKIPPED, nothing was measured: {reason}\n"
+    assert "can only be made by root; run it with sudo" in network.obstacle()
 
 
-def test_an_exchange_is_predicted_from_the_messages_of_the_busiest_worker() -> None:
-    for graph, messages in ((Ring(), 2), (OnePeerExponential(), 1), (Star(), 63)):
-        seconds = study.exchange_seconds(graph.mixing(64), 102_400_000, 1.25e9, 50e-6)
-        assert seconds == pytest.approx(50e-6 + messages * 0.08192)
-
-
+@long
 @pytest.mark.parametrize(
     "launcher",
     [

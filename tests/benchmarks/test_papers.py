@@ -15,6 +15,7 @@ from benchmarks.common.data import Split
 from benchmarks.papers import __main__ as papers
 from benchmarks.papers import report, training
 from benchmarks.papers.comparisons import COMPARISONS, DDP, FIRST_PHASE, SECOND_PHASE
+from tests.benchmarks.marks import long
 
 
 @pytest.fixture
@@ -49,7 +50,9 @@ def test_no_training_sees_the_images_that_choose_its_rate() -> None:
 
 
 @pytest.mark.usefixtures("few_images")
-@pytest.mark.parametrize("name", COMPARISONS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(n, marks=() if n == "control" else long) for n in COMPARISONS]
+)
 def test_each_method_trains_and_control_acts_in_its_phase(name: str, tmp_path: Path) -> None:
     own = {"comparison": name, "seed": training.SEEDS[0], "lr": 0.01, "epochs": 4}
     runs = {each: training.train({**own, "method": each}) for each in COMPARISONS[name].methods}

@@ -34,6 +34,7 @@ from benchmarks.race.contenders import (
     Training,
 )
 from benchmarks.race.scores import Entrant, Figure
+from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 
 TASK = replace(LANGUAGE_MODEL, steps=8, batch=4, inner=torch.optim.SGD, lr=0.1, warm_up=None)
@@ -124,6 +125,7 @@ def train_by_torchft(rank: int) -> torch.Tensor:
     return weights(trained(DILOCO, {"period": 8, "outer_lr": 1.0, "outer_momentum": 1e-9}).model)
 
 
+@long
 @pytest.mark.skipif(bool(diloco.obstacle()), reason=str(diloco.obstacle()))
 def test_torchft_averages_one_fragment_after_the_other() -> None:
     means: list[list[torch.Tensor]] = []

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks.sharded.__main__ import good, main
-from benchmarks.train.options import DEEPSPEED_CONFIG, parse
+from tests.benchmarks.marks import long
 
 
 @pytest.mark.parametrize(
-    "setups", ["fsdp2 node", pytest.param("zero3", marks=pytest.mark.deepspeed)]
+    "setups", ["fsdp2 node", pytest.param("zero3", marks=[long, pytest.mark.deepspeed])]
 )
 def test_pieces_follow_whole_replicas_with_half_of_the_bytes_a_rank(
     setups: str, tmp_path: Path
@@ -27,11 +27,3 @@ def test_pieces_follow_whole_replicas_with_half_of_the_bytes_a_rank(
 
 def test_a_setup_that_strays_or_sends_all_is_bad() -> None:
     assert [good(0.0, 0.5), good(0.0, 1.0), good(1e-3, 0.5)] == [True, False, False]
-
-
-def test_sharding_on_the_command_line_brings_its_engine() -> None:
-    zero = parse(["--sharding", "zero3"])
-    assert (zero.engine, zero.deepspeed_config) == ("deepspeed", DEEPSPEED_CONFIG)
-    assert parse(["--sharding", "fsdp2", "--replica-size", "4"]).replica_size == 4
-    with pytest.raises(SystemExit):
-        parse(["--sharding", "fsdp2", "--method", "sync"])

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.parity import __main__ as parity
+from benchmarks.parity.runs import RECOMMENDED
 from tests.support.problems import same
 
 STEPS = 8  # local_sgd(4) ends with a round
@@ -37,27 +38,31 @@ def test_four_workers_train_and_decide_as_stacked_workers_do(
     differences = parity.compare(trained, stacked)
     for name, ended in trained.items():
         assert (len(torch.unique(ended.parameters, dim=0)) == 1) == (name == "local_sgd")
-    for name in ("ring gossip", "one-peer gossip", "control"):
+    for name in (*RECOMMENDED, "ring gossip", "one-peer gossip", "control"):
         assert torch.equal(trained[name].parameters, stacked[name].parameters)
     for name in ("local_sgd", "dppf"):
         assert differences[name].relative <= 1e-6
-    logs, expected = trained["control"].decisions, stacked["control"].decisions
-    for log in logs:
-        assert same(log, logs[0]), "all ranks, the same bits"
-    assert torch.equal(logs[..., :2], expected[..., :2]), "step and exchanges"
-    torch.testing.assert_close(logs, expected, rtol=1e-4, atol=1e-9, equal_nan=True)
+    for name in (*RECOMMENDED, "control"):
+        logs = trained[name].decisions
+        expected = stacked[name].decisions
+        for log in logs:
+            assert same(log, logs[0]), "all ranks, the same bits"
+        assert torch.equal(logs[..., :3], expected[..., :3]), "step, exchanges and share"
+        torch.testing.assert_close(logs, expected, rtol=1e-4, atol=1e-9, equal_nan=True)
 
 
 def test_there_is_something_to_decide(stacked: dict[str, parity.Trained]) -> None:
-    exchanges, targets = (
-        stacked["control"].decisions[0, :, 1],
-        stacked["control"].decisions[0, :, 3],
-    )
+    _, exchanges, shares, _, _ = stacked["controlled, AdamW"].decisions[0].T
+    assert set(exchanges.tolist()) == {1}
+    assert len(shares[shares < 1].unique()) > 3
+    _, exchanges, _, _, _ = stacked["controlled, SGD"].decisions[0].T
+    assert len(exchanges[exchanges > 1].unique()) > 1
+    _, exchanges, _, _, targets = stacked["control"].decisions[0].T
     assert set(exchanges.tolist()) == {1, 2}, "two are the exact mean on a ring of four"
     assert targets.isfinite().tolist() == [True] * 6 + [False] * 2
 
 
-def test_the_benchmark_fails_where_gossip_differs_in_one_bit(
+def test_the_benchmark_fails_where_streaming_or_gossip_differs_in_one_bit(
     stacked: dict[str, parity.Trained],
 ) -> None:
     def verdicts(change: Callable[[Tensor], None]) -> list[bool]:
@@ -69,19 +74,18 @@ def test_the_benchmark_fails_where_gossip_differs_in_one_bit(
     def one_bit(rows: Tensor) -> None:
         rows[2, 7] = torch.nextafter(rows[2, 7], torch.tensor(9.0))
 
-    assert verdicts(one_bit) == [True, False, False, True, False]
+    assert verdicts(one_bit) == [False, False, True, False, False, True, False]
     assert not any(verdicts(lambda rows: rows.mul_(1 + 2e-6)))
 
 
+@pytest.mark.parametrize("name", ["controlled, AdamW", "control"])
 def test_the_benchmark_fails_where_a_rank_decides_otherwise(
-    stacked: dict[str, parity.Trained],
+    stacked: dict[str, parity.Trained], name: str
 ) -> None:
-    for column, change in ((1, 1.0), (2, 1e-3), (3, 1e-3)):
-        other = stacked["control"].decisions.clone()
+    for column, change in ((1, 1.0), (2, 1 / 256), (3, 1e-3), (4, 1e-3)):
+        other = stacked[name].decisions.clone()
         other[3, 2, column] += change
-        assert not parity.decided_alike(
-            replace(stacked["control"], decisions=other), stacked["control"]
-        )
+        assert not parity.decided_alike(replace(stacked[name], decisions=other), stacked[name])
 
 
 def test_the_benchmark_writes_what_it_found(
@@ -91,7 +95,7 @@ def test_the_benchmark_writes_what_it_found(
     arguments = ["--launchers", "torchrun", "--workers", "2", "--steps", "2", "--json", str(file)]
     assert parity.main(arguments) == 0
     found = json.loads(file.read_text())["torchrun"]
-    assert found["ring gossip"] == {
+    assert found["controlled, AdamW"] == {
         "largest": 0.0,
         "relative": 0.0,
         "same_bits": True,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from consensus_opt import (
     Leader,
     Method,
     StackedTransport,
+    controlled_streaming,
     diloco,
     dppf,
     easgd,
@@ -21,11 +23,19 @@ from consensus_opt import (
     mgrawa,
     post_local,
     quadratic_sync,
+    streaming,
 )
 from consensus_opt.methods.schedules import Linear
 
 STEPS = 12
+ONE_BIT = {
+    "controlled_adam": controlled_streaming(),
+    "controlled_sgd": controlled_streaming(),
+    "controlled_ring": controlled_streaming(topology="ring"),
+    "one_bit_delay": streaming(3, compress="1bit", delay=3),
+}
 METHODS: dict[str, Method] = {
+    **ONE_BIT,
     "local_sgd": local_sgd(3),
     "ring": gossip_sgd("ring"),
     "ring_twice": gossip_sgd("ring", period=2, exchanges=2),
@@ -47,6 +57,7 @@ METHODS: dict[str, Method] = {
     "bf16_ring": gossip_sgd("ring", compress="bf16", overlap=True),
 }
 SAME_BITS = {
+    *ONE_BIT,
     *("ring", "ring_twice", "one_peer", "base", "variates"),
     *("overlap", "bf16_ring"),
 }
@@ -80,9 +91,13 @@ def sgd(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=0.1, momentum=0.9, nesterov=True)
 
 
+def inner_of(name: str, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(parameters, lr=0.01) if name.endswith("adam") else sgd(parameters)
+
+
 def train_rank(rank: int, name: str) -> Tensor:
     model = make_model()
-    inner = sgd(list(model.parameters()))
+    inner = inner_of(name, list(model.parameters()))
     optimizer = ConsensusOptimizer(inner, METHODS[name], total_steps=STEPS, timeout=30)
     for step in range(STEPS):
         optimizer.zero_grad()
@@ -90,25 +105,26 @@ def train_rank(rank: int, name: str) -> Tensor:
         loss.backward()
         optimizer.report_loss(loss)
         optimizer.step()
-    return torch.cat([p.detach().flatten() for p in model.parameters()])
+    ended = torch.cat([p.detach().flatten() for p in model.parameters()])
+    optimizer.mean_of(0)  # no message stays in flight
+    return ended
 
 
 def train_stacked(name: str, n: int) -> Tensor:
+    """Each tensor is stacked by itself, because tensors share no block of signs."""
     model = make_model()
-    row = torch.cat([p.detach().flatten() for p in model.parameters()])
-    flat = nn.Parameter(row.repeat(n, 1))
+    stacked = {k: nn.Parameter(torch.stack(n * [p.detach()])) for k, p in model.named_parameters()}
+    inner = inner_of(name, list(stacked.values()))
     optimizer = ConsensusOptimizer(
-        sgd([flat]), METHODS[name], transport=StackedTransport(n), total_steps=STEPS
+        inner, METHODS[name], transport=StackedTransport(n), total_steps=STEPS
     )
     for step in range(STEPS):
         optimizer.zero_grad()
         losses = []
         for rank in range(n):
-            pieces = flat[rank].split([p.numel() for p in model.parameters()])
-            named = zip(model.named_parameters(), pieces, strict=True)
-            weights = {key: piece.view(p.shape) for (key, p), piece in named}
-            losses += [loss_of(lambda x, w=weights: functional_call(model, w, (x,)), rank, step)]
+            weights = {key: rows[rank] for key, rows in stacked.items()}
+            losses += [loss_of(partial(functional_call, model, weights), rank, step)]
             losses[-1].backward()
         optimizer.report_loss(torch.stack(losses))
         optimizer.step()
-    return flat.detach()
+    return torch.cat([rows.detach().flatten(1) for rows in stacked.values()], 1)

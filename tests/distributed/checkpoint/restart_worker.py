@@ -1,4 +1,4 @@
-"""benchmarks.train under torchrun; in the first attempt, rank 1 kills itself after epoch 2."""
+"""examples/imagenet.py under torchrun; in the first attempt, rank 1 is killed after an epoch."""
 
 from __future__ import annotations
 
@@ -8,19 +8,18 @@ import sys
 import threading
 import time
 
-from benchmarks.train import __main__ as train
+from benchmarks.gpu import example
 from consensus_opt import checkpoint
 
 
-def die_after(folder: str, step: int) -> None:
-    while (checkpoint.latest(folder) or 0) < step:
-        time.sleep(0.001)
+def die_after_a_checkpoint(folder: str) -> None:
+    while not checkpoint.latest(folder):
+        time.sleep(0.01)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 if __name__ == "__main__":
-    folder = sys.argv[sys.argv.index("--checkpoint") + 1]
     if os.environ["RANK"] == "1" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-        step = int(os.environ["DIE_AFTER_STEP"])
-        threading.Thread(target=die_after, args=(folder, step), daemon=True).start()
-    train.main()
+        folder = sys.argv[sys.argv.index("--checkpoints") + 1]
+        threading.Thread(target=die_after_a_checkpoint, args=(folder,), daemon=True).start()
+    example.run(sys.argv[1:])

@@ -2,52 +2,54 @@
 
 from __future__ import annotations
 
-import json
+import io
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 from benchmarks.common import launchers
+from benchmarks.gpu import example
+from tests.support.harness import run_ranks
 from tests.support.problems import same
 
-# 12 steps an epoch of two workers; the states are at steps 12, 24, 36, 48.
-TASK = ["--limit", "384", "--batch-size", "16", "--epochs", "4", "--model", "mlp", "--period", "5"]
+pytestmark = pytest.mark.skipif(not example.has_torchvision(), reason="it needs torchvision")
 
 
-def run(workers: int, target: str, folder: Path, *options: str, restarts: int = 0) -> str:
-    line = launchers.command("torchrun", workers, target, [*TASK, *options])
-    line.insert(line.index("-m", 3), f"--max-restarts={restarts}")
-    paths = ["--checkpoint", str(folder / "states"), "--out", str(folder / "out")]
-    environment = {"DIE_AFTER_STEP": "24", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-    job = launchers.execute([*line, *paths], 200, environment)
-    assert job.status == 0, job.output
-    return job.output
+def train(rank: int, arguments: list[str]) -> str:
+    with redirect_stdout(io.StringIO()) as output:
+        example.run(arguments)
+    return output.getvalue()
 
 
-def final(folder: Path, workers: int = 2) -> list[Any]:
-    state = max((folder / "states").iterdir())
-    names = ["mean.pt", *(f"worker-{m}-of-{workers}.pt" for m in range(workers))]
+def train_with_a_restart(arguments: list[str]) -> str:
+    worker = "tests.distributed.checkpoint.restart_worker"
+    line = launchers.command("torchrun", 2, worker, arguments)
+    line.insert(line.index("-m", 3), "--max-restarts=1")
+    return (
+        launchers.execute(line, 400, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}).checked().output
+    )
+
+
+def final(folder: Path) -> list[Any]:
+    state = max(folder.glob("step-*"))
+    names = "mean.pt", "worker-0-of-2.pt", "worker-1-of-2.pt"
     return [torch.load(state / name, weights_only=True) for name in names]
 
 
 def test_a_killed_worker_restarts_with_the_job_and_fewer_workers_go_on(tmp_path: Path) -> None:
-    run(2, "benchmarks.train", tmp_path / "whole", "--method", "dppf")
-    output = run(
-        2,
-        "tests.distributed.checkpoint.restart_worker",
-        tmp_path / "killed",
-        "--method",
-        "dppf",
-        restarts=1,
-    )
-    assert "Signal 9" in output or "-9" in output
-    assert same(final(tmp_path / "killed"), final(tmp_path / "whole"))
-    lines = (tmp_path / "killed" / "out" / "metrics.jsonl").read_text().splitlines()
-    assert [json.loads(line)["epoch"] for line in lines] == [1, 2, 3, 4]
-    for state in ("step-00000048", "step-00000036"):
-        (tmp_path / "killed" / "states" / state / "complete.pt").unlink()
-    run(1, "benchmarks.train", tmp_path / "killed", "--method", "dppf")
-    lines = (tmp_path / "killed" / "out" / "metrics.jsonl").read_text().splitlines()
-    assert [json.loads(line)["epoch"] for line in lines] == [1, 2, 3, 4]
-    assert [json.loads(line)["step"] for line in lines] == [12, 24, 72, 96]
+    example.write_images(tmp_path, 4)  # two steps in each of three epochs
+    line = [str(tmp_path), *example.SMALL, "--checkpoints"]
+    whole = tmp_path / "whole"
+    killed = tmp_path / "killed"
+    run_ranks(2, train, [*line, str(whole)], timeout=400)
+    output = train_with_a_restart([*line, str(killed)])
+    assert "resuming after epoch 1" in output
+    assert same(final(killed), final(whole))
+
+    (killed / "step-00000006" / "complete.pt").unlink()
+    (output,) = run_ranks(1, train, [*line, str(killed)])
+    assert output.startswith("resuming after epoch 2\nepoch 3:")
+    assert max(killed.glob("step-*")).name == "step-00000008"  # one worker takes four steps
