@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.rounds.state_dict.format import without_tensors
+from consensus_opt.rounds.state_dict.format import warn_of_loss, without_tensors
 
 KEY = "consensus"
 """Where the wrapper's own state lies in ``state_dict()``, and in its first parameter group."""
@@ -28,9 +28,16 @@ class Entry(dict[str, Any]):
     """
 
     shard = unloaded = ""  # whose tensors it holds; the carrier's value until a load replaces it
+    tensors: tuple[str, ...] = ()  # a periodic method shows them too, for earlier folders
+
+    def shown(self) -> dict[str, Any]:
+        """Return the values that ``torch.distributed.checkpoint`` loads."""
+        names = "version", "rounds", "exchanges", "workers", "worker", "clock", "period", "moved"
+        history = "gradients", "loss", "drift", _CARRIER, *self.tensors
+        return {n: self[n] for n in names} | {"history": {n: self["history"][n] for n in history}}
 
     def items(self) -> Any:
-        shown = _always_saved(self)
+        shown = self.shown()
         if isinstance(shown["history"][_CARRIER], str):
             shown["history"][_CARRIER] = tree_map_only(Tensor, Tensor.cpu, dict(self)), self.shard
         return shown.items()
@@ -41,21 +48,17 @@ class Entry(dict[str, Any]):
         return Entry, (dict(self),), vars(self)
 
 
-def _always_saved(state: dict[str, Any], **more: Any) -> dict[str, Any]:
-    names = "version", "rounds", "exchanges", "workers", "worker", "clock", "period", "moved"
-    history = {name: state["history"][name] for name in ("gradients", "loss", "drift", _CARRIER)}
-    return {name: state[name] for name in names} | {"history": history | more}
-
-
 def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Rounds) -> dict[str, Any]:
     """Return the state of rounds, also if ``torch.distributed.checkpoint`` has loaded it."""
     value = own["history"][_CARRIER]
     if not isinstance(value, str):  # tensors of another shard would corrupt this one
         return dict(value[0] if value[1] == _shard(rounds) else without_tensors(value[0]))
     if isinstance(own, Entry) and value is not own.unloaded:  # from a folder that has no tuple
-        loaded = _always_saved(own, outer=None, compressed=[])
-        own = (carried or {"travelling": None}) | loaded
-    return {"memory": {}} | own | {"history": {"kept": {}} | own["history"]}  # a folder omits {}
+        if rounds.state.compressors and not own.tensors:
+            warn_of_loss("the error-feedback state", "convert this folder with dcp_to_torch_save")
+        own = (carried or {"travelling": None}) | own.shown()
+    empty: dict[str, Any] = {"kept": {}, "outer": None, "compressed": []}  # a folder omits {}
+    return {"memory": {}} | own | {"history": empty | own["history"]}
 
 
 def _shard(rounds: Rounds) -> str:
@@ -67,6 +70,8 @@ def with_rounds(inner: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
     own = Entry(rounds.save())
     own.shard = _shard(rounds)
     own.unloaded = own["history"][_CARRIER]
+    if not rounds.context.method.adds_differences:
+        own.tensors = tuple(n for n in ("kept", "outer", "compressed") if own["history"][n])
     if not inner.get("param_groups"):
         return {**inner, KEY: own}
     groups = [{name: _plain(value) for name, value in g.items()} for g in inner["param_groups"]]

@@ -48,6 +48,8 @@ OWN_KEYS = {
     "an outer optimizer": Case(diloco(3), "with entry"),
     "control variates": Case(local_sgd(3, state="control_variates"), "raw", warm=2),
     "in the earlier layout": Case(streaming(), "earlier", warm=1),
+    "in that layout, with an outer optimizer": Case(diloco(3), "earlier", warm=3),
+    "in that layout, with error feedback": Case(local_sgd(2, compress="int8"), "earlier", warm=4),
     "in that layout, converted": Case(controlled_streaming(), "earlier, converted"),
 }
 ONE_KEY = {
