@@ -44,7 +44,8 @@ def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
     """Warn if workers differ in buffers that are no statistics, and may have no useful mean."""
     known = set(map(id, differing))
     found = unaveraged.other_buffers(context) if differing else {}
-    context.diagnostics.warn_of_buffers([name for name, b in found.items() if id(b) in known])
+    if names := [name for name, b in found.items() if id(b) in known]:
+        context.diagnostics.warn_once("learning buffers", unaveraged.learning_buffers(names))
 
 
 def without_nan(

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.force import Force
-from consensus_opt.rounds.handshake import Header
+from consensus_opt.rounds.handshake import Header, fingerprint
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
@@ -39,15 +39,20 @@ class Diagnostics:
 
     Attributes:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
-        learning_buffers: Names of the buffers that change in training, and a checksum of them.
+        learning_buffers: What :meth:`note` has got for the next header: warnings and a checksum.
+        trained_shapes: Of all parameters that have been seen to train.
+        after_compare: Called in each round, when copies from a GPU begun before it are complete.
     """
 
     def __init__(self) -> None:
         self.watched: int | None = None
-        self.learning_buffers: tuple[list[str], int] = [], 0
+        self.learning_buffers: tuple[dict[str, str], int] = {}, 0
+        self.trained_shapes: set[torch.Size] = set()
+        self.after_compare: Callable[[Diagnostics], None] = lambda _: None
         self._warned: set[str] = set()
         self._slow = SlowRanks()
-        self._last_lr, self._rounds_at_peak = 0.0, 0
+        self._last_lr = 0.0
+        self._rounds_at_peak = 0
 
     def watch(self, rows: Sequence[Tensor] | None) -> None:
         """Watch whether these parameters come to differ between ranks; None stops watching."""
@@ -78,21 +83,25 @@ class Diagnostics:
             if len(samples) == 1:
                 warnings.warn(_same_parameters(rank, own, list(peers)), stacklevel=2)
         if any(other.buffers != own.buffers for other in peers.values()):
-            self.warn_of_buffers(self.learning_buffers[0])
+            for what, text in self.learning_buffers[0].items():
+                self.warn_once(what, text)
+        self.learning_buffers = {}, 0
+        self.after_compare(self)
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
             self.warn_once("rates", _different_rates(own, rates))
 
-    def warn_of_buffers(self, names: Sequence[str]) -> None:
-        """Warn that these buffers are updated independently on each worker."""
-        if names:
-            self.warn_once("learning buffers", _learning_buffers(names))
+    def note(self, what: str, text: str, values: object) -> None:
+        """Warn in the next round, unless all workers have noted the same values."""
+        texts, noted = self.learning_buffers
+        self.learning_buffers = texts | {what: text}, fingerprint(f"{noted} {values}")
 
     def check_schedules(
         self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]
     ) -> None:
         """Warn of schedules that stay constant because the length of training is unknown."""
-        is_flat, self._last_lr = lr == peak == self._last_lr, lr
+        is_flat = lr == peak == self._last_lr
+        self._last_lr = lr
         self._rounds_at_peak = self._rounds_at_peak + 1 if is_flat else 0
         for name in ("radius", "push", "pull"):
             schedule = getattr(force, name)
@@ -191,14 +200,4 @@ def _large_radius(pull: float, push: float, norm: float) -> str:
         f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a fifth of it, "
         "the mean of many networks is a poor model. Leave lam out, and the radius fits yours; "
         f"or choose a lam below {_MAX_RADIUS * norm * pull:.2g}"
-    )
-
-
-def _learning_buffers(names: Sequence[str]) -> str:
-    return (
-        f"{len(names)} buffers of the model change in training: {', '.join(names[:5])}. DDP "
-        "keeps buffers identical on all ranks; here each worker learns its own, and their mean "
-        "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
-        "an option such as sync_codebook=True), or train it as a parameter. To evaluate with "
-        "each worker's own buffers, write optimizer.eval(buffers='local')"
     )

@@ -108,6 +108,10 @@ def two_nodes(_: int) -> dict[str, Steps]:
     for group in optimizer.param_groups:
         group["lr"], *group["betas"] = (torch.empty((), device=DEVICE) for _ in range(3))
     found["tensor settings"] = train(gpu, job.ddp, [optimizer])
+    optimizer = job.wrap([*SMALL, *[(4096, 4096)] * 8], controlled_streaming(share=0.25))
+    for parameter in job.parameters[len(SMALL) :]:
+        parameter.requires_grad_(False)
+    found["frozen base"] = train(gpu, job.ddp, [optimizer], warm_up=4, steps=31)
     return found
 
 
@@ -188,6 +192,12 @@ def test_gloo_is_staged_off_the_compute_stream(runs: dict[str, Steps]) -> None:
 
 def test_settings_on_the_gpu_are_read_once_in_a_step(runs: dict[str, Steps]) -> None:
     assert runs["tensor settings"].most("host wait", "training") == 1
+
+
+def test_watching_frozen_weights_makes_the_host_wait_in_no_step(runs: dict[str, Steps]) -> None:
+    assert runs["frozen base"].most("host wait", "training") == 0
+    assert runs["frozen base"].most("blocking copy") == 0
+    assert runs["frozen base"].seconds <= 0.41
 
 
 @pytest.mark.parametrize("name", METHODS)
