@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.process_groups import job_timeout
-from consensus_opt.errors import TIMEOUT, integer, seconds
+from consensus_opt.errors import TIMEOUT, PeerError, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.point_to_point import Message, PointToPoint
 from consensus_opt.transports.transport import Then, arithmetic_dtype
@@ -77,6 +77,7 @@ class BackendTransport(PointToPoint):
     """
 
     starts_in_thread = True
+    peer_error = PeerError
     job_ranks: Sequence[int] = range(2**31)
     """For each of its ranks, the rank in the whole job, by which users find a log."""
 
@@ -88,6 +89,14 @@ class BackendTransport(PointToPoint):
     @abstractmethod
     def start_sum(self, flat: Tensor) -> Pending:
         """Start to replace ``flat``, which is not in half precision, by its sum over the ranks."""
+
+    @abstractmethod
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
+        """Start to all-gather a few CPU values into the rows of ``out``."""
+
+    def split(self, groups: Sequence[Sequence[int]]) -> BackendTransport:
+        """Return a transport over this rank's group in a partition of the ranks; collective."""
+        raise NotImplementedError(f"{self!r} cannot be split into workers; leave replica_size out")
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
         """Start an all-reduce of ``flat / size``; half precision is sent as fp32."""
@@ -103,7 +112,7 @@ class BackendTransport(PointToPoint):
         return Then(self.start_sum(scaled), store)
 
     def gather(self, values: Tensor) -> Tensor:
-        """Run :meth:`start_gather`, which each backend implements, and wait for it."""
+        """Run :meth:`start_gather`, and wait for it."""
         self.wait_for_round()
         own = values.detach().cpu().contiguous()
         with torch.inference_mode(False):  # the backend's own thread may write to it

@@ -6,11 +6,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Protocol
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.errors import PeerError, RankMismatchError
+from consensus_opt.errors import RankMismatchError
+from consensus_opt.transports.pipeline import DeferredError, is_in_background
 
 _MAX_CHECK_SECONDS = 30.0
 _GRACE_SECONDS = 3.0
@@ -66,10 +67,10 @@ class LivenessCheck:
         self._run(self._check, self._seconds + _GRACE_SECONDS)
         return self._absent
 
-    def leave(self, reason: str) -> None:
-        """Report a mismatch, which the other ranks will read in their liveness check."""
-        self.reason = reason
-        self._run(partial(self._report, reason), _GRACE_SECONDS)
+    def leave(self, reason: str = "") -> None:
+        """Report a failure or a mismatch, which other ranks will read in their liveness check."""
+        self.reason = self.reason or reason
+        self._run(partial(self._report, self.reason or _FAILED), _GRACE_SECONDS)
 
     def _run(self, call: Callable[[], None], seconds: float) -> None:
         # In another thread, because a store's client blocks forever if the server is stopped.
@@ -108,8 +109,11 @@ class LivenessCheck:
 
 def failure(
     transport: BackendTransport, peer: int | None, liveness: LivenessCheck | None, cause: Exception
-) -> PeerError | RankMismatchError:
+) -> RuntimeError:
     """Run the liveness check and return the error to raise; without a result, blame ``peer``."""
+    if liveness is not None and is_in_background():
+        liveness.leave()  # or ranks that check earlier would name this one too
+        return DeferredError(cache(partial(failure, transport, peer, liveness, cause)))
     absent = None if liveness is None else liveness.absent()
     if liveness is not None and liveness.reason:
         return RankMismatchError(liveness.reason)
@@ -127,7 +131,7 @@ def failure(
             f"{who if named else 'a peer does'} not answer rank {own}: dead, stopped, "
             f"or not in the same call within {seconds}. Look at the log of that rank"
         )
-    return PeerError(
+    return transport.peer_error(
         f"{text}; if a rank is only slow, because it evaluates or saves alone, set a larger "
         "timeout, for the job or the optimizer; if it has fewer batches or stops earlier, write "
         "'with optimizer.join():' around the loop; and call eval(), averaged() and "

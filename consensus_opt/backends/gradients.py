@@ -7,12 +7,13 @@ Unlike with DDP, the all-reduce does not overlap with the backward pass.
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.replica_size import ReplicaSize, divide
 from consensus_opt.transports import HierarchicalTransport, Transport
 from consensus_opt.transports.buckets import Buckets
@@ -25,10 +26,12 @@ def group_into_workers(world: Transport, replica_size: ReplicaSize, local_rank: 
     """Split Horovod's or MPI's transport over all ranks into workers; collective."""
     if replica_size is None or world.size == 1:
         return world
-    workers, split = divide(world, replica_size, local_rank), cast(Any, world).split
+    assert isinstance(world, BackendTransport)
+    workers = divide(world, replica_size, local_rank)
     if len(workers) == world.size:
         return world
-    return ReplicaTransport(split(workers), split([*zip(*workers, strict=True)]), split(workers))
+    counterparts = [*zip(*workers, strict=True)]
+    return ReplicaTransport(world.split(workers), world.split(counterparts), world.split(workers))
 
 
 class ReplicaTransport(HierarchicalTransport):

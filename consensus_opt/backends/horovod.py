@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -22,12 +23,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError
 from consensus_opt.transports import Pending
-from consensus_opt.transports.pipeline import wait_until_awaited
+from consensus_opt.transports.pipeline import is_in_background, wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import Then
@@ -52,6 +54,9 @@ _TIMEOUTS = (
     "HOROVOD_STALL_CHECK_TIME_SECONDS",
     "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
 )
+_SHUT_DOWN = "Horovod was shut down; finish training before hvd.shutdown(), or make a new optimizer"
+_THREAD = threading.local()
+"""The ``initialization`` of this thread's operations; a background round keeps its first one."""
 
 
 class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[misc]
@@ -78,6 +83,7 @@ class HorovodTransport(BackendTransport):
     """
 
     backend = "Horovod"
+    peer_error = HorovodPeerError
     local_headers = False
     takes_threads = True
     port = 0
@@ -93,17 +99,18 @@ class HorovodTransport(BackendTransport):
             self.timeout = max(self.timeout, *(float(os.getenv(name) or 0) for name in _TIMEOUTS))
         self.process_set = hvd.global_process_set if process_set is None else process_set
         _check(self.process_set)
-        self.rank, self.size = self.process_set.rank(), self.process_set.size()
+        self.rank = self.process_set.rank()
+        self.size = self.process_set.size()
         self.job_ranks = self.process_set.ranks
         self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
-        self._prefix, self._names = "consensus_opt", set[str]()
+        self._prefix = "consensus_opt"
+        self._names: dict[str, object] = {}  # of running operations, with their initialization
         self._posts = cycle(range(16))
         self._liveness: LivenessCheck | None = None
         if self.size > 1:
             self._liveness = self._connect_liveness_check()
 
     def split(self, groups: Sequence[Sequence[int]]) -> HorovodTransport:
-        """Return a transport over this rank's group in a partition of all ranks; collective."""
         sets = [_process_set(sorted(ranks)) for ranks in groups]
         return HorovodTransport(next(each for each in sets if each.included()), self.timeout)
 
@@ -191,24 +198,30 @@ class HorovodTransport(BackendTransport):
     ) -> _Operation:
         names = (f"{self._prefix} {kind} {number}" for number in count())
         name = next(name for name in names if name not in self._names)
+        if not (is_in_background() and hasattr(_THREAD, "initialization")):
+            _THREAD.initialization = initialization()
+        if not _is_running(_THREAD.initialization):
+            raise RuntimeError(_SHUT_DOWN)
         with self.naming():
             handle = call(tensor, *arguments, name=name, process_set=self.process_set, **options)
-        self._names.add(name)
+        _hold_tensors(handle, name)
+        self._names[name] = _THREAD.initialization
         return _Operation(self, handle, name)
 
     def finish(self, handle: int, name: str) -> Any:
         """Wait for an operation, up to the timeout, and return what Horovod returns."""
-        deadline, pause = time.monotonic() + self.timeout, 1e-5
+        deadline = time.monotonic() + self.timeout
+        pause = 1e-5
         with self.naming(), self.waiting():
-            while not hvd.poll(handle):
+            while not _poll(handle, self._names[name]):
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"'{name}' is not complete after {self.timeout:g} s")
-                if not hvd.is_initialized():  # what was queued during the shutdown never completes
-                    raise hvd.HorovodInternalError(f"Horovod was shut down during '{name}'")
                 time.sleep(pause)
                 pause = min(2 * pause, _LONGEST_PAUSE)
-            self._names.discard(name)
-            return hvd.synchronize(handle)
+            del self._names[name]
+            result = hvd.synchronize(handle)
+        mpi_ops._handle_map.pop(name, None)  # see _hold_tensors
+        return result
 
     @contextmanager
     def naming(self) -> Iterator[None]:
@@ -216,10 +229,7 @@ class HorovodTransport(BackendTransport):
         try:
             yield
         except (hvd.HorovodInternalError, TimeoutError) as error:
-            named = failure(self, None, self._liveness, error)
-            if isinstance(named, PeerError):
-                named = HorovodPeerError(str(named), named.ranks)
-            raise named from error
+            raise failure(self, None, self._liveness, error) from error
 
     def _connect_liveness_check(self) -> LivenessCheck | None:
         """Connect to a TCPStore in rank 0's process, which keeps working when Horovod fails."""
@@ -229,7 +239,8 @@ class HorovodTransport(BackendTransport):
             store = _store("127.0.0.1", 0, is_host=True)
             address = f"{_host_name()}:{store.port}"
         host, port = gather_texts(self, address)[0].rsplit(":", 1)
-        self.port, self._prefix = int(port), f"consensus_opt {port}"
+        self.port = int(port)
+        self._prefix = f"consensus_opt {port}"
         if self.rank != 0:
             with suppress(RuntimeError):
                 store = _store(host, int(port), is_host=False)
@@ -261,6 +272,29 @@ def initialization() -> object:
     """Return an object that every call of ``hvd.init()`` replaces."""
     handles: object = mpi_ops._handle_map
     return handles
+
+
+def _hold_tensors(handle: int, name: str) -> None:
+    """Keep a C++ reference to an operation's tensors, until it succeeds or ``hvd.init()``.
+
+    To drop the last one, torch takes the GIL. At its shutdown Horovod would do so under a lock, for
+    which a thread that starts an operation waits with the GIL: a deadlock.
+    """
+    *inputs, output = mpi_ops._handle_map[handle]
+    outputs = output if isinstance(output, tuple) else [output]
+    mpi_ops._handle_map[name] = [to_dlpack(each) for each in (*inputs, *outputs)]
+
+
+def _is_running(began_in: object) -> bool:
+    return began_in is initialization() and hvd.is_initialized()
+
+
+def _poll(handle: int, began_in: object) -> bool:
+    """Tell whether an operation is complete; after a new ``hvd.init()`` its handle is another's."""
+    with suppress(ValueError):  # hvd.shutdown() begins by clearing all handles
+        if _is_running(began_in):
+            return bool(hvd.poll(handle))
+    raise RuntimeError(_SHUT_DOWN)
 
 
 def _process_set(ranks: list[int]) -> Any:

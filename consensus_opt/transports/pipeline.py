@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import cache
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -21,6 +23,15 @@ from consensus_opt.transports.transport import Pending, Transport, arithmetic_dt
 
 _THREAD = threading.local()
 """In the thread of a background round, ``is_awaited`` of its pipeline."""
+_STARTED: WeakKeyDictionary[Transport, int] = WeakKeyDictionary()
+"""The transports that have run a background round, each with the id of its process."""
+
+
+class DeferredError(RuntimeError):
+    """A background round has failed; its argument is a slow function that returns the reason.
+
+    The peer may only have finished training, so only a caller that needs the result finds out.
+    """
 
 
 class Preamble(Protocol):
@@ -90,6 +101,7 @@ class Pipeline:
         """
         # An evaluation may drain in inference mode, and what is made then is written later.
         transport.drain = torch.inference_mode(False)(self.wait)
+        _STARTED[transport] = os.getpid()
         is_queued = transport.waits_on_device and device.type == "cuda"
         starts_there = transport.starts_in_thread
         allows_thread = transport.takes_threads or (transport.waits_on_device and starts_there)
@@ -113,8 +125,11 @@ class Pipeline:
         if getattr(_THREAD, "is_awaited", None) is self._is_awaited:  # from its own thread
             return
         begun = time.perf_counter()
-        if not self.settle():
-            self._complete()
+        try:
+            if not self.settle():
+                self._complete()
+        except DeferredError as error:
+            raise (error if is_in_background() else error.args[0]()) from error.__cause__
         self.waited += time.perf_counter() - begun
 
     def settle(self) -> bool:
@@ -172,13 +187,31 @@ class Pipeline:
             self._running.append((transfer, pending))
 
 
+def finish_rounds(backend: str) -> None:
+    """Complete the rounds in flight before their backend shuts down, ignoring failed peers."""
+    _THREAD.is_awaited = threading.Event()  # as in the background, nobody needs the results
+    try:
+        for transport, pid in list(_STARTED.items()):
+            across = transport.levels()[-1]
+            if across.backend == backend and pid == os.getpid():
+                with suppress(RuntimeError):
+                    transport.wait_for_round()
+                    across.wait_for_round()
+    finally:
+        del _THREAD.is_awaited
+
+
+def is_in_background() -> bool:
+    """Tell whether this is the thread of a background round."""
+    return hasattr(_THREAD, "is_awaited")
+
+
 def wait_until_awaited(timeout: float) -> bool:
     """In a background round, wait until the training thread blocks on it; False after a timeout.
 
     A backend calls this before an operation that must not run beside the script's own.
     """
-    is_awaited: threading.Event | None = getattr(_THREAD, "is_awaited", None)
-    return is_awaited is None or is_awaited.wait(timeout)
+    return not is_in_background() or _THREAD.is_awaited.wait(timeout)
 
 
 @cache

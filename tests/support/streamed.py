@@ -7,13 +7,17 @@ gradients, that mean is the mean of optimizers that never meet.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Sequence
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, controlled_streaming, streaming
+from consensus_opt.backends.failure_detection import LivenessCheck
 
 RATES = [0.0, 0.02, 0.04, 0.035, 0.03, 0.025, 0.02, 0.015, 0.01, 0.005]
 """Two steps of warm-up, and a linear decay."""
@@ -77,11 +81,30 @@ def whole_and_resumed(wrap: Callable[..., Any], rank: int) -> list[Tensor]:
     return ends
 
 
-def in_flight(transport: Any) -> Any:
+def in_flight(transport: Any, before_last_step: Callable[[], object] = lambda: None) -> Any:
     """Return optimizers with a round of many buckets, and with several rounds, in flight."""
     optimizers = []
     for method in controlled_streaming(share=0.25, delay=3), streaming():
-        inner = torch.optim.AdamW(nn.Linear(99, 99).parameters())
-        optimizers.append(ConsensusOptimizer(inner, method, transport=transport(bucket_bytes=1024)))
-        optimizers[-1].step()
+        model = nn.Linear(99, 99)
+        inner = torch.optim.AdamW(model.parameters())
+        optimizer = ConsensusOptimizer(inner, method, transport=transport(bucket_bytes=1024))
+        model(torch.full((99,), optimizer.transport.rank - 0.5)).sum().backward()
+        for _ in range(3):  # the first rounds wait for their headers
+            optimizer.step()
+        optimizer.transport.wait_for_round()
+        optimizers.append(optimizer)
+    before_last_step()
+    for optimizer in optimizers:
+        optimizer.step()
     return optimizers
+
+
+@contextmanager
+def without_liveness_check() -> Iterator[None]:
+    """After the block, the threads that Python would wait for end without looking for the dead."""
+    with mock.patch.object(LivenessCheck, "absent", return_value=None) as check:
+        yield
+        for thread in set(threading.enumerate()) - {threading.current_thread()}:
+            if not thread.daemon:
+                thread.join()
+    check.assert_not_called()

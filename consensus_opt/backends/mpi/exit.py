@@ -3,8 +3,8 @@
 A rank that exits waits in ``MPI_Finalize`` for all others, which may be waiting for it. So:
 
 - An uncaught exception aborts the job.
-- A rank that exits in any other way notifies the others, whatever its status. They may work on for
-  as long as they like, for example on a checkpoint. A call of a transport that needs the exited
+- A rank that exits in any other way completes its rounds in flight and notifies the others. They
+  may work on for as long as they like, for example on a checkpoint. A call that needs the exited
   rank raises ``PeerError``; if that ends the program, the job has the exited rank's status.
 - They may also wait for it in a blocking MPI call of the script. So a watchdog thread pings the
   main thread after an exit, and aborts the job if that does not return to Python within the
@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 
 from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.transports.pipeline import finish_rounds
 
 _EXITED = 32766  # an unusual tag, because it is used on COMM_WORLD
 _SEND_SECONDS, _FINALIZE_SECONDS = 2.0, 30
@@ -133,6 +134,7 @@ class Exits:
         if self._has_announced.is_set() or not self._has_peers():
             return
         self.listen()
+        finish_rounds("MPI")
         self._has_announced.set()
         if self._watchdog.is_alive():
             self._watchdog.join()

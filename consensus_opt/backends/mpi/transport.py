@@ -19,14 +19,7 @@ from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
-from consensus_opt.backends.mpi.runtime import (
-    EXITS,
-    MPI,
-    check_running,
-    check_thread,
-    drained_at_end,
-    is_gpu_aware,
-)
+from consensus_opt.backends.mpi.runtime import EXITS, MPI, check_running, check_thread, is_gpu_aware
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
@@ -37,7 +30,7 @@ _SPIN_SECONDS = 0.01
 _PAUSES = (2e-5, 1e-3)
 _yield_cpu = getattr(os, "sched_yield", lambda: time.sleep(0))
 _ABANDONED: list[MPI.Request] = []
-"""After a failure MPI may still write into the buffers of these, which must not be freed."""
+"""Nobody waits for these, but MPI may still write into their buffers, which must not be freed."""
 
 
 class MPITransport(BackendTransport):
@@ -88,10 +81,8 @@ class MPITransport(BackendTransport):
         duplicate.Set_errhandler(MPI.ERRORS_RETURN)
         self._use(duplicate)
         self._owns = True
-        drained_at_end().add(self)
 
     def split(self, groups: Sequence[Sequence[int]]) -> MPITransport:
-        """Return a transport over this rank's group in a partition of the ranks; collective."""
         comm: Any = self._comm.Split(next(i for i, g in enumerate(groups) if self.rank in g))
         transport = MPITransport(comm, self.timeout, self.bucket_bytes, self.gpu_aware)
         comm.Free()
@@ -189,6 +180,9 @@ class _Messages:
 
     def wait(self) -> None:
         self._transport.complete(self._requests, self._peers)
+
+    def __del__(self) -> None:
+        _ABANDONED.extend(filter(None, self._requests))  # of an optimizer that was deleted
 
 
 class _LivenessCheck(LivenessCheck):

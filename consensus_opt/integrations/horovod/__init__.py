@@ -2,8 +2,6 @@
 
 The one line that a user changes is the import: ``import consensus_opt.integrations.horovod as hvd``
 in place of ``import horovod.torch as hvd``. Whatever this module does not define is Horovod's own.
-
-``hvd.shutdown()`` on one rank fails the others' pending operations: call ``hvd.barrier()`` first.
 """
 
 from __future__ import annotations
@@ -28,6 +26,7 @@ from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.patching import find_caller
+from consensus_opt.transports.pipeline import finish_rounds
 
 __all__ = [
     "DistributedOptimizer",
@@ -35,6 +34,7 @@ __all__ = [
     "HorovodTransport",
     "broadcast_parameters",
     "join",
+    "shutdown",
 ]
 _BLOCKING = {"allreduce", "allreduce_", "allgather", "broadcast", "broadcast_", "alltoall"}
 _BLOCKING |= {"reducescatter", "grouped_allreduce", "grouped_allreduce_", "grouped_allgather"}
@@ -50,6 +50,12 @@ def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
     return _with_default_name(getattr(hvd, name)) if name in _BLOCKING else getattr(hvd, name)
+
+
+def shutdown() -> None:
+    """Complete the rounds in flight, then shut Horovod down, which ends it for all ranks."""
+    finish_rounds(HorovodTransport.backend)
+    hvd.shutdown()
 
 
 def _with_default_name(collective: Callable[..., Any]) -> Callable[..., Any]:

@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ from torch import nn
 from torch.optim import SGD
 
 from consensus_opt import ConsensusOptimizer, Method, PeerError, gossip_sgd, local_sgd
+from consensus_opt.integrations.torch_distributed import TorchTransport
+from tests.support import streamed
 from tests.support.harness import RankFailed, run_ranks, run_ranks_loosely
 
 TIMEOUT, SPARE = 4.0, 12.0
@@ -68,6 +71,31 @@ def test_R038_R094_a_rank_that_does_not_answer_is_named_by_all_others_in_time(ho
             assert f"rank 1 does not answer rank {rank}: dead, stopped, or not in" in text
             assert "the same call within 4 s" in text
             assert "Look at the log of that rank" in text
+
+
+def stream_until_rank_1_dies(rank: int, named: Path) -> tuple[int, ...]:
+    def die() -> None:
+        torch.distributed.barrier()
+        if rank == 1:
+            time.sleep(1)  # until the others have left the barrier
+            fail("kill")
+
+    with streamed.without_liveness_check():
+        optimizer, _ = streamed.in_flight(TorchTransport, die)
+    while rank == 2 and not named.exists():
+        time.sleep(0.05)
+    with pytest.raises(PeerError) as caught:
+        optimizer.step()
+    named.touch()
+    return caught.value.ranks
+
+
+def test_only_a_step_that_needs_the_round_looks_for_the_dead_and_names_no_busy_rank(
+    tmp_path: Path,
+) -> None:
+    """A job that ends after the round does not wait for the check; rank 2 steps after rank 0."""
+    first, _, last = run_ranks_loosely(3, stream_until_rank_1_dies, tmp_path / "named", lost=[1])
+    assert (first, last) == ((1,), (1,))
 
 
 def train_until_node_1_dies(rank: int) -> str:

@@ -6,6 +6,7 @@ horovodrun --gloo -np 4 python -m tests.engines.horovod.worker horovodrun-gloo
 from __future__ import annotations
 
 import sys
+import time
 import traceback
 from collections.abc import Callable
 
@@ -15,7 +16,7 @@ import torch
 import consensus_opt.integrations.horovod as hvd
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd
 from tests.engines.horovod import test_horovod  # noqa: F401 - fills TESTS
-from tests.engines.horovod.rank import TESTS, TIMEOUT, sgd
+from tests.engines.horovod.rank import GLOO, TESTS, TIMEOUT, bare, sgd
 from tests.support import streamed
 from tests.support.launchers import report
 from tests.support.problems import mlp, train
@@ -26,9 +27,46 @@ def main(kind: str) -> None:
     hvd.init()
     tests = TESTS[kind, hvd.size()]
     report(hvd.rank(), {name: run(test) for name, test in tests.items()})
-    streamed.in_flight(hvd.HorovodTransport)  # the job ends well all the same
-    hvd.barrier()
+    if kind == GLOO:  # MPI cannot be started twice
+        end_with_horovods_own_shutdown()
+        hvd.init()
+    end_with_our_shutdown()
+
+
+def end_with_horovods_own_shutdown() -> None:
+    """Rank 0 takes its last step after the others have ended, and then saves."""
+    transport = hvd.HorovodTransport()
+
+    def wait_for_the_end() -> None:
+        if hvd.rank() == 0:
+            transport.start_sum(torch.ones(3))
+        hvd.barrier()
+        if hvd.rank() == 0:
+            keep_the_gil(1.0)  # while Horovod drops that operation
+            with pytest.raises(hvd.HorovodInternalError):
+                hvd.barrier()
+            sys.setswitchinterval(0.005)
+
+    with streamed.without_liveness_check():
+        for optimizer in streamed.in_flight(hvd.HorovodTransport, wait_for_the_end):
+            optimizer.state_dict()
+        bare.shutdown()
+
+
+def keep_the_gil(seconds: float) -> None:
+    """Compute, and let no other thread run until this one blocks."""
+    sys.setswitchinterval(60)
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        pass
+
+
+def end_with_our_shutdown() -> None:
+    """Rank 0 is late, and its rounds are completed all the same."""
+    optimizers = streamed.in_flight(hvd.HorovodTransport, lambda: time.sleep(hvd.rank() == 0))
     hvd.shutdown()
+    for optimizer in optimizers:
+        optimizer.transport.wait_for_round()  # it would raise
 
 
 def run(test: Callable[[], None]) -> tuple[bool, str | None]:

@@ -8,10 +8,12 @@ test_mpi.py compares, and says why.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import tempfile
 import threading
+import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, gossip_sgd, local_sgd
+from consensus_opt.backends.gradients import group_into_workers
 from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group
 from consensus_opt.integrations.mpi import MPITransport
@@ -43,7 +46,17 @@ def main(names: list[str]) -> None:
     torch.set_num_threads(1)
     checks = {**mpi_transport.CHECKS, **CHECKS}
     report(RANK, {name: attempt(checks[name]) for name in names})
-    streamed.in_flight(MPITransport)  # the job ends well all the same, in either way
+    end_with_rounds_in_flight()
+
+
+def end_with_rounds_in_flight() -> None:
+    """Rank 0 is late; the others call Finalize or leave it to mpi4py, without their optimizers."""
+
+    def connect(**options: Any) -> Any:
+        return group_into_workers(MPITransport(**options), 2 if SIZE == 4 else None, RANK)
+
+    streamed.in_flight(connect, lambda: time.sleep(RANK == 0))
+    gc.collect()
     if RANK % 2:
         MPI.Finalize()
 
