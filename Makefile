@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: run test check lint format bench gpu docs site reference dist engines clean help
+.PHONY: run test check lint format bench gpu docs site reference dist engines newest clean help
 
 run: $(STAMPS)/report ## train a small GPT behind a slow link, with DDP and with controlled_streaming() (3 minutes)
 	@$(IN_ENV) python -m benchmarks.race.demo $(ARGS)
@@ -60,8 +60,11 @@ dist: $(STAMPS)/test ## build sdist and wheel, and try the wheel in a new enviro
 
 engines: $(STAMPS)/engines ## install Open MPI with mpi4py, Horovod and DeepSpeed
 
-clean: ## remove the environment and everything that was made here
-	rm -rf .venv .cache build dist runs site *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+newest: ## test engines and frameworks with the newest torch, DeepSpeed, transformers, accelerate and lightning (7 GB)
+	@tools/newest.sh $(PYTEST) $(ARGS)
+
+clean: ## remove the environments and everything that was made here
+	rm -rf .venv .venv-newest .cache build dist runs site *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 help: ## this list

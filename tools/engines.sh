@@ -45,10 +45,20 @@ install_horovod() {
 horovod_wheels() {
     local mpi
     mpi=$(mpirun --version | head -n1 | tr -cd '[:alnum:].') &&
-        python - "$CACHE/$(pin horovod)" "${mpi#mpirun}" <<'END'
+        python - "$CACHE/$(pin horovod)${NEWEST:+-for-tests}" "${mpi#mpirun}" <<'END'
 import platform, sys, torch
 print(sys.argv[1], f"torch-{torch.__version__}", sys.implementation.cache_tag, platform.machine(), sys.argv[2], sep="-")
 END
+}
+
+# What pip builds. For `make newest` it is the source without its CUDA part: beside a CUDA build of
+# torch, Horovod would need a whole toolkit as soon as it finds nvcc, and the tests use no GPU.
+horovod_source() {
+    if [[ -z $NEWEST ]]; then pin horovod; return; fi
+    pip download -qq --no-build-isolation --no-deps -d "$1" "$(pin horovod)" >&2 &&
+        tar -xf "$1"/*.tar.gz -C "$1" &&
+        sed -i 's/torch.version.cuda is not None/False/' "$1"/*/cmake/Modules/FindPytorch.cmake &&
+        echo "$1"/*/
 }
 
 # Without pip's own cache, which does not know for which torch a wheel was built.
@@ -56,18 +66,19 @@ build_horovod() {
     compiler && need mpicxx libopenmpi-dev && mpi_headers &&
         pip_install setuptools wheel packaging psutil pyyaml cloudpickle cffi "cmake<4" || return 1
     say "building Horovod (some minutes)"
-    local built log
+    local built log source
     mkdir -p "$CACHE" && built=$(mktemp -d "$CACHE/build.XXXXXX") && log=$CACHE/horovod-build.log || return 1
+    source=$(horovod_source "$built/source") || { rm -rf "$built"; return 1; }
     if ! CXX=$PWD/tools/cxx17 MAKEFLAGS=-j$(nproc) \
         HOROVOD_WITH_PYTORCH=1 HOROVOD_WITHOUT_TENSORFLOW=1 HOROVOD_WITHOUT_MXNET=1 \
         HOROVOD_WITH_GLOO=1 HOROVOD_WITH_MPI=1 \
-        pip wheel -v --no-cache-dir --no-build-isolation --no-deps -w "$built" "$(pin horovod)" >"$log" 2>&1; then
+        pip wheel -v --no-cache-dir --no-build-isolation --no-deps -w "$built" "$source" >"$log" 2>&1; then
         tail -n 40 "$log" >&2
         say "Horovod did not build; the whole log is $log"
         rm -rf "$built"
         return 1
     fi
-    rm -rf "$1" && mv "$built" "$1"
+    rm -rf "$1" "$built/source" && mv "$built" "$1"
 }
 
 install_deepspeed() {

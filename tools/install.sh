@@ -22,9 +22,9 @@ if ! [[ -x $VENV/bin/pip ]]; then
 fi
 
 say "installing the package with its extras: $1"
-pip_install "$(pin torch)" numpy setuptools wheel
+pip_install "$(release torch)" numpy setuptools wheel
 pip_install --no-build-isolation -e ".[$1]"
 if [[ ,$1, == *,test,* && ! -e $VENV/torchvision ]]; then
     # For one example, and apart: beside a CPU build of torch, other packages fail to import it.
-    pip_install --no-deps --target "$VENV/torchvision" "$(pin torchvision)"
+    pip_install --no-deps --target "$VENV/torchvision" "$(release torchvision)"
 fi
