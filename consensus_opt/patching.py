@@ -34,6 +34,9 @@ Four places inspect the call stack, because the library offers no other way to k
 - ``Engine.begin_step``: is this the step by which ``torch.distributed.checkpoint`` creates state?
 - Horovod's ``state_dict``: does ``broadcast_optimizer_state`` ask? It would step ranks without one.
 - ``GatheredParameters``: is it DeepSpeed's own export, which passes a writer's arguments?
+
+Where a library has dropped a name, its patch is skipped if nothing is lost by that. Otherwise
+:func:`require` fails when the job starts, and not hours later at a save or a restart.
 """
 
 from __future__ import annotations
@@ -41,9 +44,45 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from importlib.machinery import ModuleSpec
+from operator import attrgetter
 from types import FrameType
 from typing import Any
+
+TESTED = {
+    "accelerate": "1.15.0",
+    "deepspeed": "0.19.8",
+    "horovod": "0.28.1",
+    "lightning": "2.6.6",
+    "torch": "2.13.0",
+    "transformers": "5.24.0",
+}
+"""The releases that errors recommend: those of ``constraints.txt``."""
+
+
+def require(library: str, owner: Any, names: str) -> None:
+    """Raise ``ImportError`` unless a library's object has these attributes, separated by spaces."""
+    try:
+        attrgetter(*names.split())(owner)
+    except AttributeError as error:
+        raise _unsupported(library, str(error)) from error
+
+
+@contextmanager
+def importing(library: str, install: str) -> Iterator[None]:
+    """Explain an import that fails; ``install`` is the command for a library that is missing."""
+    try:
+        yield
+    except ImportError as error:
+        if sys.modules.get(library) is not None:
+            raise _unsupported(library, str(error)) from error
+        raise ImportError(f"this adapter needs {library} ({error}); run {install}") from error
+
+
+def _unsupported(library: str, reason: str) -> ImportError:
+    return ImportError(
+        f"consensus_opt cannot use {library} {sys.modules[library].__version__}: {reason}; update "
+        f"consensus-opt, or run pip install {library}=={TESTED[library]}, which it is tested with"
+    )
 
 
 @contextmanager
@@ -79,23 +118,24 @@ class _Finder:
     """Lets the other finders find the module, and wraps its loader."""
 
     def __init__(self, name: str, callback: Callable[[Any], None]) -> None:
-        self._name, self._callback = name, callback
+        self._name = name
+        self._callback = callback
 
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+    def find_spec(self, name: str, path: Any, target: Any = None) -> Any:
         if name != self._name:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             spec: Any = hasattr(finder, "find_spec") and finder.find_spec(name, path, target)
             if spec:
                 spec.loader = spec.loader and _Loader(spec.loader, self._callback)
-                found: ModuleSpec = spec
-                return found
+                return spec
         return None
 
 
 class _Loader:
     def __init__(self, loader: Any, callback: Callable[[Any], None]) -> None:
-        self._loader, self._callback = loader, callback
+        self._loader = loader
+        self._callback = callback
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

@@ -14,7 +14,7 @@ DeepSpeed engine runs the rounds and saves the workers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from math import ceil
@@ -32,20 +32,15 @@ from consensus_opt.integrations.replicas import Replicas, averaged
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.schedulers import scheduled_steps
-from consensus_opt.patching import patched
+from consensus_opt.patching import importing, patched, require
 
-try:
+with importing("accelerate", "pip install 'consensus-opt[huggingface]'"):
     import accelerate
     from accelerate.optimizer import AcceleratedOptimizer
     from accelerate.scheduler import AcceleratedScheduler
     from accelerate.state import AcceleratorState, GradientState
     from accelerate.utils import DistributedDataParallelKwargs
     from accelerate.utils.deepspeed import DeepSpeedOptimizerWrapper  # needs no DeepSpeed
-except ImportError as error:
-    raise ImportError(
-        "consensus_opt.integrations.accelerate needs Accelerate; write pip install "
-        "'consensus-opt[huggingface]'"
-    ) from error
 
 REPLICATED = ("NO", "MULTI_CPU", "MULTI_GPU")
 
@@ -78,6 +73,7 @@ class Accelerator(accelerate.Accelerator):
     method: Method | None
     consensus: dict[str, Any]
     _replicas: Replicas
+    _given_models: Sequence[nn.Module] = ()
     _write_workers = staticmethod(worker_checkpoints.save)
 
     def __init__(
@@ -95,7 +91,10 @@ class Accelerator(accelerate.Accelerator):
         other: Any, method: Method | None, consensus: Mapping[str, Any] | None = None
     ) -> None:
         """Convert an existing ``accelerate.Accelerator`` to this class; collective."""
-        kind, config = other.distributed_type.value, deepspeed_config(other)
+        require("accelerate", other, "_models _optimizers ddp_handler register_load_state_pre_hook")
+        kind = other.distributed_type.value
+        if config := deepspeed_config(other):
+            require("accelerate", accelerate.Accelerator, "_prepare_deepspeed")
         if kind not in (*REPLICATED, "DEEPSPEED"):
             raise ValueError(
                 f"distributed_type is {kind}, and has to be DEEPSPEED or one of {REPLICATED}; "
@@ -108,7 +107,8 @@ class Accelerator(accelerate.Accelerator):
                 f"use (distributed_type is {kind}); pass method=local_sgd(period=4)"
             )
         extend(other, Accelerator)
-        other.method, other.consensus, other._given_models = method, dict(consensus or {}), []
+        other.method = method
+        other.consensus = dict(consensus or {})
         other._replicas = Replicas({} if config else other.consensus)
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:
@@ -141,7 +141,8 @@ class Accelerator(accelerate.Accelerator):
         options = {"model": self._model_of(optimizer), **self.consensus}
         wrapped = self._replicas.wrap(optimizer, self.method, options)
         prepared = super().prepare_optimizer(wrapped, device_placement)
-        prepared.__class__, prepared._wrapped_by_us = _Prepared, wrapped is not optimizer
+        prepared.__class__ = _Prepared
+        prepared._wrapped_by_us = wrapped is not optimizer
         return prepared
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
@@ -161,9 +162,10 @@ class Accelerator(accelerate.Accelerator):
 
     def _prepare_deepspeed(self, *args: Any) -> Any:
         """Pass ``method`` and ``consensus`` to ``deepspeed.initialize`` through the block."""
-        config, already_prepared = deepspeed_config(self), len(self._optimizers)
-        original, block = config.get(BLOCK), self._block(config)
-        config[BLOCK] = block
+        config = deepspeed_config(self)
+        already_prepared = len(self._optimizers)
+        original = config.get(BLOCK)
+        block = config[BLOCK] = self._block(original)
         try:
             prepared = super()._prepare_deepspeed(*args)
         finally:
@@ -173,14 +175,13 @@ class Accelerator(accelerate.Accelerator):
         if block is not None and not is_disabled({BLOCK: block}):
             for optimizer in self._optimizers[already_prepared:]:
                 optimizer.__class__ = _PreparedEngine
-                optimizer._engine, optimizer._wrapped_by_us = self._models[-1], True
+                optimizer._engine = self._models[-1]
                 for each in prepared:
                     self._expect_steps(optimizer.consensus, each)
         return prepared
 
-    def _block(self, config: dict[str, Any]) -> Any:
+    def _block(self, original: Any) -> Any:
         """Return the block as a read-only mapping: Accelerate rejects "auto" inside a dict."""
-        original = config.get(BLOCK)
         if self.method is None and not isinstance(original, Mapping):
             return original
         block = {**(original or {}), **self.consensus}
@@ -314,6 +315,8 @@ class _Prepared(AcceleratedOptimizer):
 
 class _PreparedEngine(DeepSpeedOptimizerWrapper, _Prepared):
     """The same for the optimizer of a DeepSpeed engine, which steps in ``backward``."""
+
+    _wrapped_by_us = True
 
     @property
     def consensus(self) -> ConsensusOptimizer:

@@ -27,11 +27,13 @@ from typing import Any
 import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
+from consensus_opt.integrations.accelerate import Accelerator, extend
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
 from consensus_opt.integrations.replicas import averaged, metrics
 from consensus_opt.methods import Method
+from consensus_opt.patching import importing, require
 
-try:
+with importing("transformers", "pip install 'consensus-opt[huggingface]'"):
     from transformers import PreTrainedModel, Trainer, TrainerCallback
     from transformers.conversion_mapping import get_model_conversion_mapping
     from transformers.integrations.deepspeed import _apply_weight_conversions_to_state_dict
@@ -39,12 +41,11 @@ try:
     from transformers.trainer import _is_peft_model
     from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-    from consensus_opt.integrations.accelerate import Accelerator, extend
-except ImportError as error:
-    raise ImportError(
-        "consensus_opt.integrations.huggingface needs transformers and Accelerate; write pip "
-        "install 'consensus-opt[huggingface]'"
-    ) from error
+# An override that Trainer no longer calls would lose the workers' state without a word.
+require("transformers", Trainer, "_save_optimizer_and_scheduler _load_optimizer_and_scheduler")
+require("transformers", Trainer, "create_accelerator_and_postprocess _wrap_model")
+require("transformers", Trainer, "evaluation_loop save_model _load_best_model")
+require("transformers", PreTrainedModel, "_hf_peft_config_loaded")
 
 
 class ConsensusTrainer(Trainer):
@@ -70,7 +71,8 @@ class ConsensusTrainer(Trainer):
         consensus: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        self._method, self._consensus = method, dict(consensus or {})
+        self._method = method
+        self._consensus = dict(consensus or {})
         super().__init__(*args, **kwargs)
         self._add_consensus_callbacks()
 
@@ -83,10 +85,10 @@ class ConsensusTrainer(Trainer):
     def create_accelerator_and_postprocess(self) -> None:
         """Let Trainer create its Accelerator, then convert that to this package's subclass."""
         super().create_accelerator_and_postprocess()
-        options, args = self._consensus, self.args
+        args = self.args
         if args.use_cpu and not args.deepspeed and args.ddp_timeout != type(args).ddp_timeout:
-            options = {"timeout": args.ddp_timeout, **options}  # transformers drops it on CPUs
-        Accelerator.adopt(self.accelerator, self._method, options)
+            self._consensus.setdefault("timeout", args.ddp_timeout)  # transformers drops it on CPUs
+        Accelerator.adopt(self.accelerator, self._method, self._consensus)
 
     def _wrap_model(self, model: Any, training: bool = True, *args: Any, **kwargs: Any) -> Any:
         """Prepare a model that an earlier call left compiled or in DDP; Trainer would skip it."""

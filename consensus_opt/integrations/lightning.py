@@ -26,16 +26,17 @@ from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.replicas import Replicas, averaged, metrics
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.patching import importing, require
 from consensus_opt.rounds.handshake import Call
 
-try:
+with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.plugins import MixedPrecision, Precision
     from lightning.pytorch.strategies import DDPStrategy
-except ImportError as error:
-    raise ImportError(
-        "consensus_opt.integrations.lightning needs Lightning; write pip install "
-        "'consensus-opt[lightning]'"
-    ) from error
+
+# An override that Lightning no longer calls would lose the workers' state without a word.
+require("lightning", DDPStrategy, "lightning_module_state_dict load_optimizer_state_dict")
+require("lightning", DDPStrategy, "configure_ddp on_validation_start on_validation_end")
+require("lightning", Precision, "_after_closure")
 
 _WORKERS = "consensus_workers"
 """Key that ties worker files to their checkpoint: its original file name, and a random ID."""
@@ -60,7 +61,9 @@ class ConsensusStrategy(DDPStrategy):
         self, method: Method, consensus: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(**kwargs)
-        self._method, self._consensus = method, dict(consensus or {})
+        require("lightning", self, "_ddp_comm_hook _ddp_kwargs _setup_model _precision_plugin")
+        self._method = method
+        self._consensus = dict(consensus or {})
         self._evaluation = ExitStack()
         self._loaded_from: Any = None
         self._load_options: dict[str, Any] = {}
@@ -79,6 +82,7 @@ class ConsensusStrategy(DDPStrategy):
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Wrap the optimizers, and check that either all ranks resume or none."""
+        require("lightning", trainer, "_logger_connector.log_metrics")
         super().setup_optimizers(trainer)
         steps = trainer.estimated_stepping_batches
         known = {"total_steps": int(steps)} if 0 < steps < math.inf else {}

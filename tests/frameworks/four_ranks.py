@@ -29,13 +29,14 @@ from consensus_opt import Method, controlled_streaming, local_sgd, streaming
 from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.deepspeed import mean_state_dict
 from consensus_opt.integrations.huggingface import ConsensusTrainer
+from tests.frameworks import dropped_names
 from tests.frameworks.loops import LOOPS, SAVED, Net, arguments, data, sgd
 from tests.support.engines import freeing
 from tests.support.launchers import Checks, attempt, report
 from tests.support.streamed import adamw
 from tests.support.vit import PERIOD, Images, loss_on, vit
 
-CHECKS = Checks()
+CHECKS = Checks(dropped_names=dropped_names.adapters)
 JOB_TIMEOUT = 4321
 PAIRS = {"replica_size": 2, "timeout": 60}
 OURS = {"method": local_sgd(PERIOD), "consensus": PAIRS}
@@ -206,6 +207,11 @@ def zero_other_blocks(folder: Path) -> dict[str, Any]:
         "no method": attempt(lambda: train(ConsensusTrainer, None))[1],
         "two methods": attempt(lambda: train(ConsensusTrainer, BLOCK, **OURS))[1],
     }
+
+
+@CHECKS.add
+def zero_dropped_names(folder: Path) -> list[dict[str, Any]]:
+    return [dropped_names.patches(folder, config(folder, 1, block)) for block in (None, BLOCK)]
 
 
 def streams(method: Method, name: str, folder: Path) -> dict[str, Any]:

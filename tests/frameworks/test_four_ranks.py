@@ -15,6 +15,7 @@ from tests.frameworks.oracle import (
     assert_streaming,
     results,
 )
+from tests.support.dropped import assert_explained
 from tests.support.launchers import launch
 from tests.support.streamed import ADAM
 from tests.support.vit import HALF, PERIOD, STEPS
@@ -31,7 +32,9 @@ RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspee
 def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
     checks = [*FRAMEWORKS, "one_trainer", "one_worker_saves", *(f"streams_{n}" for n in FRAMEWORKS)]
     checks += [f"{kind}_{name}" for kind in ("node", "one_bit") for name in FRAMEWORKS]
+    checks += ["dropped_names"]
     if find_spec("deepspeed"):
+        checks += ["zero_dropped_names"]
         checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
     folder = str(tmp_path_factory.mktemp("four"))
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
@@ -112,6 +115,19 @@ def test_controlled_streaming_evaluates_the_mean_and_resumes(four: Any, name: st
     for rank in ranks:
         torch.testing.assert_close(rank["whole"]["evaluated"][0], own.mean(0))
         assert_resumed(rank["again"], rank["whole"])
+
+
+def test_a_framework_that_has_dropped_a_name_is_refused_at_the_start(four: Any) -> None:
+    for path, found in results(four, "dropped_names")[0].items():
+        assert_explained(path, found)
+
+
+@pytest.mark.deepspeed
+def test_a_patch_whose_target_is_gone_matters_only_with_the_block(four: Any) -> None:
+    plain, with_block = results(four, "zero_dropped_names")[0]
+    assert set(plain.values()) == {"Trainer"}
+    for path, found in with_block.items():
+        assert_explained(path, found)
 
 
 def test_save_workers_needs_no_other_rank(four: Any) -> None:

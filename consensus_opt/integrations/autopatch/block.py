@@ -57,12 +57,13 @@ def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 def _parse(given: str) -> Any:
     hjson, utils = map(importlib.import_module, ("hjson", "deepspeed.runtime.config_utils"))
+    pairs = getattr(utils, "dict_raise_error_on_duplicate_keys", dict)
     try:
         data = (
             Path(given).read_bytes() if os.path.exists(given) else base64.urlsafe_b64decode(given)
         )
         text = data.decode(json.detect_encoding(data))  # editors may add a byte-order mark
-        return dict(hjson.loads(text, object_pairs_hook=utils.dict_raise_error_on_duplicate_keys))
+        return dict(hjson.loads(text, object_pairs_hook=pairs))
     except (OSError, TypeError, ValueError) as error:
         reason = error if os.path.exists(given) else "there is no such file"
         raise ValueError(f"the configuration {given!r} cannot be read: {reason}") from error

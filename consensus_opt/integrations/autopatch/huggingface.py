@@ -8,16 +8,19 @@ If the configuration has the block, the object is converted to this package's su
 from __future__ import annotations
 
 import functools
+import sys
 import warnings
 from typing import Any
 
 from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
-from consensus_opt.patching import after_import
+from consensus_opt.patching import after_import, require
 
 
 def _wrap_accelerator(module: Any) -> None:
-    original = getattr(getattr(module, "Accelerator", None), "_prepare_deepspeed", None)
-    if original is None:
+    if not hasattr(module, "Accelerator"):
+        return
+    _check_plugins(module.Accelerator)
+    if (original := getattr(module.Accelerator, "_prepare_deepspeed", None)) is None:
         return
 
     @functools.wraps(original)
@@ -31,18 +34,21 @@ def _wrap_accelerator(module: Any) -> None:
         return original(accelerator, *args, **kwargs)
 
     module.Accelerator._prepare_deepspeed = prepare
-    _warn_of_unused_plugins(module.Accelerator)
 
 
-def _warn_of_unused_plugins(accelerator_class: Any) -> None:
-    """Warn if Accelerate ignores a plugin that has the block, as it does with ``cpu=True``."""
+def _check_plugins(accelerator_class: Any) -> None:
+    """Raise if the block is in use and a patch is missing; warn if Accelerate ignores the block."""
     construct = accelerator_class.__init__
 
     @functools.wraps(construct)
     def checked(accelerator: Any, *args: Any, **kwargs: Any) -> None:
         construct(accelerator, *args, **kwargs)
         given = getattr(kwargs.get("deepspeed_plugin"), "deepspeed_config", {})
-        if BLOCK in given and not deepspeed_config(accelerator):
+        if deepspeed_config(accelerator).get(BLOCK) is not None:
+            require("accelerate", accelerator_class, "_prepare_deepspeed")
+            if "transformers.trainer" in sys.modules:
+                require("transformers", sys.modules["transformers.trainer"], "deepspeed_init")
+        elif BLOCK in given and not deepspeed_config(accelerator):
             warnings.warn(
                 f"Accelerate runs without DeepSpeed ({accelerator.distributed_type.value}), so the "
                 f"{BLOCK!r} block is not read; remove cpu=True, and start with a launcher",
@@ -53,8 +59,7 @@ def _warn_of_unused_plugins(accelerator_class: Any) -> None:
 
 
 def _wrap_trainer(module: Any) -> None:
-    original = getattr(module, "deepspeed_init", None)
-    if original is None:
+    if (original := getattr(module, "deepspeed_init", None)) is None:  # _check_plugins raises
         return
 
     @functools.wraps(original)

@@ -29,9 +29,10 @@ from consensus_opt.integrations.deepspeed._export import mean_weights
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.optimizer.schedulers import scheduled_steps
-from consensus_opt.patching import patched
+from consensus_opt.patching import importing, patched
 
 _ATTRIBUTE = "_consensus_opt"
+_INSTALL = "DS_BUILD_OPS=0 pip install --no-build-isolation"
 
 
 def __getattr__(name: str) -> Any:
@@ -76,7 +77,7 @@ def initialize(
         them. ``consensus_of(engine)`` returns the ConsensusOptimizer.
 
     Raises:
-        ImportError: If DeepSpeed is not installed, or older than 0.19.
+        ImportError: If DeepSpeed is not installed, older than 0.19, or lacks a name that is used.
         ValueError: If the arguments or the configuration ask for what cannot work here.
         RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
@@ -155,7 +156,8 @@ def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[
 
 def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
     """Check the arguments, and return them with the optimizer created."""
-    optimizer, parameters = arguments.get("optimizer"), arguments.get("model_parameters")
+    optimizer = arguments.get("optimizer")
+    parameters = arguments.get("model_parameters")
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     if callable(optimizer):  # its class decides settings of the engine, so it cannot wait
         parameters = list(parameters or arguments["model"].parameters())
@@ -166,7 +168,8 @@ def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any
 
 def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int | None) -> Any:
     """Return an engine that trains on the ranks of this worker alone."""
-    deepspeed, model = _import(), arguments["model"]
+    deepspeed = _import()
+    model = arguments["model"]
     deepspeed.init_distributed(
         dist_backend=deepspeed.get_accelerator().communication_backend_name(),
         **{k: v for k, v in arguments.items() if k in ("distributed_port", "dist_init_required")},
@@ -181,6 +184,7 @@ def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int 
     with replica.activated():
         replica.reshard(model, config)
         engine = _plain_engine(arguments | {"mpu": replica, "training_data": None}, config)[0]
+    patches.check_names(engine)
     replica.activate_in(engine, *patches.INSIDE_REPLICA)
     return engine
 
@@ -197,16 +201,10 @@ def _check_version() -> None:
     if (found := re.match(r"0\.(\d+)\.", version)) and int(found[1]) < 19:
         raise ImportError(
             f"the {block.BLOCK!r} block needs DeepSpeed 0.19 or later, and {version} is installed; "
-            "run DS_BUILD_OPS=0 pip install --no-build-isolation 'deepspeed>=0.19'"
+            f"run {_INSTALL} 'deepspeed>=0.19'"
         )
 
 
 def _import() -> Any:
-    try:
-        import deepspeed
-    except ImportError as error:
-        raise ImportError(
-            "consensus_opt.integrations.deepspeed needs DeepSpeed, which is not installed; run "
-            "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'"
-        ) from error
-    return deepspeed
+    with importing("deepspeed", f"{_INSTALL} 'consensus-opt[deepspeed]'"):
+        return importlib.import_module("deepspeed")

@@ -34,9 +34,11 @@ class _Checkpoints:
     """``save_checkpoint`` and ``load_checkpoint`` of one worker's engine."""
 
     def __init__(self, engine: Any, consensus: EngineOptimizer, replica_links: bool) -> None:
-        self._engine, self._consensus = engine, consensus
+        self._engine = engine
+        self._consensus = consensus
         self._save, self._load = engine.save_checkpoint, engine.load_checkpoint
-        self._worker, self._rank = consensus.transport.rank, engine.mpu.get_data_parallel_rank()
+        self._worker = consensus.transport.rank
+        self._rank = engine.mpu.get_data_parallel_rank()
         self._links = replica_links and self._rank == 0
         self._leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
 
@@ -50,7 +52,8 @@ class _Checkpoints:
     ) -> bool:
         """Save all workers in ``save_dir/tag``, and then name it in ``latest``; collective."""
         self._check(save_dir, client_state or {})
-        engine, root = self._engine, Path(save_dir)
+        engine = self._engine
+        root = Path(save_dir)
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         engine._checkpoint_tag_validation(tag)
         tag = _all_gather(tag)[0]
@@ -122,8 +125,8 @@ class _Checkpoints:
             else:
                 self._load_first_release(embedded)
         if given.get("load_module_only") or not given.get("load_optimizer_states", True):
-            if hasattr(self._engine.optimizer, "refresh_fp32_params"):  # stage 0 omits it
-                self._engine.optimizer.refresh_fp32_params()
+            if not self._engine.zero_optimization():  # with ZeRO, DeepSpeed has set the masters
+                getattr(self._engine.optimizer, "refresh_fp32_params", lambda: None)()
             self._consensus.reset_memory()
         self._consensus.loaded_weights.clear()
         self._consensus.workers.engine.optimizer.written.note_rebuilt()
@@ -135,9 +138,10 @@ class _Checkpoints:
         folder = Path(load_dir, str(tag))
         with layout.without_prefixes(folder) as plain:
             tag = tag if plain == folder else str(plain)
-            # For the weights alone, stage 3 would read the tag in "latest" whatever it is given.
-            export = functools.partial(module.get_fp32_state_dict_from_zero_checkpoint, tag=tag)
-            with patched(module, get_fp32_state_dict_from_zero_checkpoint=export):
+            # For the weights alone, stage 3 of DeepSpeed 0.19 would read the tag in "latest".
+            export = getattr(module, "get_fp32_state_dict_from_zero_checkpoint", None)
+            of_tag = export and functools.partial(export, tag=tag)
+            with patched(module, get_fp32_state_dict_from_zero_checkpoint=of_tag):
                 path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
             return os.readlink(path) if path and plain != folder else path, client_state
 

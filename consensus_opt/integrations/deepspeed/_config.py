@@ -46,6 +46,7 @@ _REFUSED = {
     ),
     "zero_optimization.offload_optimizer.super_offload": _OFFLOAD,
     "zero_optimization.zenflow": _OFFLOAD,
+    "zero_optimization.reflow": _OFFLOAD,
     "zero_optimization.offload_param": _OFFLOAD,
     "zero_optimization.cpu_offload_param": _OFFLOAD,
 }
@@ -165,7 +166,8 @@ def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]
 def _refuse(config: Mapping[str, Any]) -> None:
     for path, reason in _REFUSED.items():
         splits_nothing = path.endswith("_size") and str(at(config, path)) == "1"
-        if _is_on(at(config, path)) and not splits_nothing:
+        has_defaults = path.endswith("flow") and at(config, path) == {}
+        if (has_defaults or _is_on(at(config, path))) and not splits_nothing:
             raise ValueError(f"{path!r} cannot be combined with {BLOCK!r}: {reason}")
     offload = at(config, "zero_optimization.offload_optimizer")
     is_partial = at(offload, "ratio") is not None and float(offload["ratio"]) < 1

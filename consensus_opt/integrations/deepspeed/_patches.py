@@ -19,7 +19,7 @@ from torch import Tensor
 
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
-from consensus_opt.patching import patched
+from consensus_opt.patching import patched, require
 from consensus_opt.transports.tensors import checksum
 
 INSIDE_REPLICA = (
@@ -39,6 +39,22 @@ _BY_GROUP: WeakValueDictionary[int, EngineOptimizer] = WeakValueDictionary()
 """The optimizers of ZeRO-3 engines, by the ``id`` of their data-parallel group."""
 
 
+def check_names(engine: Any) -> None:
+    """Raise ``ImportError`` if DeepSpeed lacks a name that a step, a save or a load would need."""
+    needs = functools.partial(require, "deepspeed")
+    needs(engine, "_backward_epilogue is_gradient_accumulation_boundary basic_optimizer")
+    needs(engine, "_config.train_batch_size tput_timer.batch_size data_parallel_group deepspeed_io")
+    needs(engine, "_checkpoint_tag_validation checkpoint_engine.is_decoupled global_samples")
+    needs(engine, "load_universal_checkpoint use_node_local_storage save_non_zero_checkpoint")
+    if (optimizer := engine.optimizer) is not engine.basic_optimizer:  # it has master weights
+        needs(optimizer, "refresh_fp32_params overflow")
+        needs(optimizer, "fp16_groups" if hasattr(optimizer, "fp16_groups") else "update_lp_params")
+    if engine.zero_optimization_stage() == 3:
+        needs(optimizer, "fp16_groups fp32_partitioned_groups_flat persistent_parameters")
+        needs(optimizer, "_reassign_or_swap_out_partitioned_parameters dp_process_group")
+        needs(optimizer, "checkpoint_event_prologue checkpoint_event_epilogue _global_grad_norm")
+
+
 def count_whole_job(engine: Any, workers: int) -> None:
     """Make batch sizes, sample counts and the data-parallel group those of all workers."""
     engine._config.train_batch_size *= workers
@@ -47,7 +63,8 @@ def count_whole_job(engine: Any, workers: int) -> None:
         engine.config["train_batch_size"] = engine.train_batch_size()
     # DeepCompile reduces gradients over this attribute; all else uses seq_data_parallel_group.
     engine.compile = patched(engine, data_parallel_group=engine.data_parallel_group)(engine.compile)
-    engine.data_parallel_group, engine.dp_world_size = dist.group.WORLD, dist.get_world_size()
+    engine.data_parallel_group = dist.group.WORLD
+    engine.dp_world_size = dist.get_world_size()
 
 
 def share_data(engine: Any) -> None:
@@ -59,8 +76,8 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     """Run rounds after ``engine.step()``, and after ``step()`` of the engine's optimizer alone."""
     from deepspeed.utils import groups
 
-    optimizer, destroy = engine.optimizer, engine.destroy
-    local_step = optimizer.step
+    optimizer = engine.optimizer
+    local_step, destroy = optimizer.step, engine.destroy
     masters: Any = consensus.inner
 
     def update(*args: Any, **kwargs: Any) -> Any:
@@ -170,7 +187,9 @@ class _GatheredBlock:
     """One ``with GatheredParameters`` block, whose modifier is a global rank."""
 
     def __init__(self, consensus: EngineOptimizer, parameters: list[Tensor], modifier: int) -> None:
-        self._consensus, self._parameters, self._modifier = consensus, parameters, modifier
+        self._consensus = consensus
+        self._parameters = parameters
+        self._modifier = modifier
 
     def begin(self) -> None:
         self._before = self._checksums()

@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.patching import patched
+from consensus_opt.patching import patched, require
 from consensus_opt.transports import Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
@@ -84,8 +84,8 @@ class Replica:
             yield
 
     def activate_in(self, engine: Any, *names: str) -> None:
-        """Be the global ``mpu`` whenever one of these methods of the engine runs."""
-        for name in names:
+        """Be the global ``mpu`` whenever one of these methods runs, if the engine has it."""
+        for name in set(names).intersection(dir(engine)):
             setattr(engine, name, self.activated()(getattr(engine, name)))
 
     def place_experts(self, sizes: Iterable[int], data_first: bool) -> None:
@@ -96,16 +96,23 @@ class Replica:
         """
         from deepspeed.utils import groups
 
+        require("deepspeed", groups, "mpu")
         stages = SimpleNamespace(get_pipe_parallel_world_size=self._across.size)
         with patched(groups, mpu=stages, **self._expert_groups):
             for size in sizes:
+                require(
+                    "deepspeed",
+                    groups,
+                    " ".join([*_EXPERT_GROUPS, "_create_expert_and_data_parallel"]),
+                )
                 groups._create_expert_and_data_parallel(
                     size, use_data_before_expert_parallel_=data_first
                 )
         timeout = timedelta(seconds=process_groups.job_timeout())
+        set_timeout = getattr(dist, "set_timeout", None) or distributed_c10d._set_pg_timeout
         for kind in ("_EXPERT_PARALLEL_GROUP", "_EXPERT_DATA_PARALLEL_GROUP"):
             for group in self._expert_groups[kind].values():
-                distributed_c10d._set_pg_timeout(timeout, group)
+                set_timeout(timeout, group)
 
     def reshard(self, model: nn.Module, config: dict[str, Any]) -> None:
         """Shard over this replica what ``zero.Init()`` sharded over all ranks; a collective call.
@@ -117,6 +124,7 @@ class Replica:
         sharded: list[Any] = [each for each in model.parameters() if hasattr(each, "ds_id")]
         if not sharded:
             return
+        require("deepspeed", zero.Init, "_zero_init_param")
         sharder = zero.Init(data_parallel_group=self._group, config_dict_or_path=config, mpu=self)
         for parameter in sharded:
             parameter.all_gather()

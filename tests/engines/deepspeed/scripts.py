@@ -45,6 +45,7 @@ from tests.engines.deepspeed.rank import (
     train,
     weights,
 )
+from tests.support.dropped import without
 from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
@@ -297,6 +298,37 @@ def older_deepspeed(folder: Path) -> list[list[str]]:
         found.append(error(lambda: deepspeed.initialize(model=mlp(), config=str(file))))
     deepspeed.__class__ = kind
     return found
+
+
+@CHECKS.add
+def dropped_names(folder: Path) -> dict[str, dict[str, Any]]:
+    """What ``initialize`` raises without a needed name; without others, a restart's clock."""
+    engine, zero = "deepspeed.DeepSpeedEngine", "deepspeed.runtime.zero"
+    stage_3 = f"{zero}.stage3.DeepSpeedZeroOptimizer_Stage3"
+    stages = {
+        f"{engine}._checkpoint_tag_validation": 0,
+        f"{zero}.stage_1_and_2.DeepSpeedZeroOptimizer.update_lp_params": 1,
+        f"{zero}.stage_1_and_2.DeepSpeedZeroOptimizer.refresh_fp32_params": 2,
+        f"{stage_3}._reassign_or_swap_out_partitioned_parameters": 3,
+    }
+    block = {"method": "controlled_streaming"}
+
+    def started(stage: int) -> int:
+        return start(block, stage).global_steps
+
+    def restart() -> int:
+        train(start(block, 1), range(3)).save_checkpoint(folder / "dropped")
+        again = start(block, 1)
+        again.load_checkpoint(folder / "dropped")
+        return consensus_of(again).clock
+
+    optional = [f"{engine}.load_moe_state_dict"]
+    if hasattr(deepspeed.runtime.engine, "get_fp32_state_dict_from_zero_checkpoint"):  # 0.19
+        optional.append("deepspeed.runtime.engine.get_fp32_state_dict_from_zero_checkpoint")
+    return {
+        "needed": {path: without(path, partial(started, stage)) for path, stage in stages.items()},
+        "optional": {path: without(path, restart) for path in optional},
+    }
 
 
 @CHECKS.add

@@ -226,6 +226,7 @@ def test_a_key_beside_the_block_is_warned_of() -> None:
         ({"zero_optimization": {"offload_optimizer": {"device": "nvme"}}}, '{"device": "cpu"}'),
         ({"zero_optimization": {"offload_optimizer": {"device": "cpu", "ratio": 0.5}}}, "whole"),
         ({"zero_optimization": {"offload_param": {"device": "cpu"}}}, "only the whole optimizer"),
+        ({"zero_optimization": {"reflow": {}}}, "only the whole optimizer"),
         ({"zero_optimization": {"zero_hpz_partition_size": 2}}, "several ranks"),
         ({"tensor_parallel": {"autotp_size": 2}}, "several ranks"),
         ({"sequence_parallel_size": 2, "data_parallel_size": 2}, "several ranks"),

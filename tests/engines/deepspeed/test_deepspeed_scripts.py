@@ -11,6 +11,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.testing import assert_close
 
 from tests.engines.deepspeed.jobs import STREAMED, Reports, launch
+from tests.support.dropped import assert_explained
 from tests.support.problems import mlp
 from tests.support.streamed import assert_linear
 
@@ -21,7 +22,7 @@ CHECKS = [
     *("skipped_updates", "keeps_last_two", "never_pushes"),
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
     *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
-    *("one_bit", "both_ways"),
+    *("one_bit", "dropped_names", "both_ways"),
 ]
 SCRIPTS = [
     *product(["usual", "unusual"], range(4), [1, 2]),
@@ -72,6 +73,12 @@ def test_an_older_deepspeed_works_without_the_block_and_is_refused_with_it(four:
     without, (kind, text) = four[0]["older_deepspeed"]
     assert (without[0], kind) == ("none", "ImportError")
     assert "needs DeepSpeed 0.19 or later, and 0.18.5 is installed" in text
+
+
+def test_a_dropped_name_is_skipped_or_refused_by_initialize(four: Reports) -> None:
+    assert set(four[0]["dropped_names"]["optional"].values()) == {3}
+    for path, found in four[0]["dropped_names"]["needed"].items():
+        assert_explained(path, found)
 
 
 def test_total_steps_comes_from_the_scheduler_unless_the_block_has_it(four: Reports) -> None:
