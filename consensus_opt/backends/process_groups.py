@@ -21,6 +21,7 @@ from torch.distributed import distributed_c10d
 
 from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.patching import patched, require
 
 _TORCH: Any = distributed_c10d
 _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
@@ -45,7 +46,8 @@ def _nccl_options(group: Any, timeout: float) -> Any:
     for theirs in _options(group):
         if hasattr(theirs, "is_high_priority_stream") and hasattr(theirs, "config"):
             ours = type(theirs)(is_high_priority_stream=theirs.is_high_priority_stream)
-            ours.config, ours._timeout = theirs.config, timedelta(seconds=timeout)
+            ours.config = theirs.config
+            ours._timeout = timedelta(seconds=timeout)
             return ours
     return None
 
@@ -55,7 +57,8 @@ def make(
 ) -> tuple[Any, Any]:
     """Create a process group over these ranks, which include this one; collective over them.
 
-    It inherits the NCCL options of the group ``like``, by default those of the default group.
+    It inherits the GPU and the NCCL options of the group ``like``, by default those of the default
+    group. Since torch 2.15, NCCL connects at once, and guesses the GPU if it is not given.
 
     Returns:
         The group, and a PrefixStore that is private to it.
@@ -63,20 +66,25 @@ def make(
     Raises:
         PeerError: If a rank does not arrive within ``timeout`` seconds.
     """
+    require("torch", _TORCH, "_world.pg_map _process_group_name _abort_process_group")
+    like = like or dist.group.WORLD
+    device = like.bound_device_id
     timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
-    with _fresh_store() as store:
+    # With a device, torch would split the default communicator, in which all ranks take part.
+    with _fresh_store() as store, patched(dist.group.WORLD, bound_device_id=None):
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
         name = f"{digest}/{number}"
         own = distributed_c10d.PrefixStore(name, store)
         _barrier(own, ranks, timeout)
-        with _group_name(name):
+        with patched(_TORCH, _process_group_name=lambda *args, **kwargs: name):
             group = dist.new_group(
                 list(ranks),
                 timeout=timedelta(seconds=timeout),
                 backend=backend,
-                pg_options=_nccl_options(like or dist.group.WORLD, timeout),
+                pg_options=_nccl_options(like, timeout),
                 use_local_synchronization=True,
+                device_id=device,
             )
         # A rank that drops the group at once would break connections that others still open.
         _barrier(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
@@ -153,21 +161,8 @@ def _fresh_store() -> Iterator[Any]:
     backend, store = groups[default]
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     fresh = distributed_c10d.PrefixStore(f"consensus_opt/attempt {attempt}", store)
-    # With a device, torch would split the default communicator, in which all ranks take part.
-    device, default.bound_device_id = default.bound_device_id, None
     groups[default] = backend, fresh
     try:
         yield fresh
     finally:
-        groups[default], default.bound_device_id = (backend, store), device
-
-
-@contextmanager
-def _group_name(name: str) -> Iterator[None]:
-    """Patch torch to give this name to the next group."""
-    original = _TORCH._process_group_name
-    _TORCH._process_group_name = lambda *args, **kwargs: name
-    try:
-        yield
-    finally:
-        _TORCH._process_group_name = original
+        groups[default] = backend, store

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 
 import torch.distributed as dist
 
-from consensus_opt.backends.launcher import LAUNCHERS, LaunchInfo, place
+from consensus_opt.backends.launcher import LAUNCHERS, LaunchInfo, local_rank, local_size, place
 from consensus_opt.errors import TIMEOUT, PeerError, seconds
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
@@ -19,7 +19,7 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
 
     Rank and size come from the launcher's variables. The address is ``MASTER_ADDR:MASTER_PORT``;
     under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set. Brackets
-    around an IPv6 address are optional.
+    around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
 
     Args:
         backend: As for ``torch.distributed.init_process_group``.
@@ -29,8 +29,8 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
         RuntimeError: If no launcher started this process, or the address is missing.
         PeerError: If the ranks do not meet in time. Names the address, the rank and the size.
     """
-    launch, timeout = place(), seconds(timeout)
-    if launch is None:
+    timeout = seconds(timeout)
+    if (launch := place()) is None:
         known = ", ".join(size for *_, size in LAUNCHERS)
         raise RuntimeError(
             f"no launcher started this process: none of {known} is set; start it with "
@@ -40,6 +40,8 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
     host, port = _address(launch, timeout)
     if ":" in host:  # IPv6
         host = f"[{host.strip('[]')}]"
+    if backend != "gloo" and local_size():  # since 2.15, torch connects the GPU of this number
+        os.environ.setdefault("LOCAL_RANK", str(local_rank()))
     try:
         dist.init_process_group(
             backend,

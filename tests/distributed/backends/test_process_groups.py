@@ -14,7 +14,9 @@ from torch import nn
 from torch.distributed import distributed_c10d
 
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd, local_sgd
+from consensus_opt.backends import process_groups
 from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.patching import patched
 from tests.support.harness import run_ranks
 
 
@@ -42,6 +44,16 @@ def inherit_timeouts() -> None:
     assert of_ddp.options._timeout == timedelta(hours=3)
 
 
+def inherit_the_gpu() -> None:
+    """Without it NCCL would guess one; gloo takes the number of a GPU that is not there."""
+    world, gpu = dist.group.WORLD, torch.device("cuda", 5)
+    assert TorchTransport()._group.bound_device_id is None
+    with patched(world, bound_device_id=gpu):
+        inside, across = process_groups.of_replica(1)
+        groups = world, inside, across, TorchTransport(across)._group
+        assert [group.bound_device_id for group in groups] == [gpu] * 4
+
+
 def pair_first(rank: int) -> list[float]:
     """Ranks 0 and 1 train alone, then all do; rank 2 makes groups of its own meanwhile."""
     pair = dist.new_group([0, 1])
@@ -55,10 +67,11 @@ def pair_first(rank: int) -> list[float]:
     found.append(averaged())
     found.append(averaged())
     inherit_timeouts()
+    inherit_the_gpu()
     return found
 
 
-def test_ranks_that_have_made_other_groups_before_find_each_other_and_keep_timeouts() -> None:
+def test_ranks_that_have_made_other_groups_before_find_each_other_and_keep_settings() -> None:
     assert run_ranks(3, pair_first) == [[1.5, 1.5, 2.0, 2.0], [1.5, 1.5, 2.0, 2.0], [2.0, 2.0]]
 
 

@@ -156,6 +156,24 @@ def test_only_a_command_in_an_interactive_slurm_shell_is_alone(
     assert run_ranks(1, under_srun_pty, terminal, job_of_a_shell) == [size]
 
 
+def local_rank_for_torch(rank: int) -> list[str | None]:
+    for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE"):
+        os.environ.pop(name, None)
+    found = []
+    for backend, reports in ("cpu:gloo", False), ("gloo", True), ("cpu:gloo", True):
+        if reports:
+            os.environ.update(OMPI_COMM_WORLD_LOCAL_RANK="3", OMPI_COMM_WORLD_LOCAL_SIZE="4")
+        os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+        init_process_group(backend, timeout=20)
+        found.append(os.environ.get("LOCAL_RANK"))
+        dist.destroy_process_group()
+    return found
+
+
+def test_a_backend_that_may_use_gpus_learns_the_local_rank_of_any_launcher() -> None:
+    assert run_ranks(1, local_rank_for_torch) == [[None, None, "3"]]
+
+
 def meet_at(rank: int, address: str, port: int) -> int:
     dist.barrier()
     dist.destroy_process_group()
