@@ -48,7 +48,7 @@ TIME = 720.0
 LIMIT = 90.0
 APART = 0.01
 """How far a parameter may be from that of stacked workers, relative to the largest one."""
-APART_IN_ONE_BIT = 0.25
+APART_IN_ONE_BIT = 0.2
 """The same for the norm of all differences, relative to the way that the worker has come.
 
 A GPU may round differently for stacked workers. That turns a few signs, and those turn others.
