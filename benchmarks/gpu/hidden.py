@@ -113,7 +113,8 @@ def measure(worker: Worker) -> dict[str, Any]:
     workers = optimizer.transport.size
     found = {"workers": f"{workers} x {worker.size // workers}", "rounds": optimizer.rounds}
     for _, each in trainings.values():
-        each.synchronize()  # no round stays in flight
+        with each.averaged():  # no message stays in flight
+            pass
     return found | {name: each / steps for name, each in seconds.items()}
 
 

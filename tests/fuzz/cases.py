@@ -298,44 +298,48 @@ STREAMING_CASES = st.builds(
 """The set of trained parameters stays the same, and so do the parts."""
 
 
-GRAPHS = st.sampled_from([None, None, None, *FIXED, "exponential"])
-DELAYS = st.sampled_from([1, 2, 2, 3, 8])
-CONTROLLED = st.builds(
-    controlled_streaming,
-    target=st.sampled_from([None, None, 0.1, 1.4, 6.0]),
-    max_exchanges=st.sampled_from([4, 4, 1, 0]),
-    topology=GRAPHS,
-    delay=DELAYS,
-    translate=st.booleans(),
-)
-
-
-@st.composite
-def one_bit_streaming(draw: st.DrawFn) -> Method:
-    period = draw(st.integers(1, 5))
-    delay = draw(st.integers(1, period))
-    return streaming(period, compress="1bit", topology=draw(GRAPHS), delay=delay)
-
-
-ONE_BIT = st.one_of(
-    CONTROLLED,
-    st.builds(
-        controlled_streaming,
-        share=st.sampled_from([0.25, 0.3, 0.7, 1.0, 2.0, 3.0]),
-        topology=GRAPHS,
-        delay=DELAYS,
-    ),
-    one_bit_streaming(),
-    st.builds(dppf, SMALL, stream=st.just(True), lam=st.one_of(st.none(), STRENGTHS)),
-)
-LARGE_SPECS = st.builds(replace, SPECS, shape=st.sampled_from([(256,), (257,), (3, 200), (1500,)]))
+DELAYS = st.sampled_from([2, 2, 1, 3, 8])
+LARGE_SPECS = st.builds(replace, SPECS, shape=st.sampled_from([(257,), (256,), (3, 200), (1500,)]))
 """Parameters that fill one block of signs, or several."""
-ONE_BIT_CASES = st.builds(
-    replace,
-    CASES,
-    n=st.sampled_from([2, 2, 2, 3, 3, 4, 5, 8, 1]),
-    specs=st.lists(st.one_of(LARGE_SPECS, SPECS), min_size=1, max_size=4),
-    method=st.booleans().flatmap(lambda is_any: ONE_BIT if is_any else CONTROLLED),
-    make=st.one_of(OPTIMIZERS, SHORT_MEMORY),
-    broadcast=st.sampled_from([True, True, False]),
-).filter(_fits)
+WORKERS = {
+    "two": (st.sampled_from([2, 2, 2, 2, 1]), st.none()),
+    "more": (st.sampled_from([3, 4, 5, 8]), st.none()),
+    "graph": (st.sampled_from([4, 2, 3, 5, 8]), st.sampled_from([*FIXED, "exponential"])),
+}
+"""The number of workers and their topology, for each of the three ways to exchange signs."""
+
+
+def one_bit_methods(kind: str, graphs: st.SearchStrategy[str | None]) -> st.SearchStrategy[Method]:
+    if kind == "control":
+        return st.builds(
+            controlled_streaming,
+            target=st.sampled_from([None, None, 0.1, 1.4, 6.0]),
+            max_exchanges=st.sampled_from([4, 4, 1, 0]),
+            topology=graphs,
+            delay=DELAYS,
+            translate=st.booleans(),
+        )
+    if kind == "share":
+        shares = st.sampled_from([0.25, 2.0, 0.3, 0.7, 1.0, 3.0])
+        return st.builds(controlled_streaming, share=shares, topology=graphs, delay=DELAYS)
+    if kind == "dppf":
+        return st.builds(dppf, SMALL, stream=st.just(True), lam=st.one_of(st.none(), STRENGTHS))
+    return st.builds(_in_one_bit, st.sampled_from([2, 1, 3, 5]), graphs, DELAYS)
+
+
+def _in_one_bit(period: int, graph: str | None, delay: int) -> Method:
+    return streaming(period, compress="1bit", topology=graph, delay=min(delay, period))
+
+
+def one_bit_cases(kind: str, workers: str) -> st.SearchStrategy[Case]:
+    """Cases of one kind: a few draws from all of them at once would miss most kinds."""
+    sizes, graphs = WORKERS[workers]
+    return st.builds(
+        replace,
+        CASES,
+        n=sizes,
+        specs=st.lists(st.one_of(LARGE_SPECS, SPECS), min_size=1, max_size=4),
+        method=one_bit_methods(kind, graphs),
+        make=st.one_of(OPTIMIZERS, SHORT_MEMORY),
+        broadcast=st.sampled_from([True, True, False]),
+    ).filter(_fits)

@@ -1,6 +1,6 @@
 """Random trainings of stacked workers, call by call against matrices in float64 or invariants.
 
-200 of them in CI; 4,000 fresh ones with CONSENSUS_OPT_LONG=1.
+About 200 of them in CI; 4,000 fresh ones with CONSENSUS_OPT_LONG=1.
 """
 
 from __future__ import annotations
@@ -11,23 +11,30 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
+from itertools import product
 from pathlib import Path
 
+import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from tests.fuzz.cases import CASES, ONE_BIT_CASES, STREAMING_CASES, Case
+from tests.fuzz.cases import CASES, STREAMING_CASES, WORKERS, Case, one_bit_cases
 from tests.fuzz.one_bit import Twins
 from tests.fuzz.run import Run
 from tests.fuzz.streaming import StreamingRun
 from tests.support.thoroughness import examples
 
 
-@examples(50, 1000)
-@given(ONE_BIT_CASES)
+@pytest.mark.parametrize(
+    ("kind", "workers"),
+    [*product(("control", "share", "streaming"), WORKERS), ("dppf", "two"), ("dppf", "more")],
+)
+@examples(6, 100)
+@given(st.data())
 def test_a_random_training_in_one_bit_keeps_its_mean_resumes_bitwise_and_converges(
-    case: Case,
+    kind: str, workers: str, data: st.DataObject
 ) -> None:
+    case = data.draw(one_bit_cases(kind, workers))
     with quiet_log() as log:
         twins = Twins(case, log)
         follow(twins, case, log)
