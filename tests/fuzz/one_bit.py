@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 import math
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -147,17 +148,29 @@ class Twins:
         self.run = OneBitRun(case, log)
         self.twin = OneBitRun(case, log.with_name("twin.jsonl"))
         self.records = self.run.records
-        self.is_as_sent = True  # a resumed run sends its round again, from the values that it has
+        self.done = 0
 
     def call(self, name: str, argument: Any) -> None:
         self.run.call(name, argument)
-        if name == "save and load" and self.is_as_sent and self._keeps_layout(argument):
+        if name == "save and load" and self._is_as_sent() and self._keeps_layout(argument):
             self.twin.imitate_load(argument)
         elif name not in ("averaged", "distance", "transport"):
             self.twin.call(name, argument)
-        if name in ("step", "amp", "add", "freeze", "edit", "new memory"):
-            self.is_as_sent = name in ("step", "amp")
+        self.done += 1
         assert same(self.run.parameters, self.twin.parameters), f"after {name}"
+
+    def _is_as_sent(self) -> bool:
+        """Tell whether the parameters stay as they are from the last step to the next one.
+
+        The step after a load sends the round in flight again, from the parameters that it finds.
+        """
+        names = [name for name, _ in self.run.case.calls]
+        between = {
+            name
+            for side in (names[self.done :], reversed(names[: self.done]))
+            for name in takewhile(lambda each: each not in ("step", "amp"), side)
+        }
+        return not between & {"add", "freeze", "edit", "new memory"}
 
     def _keeps_layout(self, how: str) -> bool:
         """Copies share no memory, and torch's updates round differently with other strides."""
