@@ -2,11 +2,13 @@
 
 The trained values, in the order in which they lie in memory, are cut into equal parts. After a step
 the workers send the next part, s_m. Before the next update ``x_m <- x_m + pull (s_A - s_m)`` on
-that part, whatever was written to x_m meanwhile. The bound of the error is that of the compression.
+that part. The bound of the error is that of the compression. After a write by the script, a round
+is either applied in this way, or dropped whole.
 """
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import torch
@@ -17,6 +19,7 @@ from consensus_opt import RoundRecord
 from tests.fuzz.cases import ADAMS, Case
 from tests.fuzz.oracle import LOCAL, Value, Values, eps, least, real_rows
 from tests.fuzz.run import Run
+from tests.support.problems import same
 
 HALF = {"fp16": torch.float16, "bf16": torch.bfloat16}
 
@@ -38,6 +41,8 @@ class StreamingRun(Run):
         self.sent: list[Tensor] | None = None
         self.arrived: list[Tensor] | None = None
         self.first, self.peak_lr, self.spread = self._rows(), 0.0, 0.0
+        self.written_at = -math.inf
+        self.at_update: list[Tensor] | None = None
 
     def _rows(self) -> list[Tensor]:
         return [real_rows(self.workers.rows(i)) for i in range(len(self.parameters))]
@@ -45,9 +50,23 @@ class StreamingRun(Run):
     def _take_step(self, scale: float = 1.0, skip: bool = False) -> None:
         self.peak_lr = max(self.peak_lr, self.lr)
         self._note_spread()
-        super()._take_step(scale, skip)
+        self.at_update = None
+        with self.optimizer.inner.register_step_pre_hook(self._note_update):
+            super()._take_step(scale, skip)
         self.sent, self.arrived = self._rows(), None
         self._note_spread()
+
+    def _note_update(self, *_: object) -> None:
+        self.at_update = self._bits()
+
+    def _edit(self, index: int) -> None:
+        super()._edit(index)
+        self.written_at = self.clock
+
+    def _is_dropped(self) -> bool:
+        """Tell whether one of the two rounds after a write has left all parameters as they were."""
+        before = [self.workers.rows(i) for i in range(len(self.parameters))]
+        return self.clock - self.written_at <= 2 and same(self.at_update or self._bits(), before)
 
     def _note_spread(self) -> None:
         """Keep a bound of the distance between any value and any earlier mean of it."""
@@ -74,6 +93,8 @@ class StreamingRun(Run):
     def _round(self, record: RoundRecord, lr: float, roundings: float = 0.0) -> Values:
         assert (record.step, record.round) == (self.clock, len(self.records))
         self.due = self.clock + 1
+        if self._is_dropped():
+            return self._start()
         values, sent, trained = self._start(), self.sent or self._rows(), self._trainable()
         masks = self._part_in_turn(self._alone(trained))
         means = [rows.mean(0) for rows in self.arrived or sent]
