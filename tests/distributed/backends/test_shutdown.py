@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.preload import FORKED
+
 PROGRAM = """
 import sys, time, torch, torch.distributed as dist
 from consensus_opt import ConsensusOptimizer, local_sgd
@@ -32,13 +34,15 @@ def test_R095_a_job_ends_soon_after_its_last_line_and_after_ctrl_c(
     how: str, tmp_path: Path
 ) -> None:
     """On Ctrl-C rank 1 sleeps, and rank 0 waits for it inside of a round."""
+    script = tmp_path / "script.py"
+    script.write_text(PROGRAM)
     ranks = [
         subprocess.Popen(
-            [sys.executable, "-c", PROGRAM, str(rank), how, str(tmp_path / "store")],
+            [sys.executable, script, str(rank), how, str(tmp_path / "store")],
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
-            env={**os.environ, "OMP_NUM_THREADS": "1"},
+            env={**os.environ, "OMP_NUM_THREADS": "1", **(FORKED if rank else {})},
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
         )
         for rank in range(2)

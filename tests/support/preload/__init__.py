@@ -7,6 +7,7 @@ hash seed and addresses as new processes do.
 
 This holds for all jobs of ``launchers.execute``, but for those with ``FRESH`` in their environment.
 With ``FRESH_RANK_0`` rank 0 starts and ends as a user's process does.
+Other scripts and modules take part with ``FORKED``.
 ``pytest --no-preload`` turns it off.
 """
 
@@ -21,6 +22,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 FRESH = {"CONSENSUS_OPT_PRELOAD": ""}
+FORKED = {"CONSENSUS_OPT_RUN": ""}
 FRESH_RANK_0 = {"CONSENSUS_OPT_FRESH_RANK": "0"}
 _HERE = Path(__file__).parent
 

@@ -25,7 +25,7 @@ from select import select
 from types import ModuleType
 from typing import NoReturn
 
-from sitecustomize import conditions
+from sitecustomize import NAMESPACES, conditions
 
 # Neither the package nor an engine: what their imports do, and in which order, is under test.
 MODULES = (
@@ -103,10 +103,11 @@ def accept(listener: socket.socket) -> socket.socket:
 
 def take_over(client: socket.socket) -> list[str]:
     """Return the client's command, in a process with the client's streams and environment."""
-    _, streams, _, _ = socket.recv_fds(client, 1, 3)
+    _, descriptors, _, _ = socket.recv_fds(client, 1, 3 + len(NAMESPACES))
+    streams = descriptors[:3]
     with client.makefile("rb") as request:
         theirs, command, environment, folder, sys.path[:] = pickle.load(request)
-    if theirs != conditions():
+    if theirs != conditions() or not all(map(enter, NAMESPACES, descriptors[3:])):
         client.sendall(pickle.dumps(None))
         os._exit(0)
     os.setpgrp()  # no session: Linux would give it a share of the CPU, which MPI spends on spinning
@@ -123,6 +124,13 @@ def take_over(client: socket.socket) -> list[str]:
     os.environ.update(environment)
     os.chdir(folder)
     return command
+
+
+def enter(own: str, theirs: int) -> bool:
+    """Move into a namespace of the client, as a node behind a shaped link has; False if refused."""
+    with open(theirs, "rb"):
+        is_same = os.path.samestat(os.stat(own), os.fstat(theirs))
+        return is_same or ctypes.CDLL(None).setns(theirs, 0) == 0
 
 
 def supervise(client: socket.socket, pid: int, tell_ready: int) -> NoReturn:

@@ -13,6 +13,7 @@ import sys
 from contextlib import suppress
 
 SERVERS = "CONSENSUS_OPT_PRELOAD"
+NAMESPACES = [f"/proc/self/ns/{kind}" for kind in ("net", "uts", "mnt")]
 _READ_AT_START = ("HF_", "MALLOC_", "LD_PRELOAD", "OMP_NUM_THREADS", "PYTHONHASHSEED", "TORCH_LOGS")
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "HOROVOD_RANK")
 _SIGNALS = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGCONT")
@@ -21,7 +22,7 @@ _SIGNALS = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIG
 def conditions() -> tuple[object, ...]:
     """What a fork cannot change, so that it has to be the same here and in the server."""
     variables = {k: v for k, v in os.environ.items() if k.startswith(_READ_AT_START)}
-    return os.path.realpath(sys.prefix), os.readlink("/proc/self/ns/net"), variables
+    return os.path.realpath(sys.prefix), variables
 
 
 def hand_over(command: list[str]) -> None:
@@ -31,7 +32,10 @@ def hand_over(command: list[str]) -> None:
         return
     with socket.socket(socket.AF_UNIX) as server, server.makefile("rb") as answers:
         server.connect(os.path.join(os.environ[SERVERS], str(int(rank or 0) % 2)))
-        socket.send_fds(server, [b"."], [0, 1, 2])
+        namespaces = [os.open(path, os.O_RDONLY) for path in NAMESPACES]
+        socket.send_fds(server, [b"."], [0, 1, 2, *namespaces])
+        for descriptor in namespaces:
+            os.close(descriptor)
         server.sendall(pickle.dumps((conditions(), command, {**os.environ}, os.getcwd(), sys.path)))
         if (pid := pickle.load(answers)) is None:
             return

@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 import consensus_opt as co
 from consensus_opt.cli import main
 from consensus_opt.cli.report import files, picture, run
+from tests.support.preload import FORKED
 from tests.unit.cli.report.records import SAMPLES, by_formula, lines, simulated, write
 
 OLD = str(SAMPLES / "0.2.0" / "local_sgd")
@@ -77,15 +78,15 @@ def test_the_sentences_come_before_an_unwritable_picture(
 
 
 def test_without_matplotlib_the_sentences_remain() -> None:
-    code = (
+    Path("script.py").write_text(
         "import runpy, sys; sys.modules['matplotlib'] = None\n"
         "runpy.run_module('consensus_opt', run_name='__main__')"
     )
-    command = [sys.executable, "-c", code, "report", OLD]
-    printed = subprocess.check_output(command, text=True, timeout=200)
+    command = [sys.executable, "script.py", "report", OLD]
+    printed = subprocess.check_output(command, env=os.environ | FORKED, text=True, timeout=200)
     assert "Straggler:" in printed
     assert printed.endswith("pip install matplotlib\n")
-    assert os.listdir() == []
+    assert os.listdir() == ["script.py"]
 
 
 def test_the_curves_are_the_records() -> None:
