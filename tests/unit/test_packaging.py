@@ -90,18 +90,8 @@ def test_the_wheel_runs_without_this_checkout(built: Path, tmp_path: Path) -> No
     assert f"{version.replace('consensus-opt ', 'consensus_opt-')}-py3-none-any.whl" == wheel.name
 
 
-def test_R079_the_wheel_is_pure_python_and_holds_the_integrations(tmp_path: Path) -> None:
-    source = tmp_path / "source"
-    for name in ("consensus_opt", "integrations"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    build = "import setuptools.build_meta as b; print(b.build_wheel('..'))"
-    run = subprocess.run(
-        [sys.executable, "-c", build], cwd=source, capture_output=True, text=True, timeout=120
-    )
-    assert run.returncode == 0, run.stderr
-    (wheel,) = tmp_path.glob("*.whl")
+def test_R079_the_wheel_is_pure_python_and_holds_the_integrations(built: Path) -> None:
+    (wheel,) = built.glob("*.whl")
     assert wheel.name.endswith("-py3-none-any.whl")
     files = zipfile.ZipFile(wheel).namelist()
     assert "consensus_opt/backends/torch_distributed.py" in files
