@@ -3,15 +3,36 @@
 import sys
 from pathlib import Path
 
+from torch import nn
+
+from benchmarks.nodes.recipes import VISION
 from tests.examples.test_examples import run_script
 
+
+def tiny(num_classes: int) -> nn.Module:
+    """Dropout draws random numbers, which a resumed run has to draw again."""
+    layers = nn.Conv2d(3, 8, 4, stride=4), nn.ReLU(), nn.Conv2d(8, 16, 4, stride=4), nn.ReLU()
+    return nn.Sequential(*layers, nn.Flatten(), nn.Dropout(), nn.Linear(64, num_classes))
+
+
+def run_with_tiny_model(name: str, *arguments: str) -> str:
+    """Run an example that takes a model of torchvision, and return what it prints."""
+    if "torchvision" not in sys.modules:
+        sys.path.insert(0, str(VISION))
+        from torchvision.models._api import register_model
+
+        register_model()(tiny)
+    return run_script(name, *arguments, "--model=tiny")
+
+
 if __name__ == "__main__":
-    page = [*sys.argv[1:], "--model=squeezenet1_1", "--epochs=2", "--batch-size=8"]
+    page = [*sys.argv[1:], "--epochs=2", "--batch-size=8"]
     out = Path(page[page.index("--checkpoints") + 1])
     runs = [["--stop-after=1"], [], [f"--checkpoints={out}/whole"]]
     runs += [["--baseline", f"--checkpoints={out}/baseline", "--stop-after=1"]] * 2
     if "--deepspeed" not in page:
-        plain = page[: page.index("--method")] + page[-3:] if "--method" in page else page
-        print(run_script("imagenet", *plain, "--period=1", f"--checkpoints={out}/every_step"))
+        plain = page[: page.index("--method")] + page[-2:] if "--method" in page else page
+        every_step = "--period=1", f"--checkpoints={out}/every_step"
+        print(run_with_tiny_model("imagenet", *plain, *every_step))
     for more in runs:
-        print(run_script("imagenet", *page, *more))
+        print(run_with_tiny_model("imagenet", *page, *more))

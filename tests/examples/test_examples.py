@@ -18,6 +18,7 @@ from benchmarks.common.launchers import ROOT, execute, free_port
 from benchmarks.nodes.recipes import VISION
 from tests.support.harness import run_ranks
 from tests.support.preload import FRESH_RANK_0
+from tests.support.thoroughness import LONG
 
 EXAMPLES = ROOT / "examples"
 TEXT = str(ROOT / "CONTRIBUTING.md")
@@ -29,6 +30,13 @@ needs_images = pytest.mark.skipif(
 )
 
 
+def gpt(short: int, long: int) -> list[str]:
+    """Arguments for so many steps; only the long version has the example's own size of a batch."""
+    if LONG:
+        return [TEXT, f"--steps={long}"]
+    return [TEXT, f"--steps={short}", "--context=8", "--batch-size=8"]
+
+
 @pytest.mark.parametrize(
     ("launcher", "script", "arguments"),
     [
@@ -37,21 +45,22 @@ needs_images = pytest.mark.skipif(
         pytest.param(
             "horovodrun",
             "gpt_horovod",
-            [TEXT, "--steps=40", "--method=controlled_streaming"],
+            [*gpt(12, 40), "--method=controlled_streaming"],
             marks=pytest.mark.horovod,
         ),
-        pytest.param(
-            "deepspeed", "gpt_deepspeed", [TEXT, "--steps=25"], marks=pytest.mark.deepspeed
-        ),
+        pytest.param("deepspeed", "gpt_deepspeed", gpt(12, 25), marks=pytest.mark.deepspeed),
     ],
 )
 def test_the_start_files_train_an_example(
-    launcher: str, script: str, arguments: Sequence[str]
+    launcher: str, script: str, arguments: Sequence[str], tmp_path: Path
 ) -> None:
     port = free_port()
     line = [f"examples/launch/{launcher}.sh", f"examples/{script}.py", *arguments]
     workers = "4" if launcher == "deepspeed" else "2"  # there, two ranks share a model
-    run = execute(line, 480, {"WORKERS": workers, "PORT": str(port), **FRESH_RANK_0}, port)
+    hosts = tmp_path / "hosts"
+    hosts.write_text(f"localhost slots={workers}\n")  # horovodrun fills all slots
+    job = {"WORKERS": workers, "PORT": str(port), "HOSTFILE": str(hosts)}
+    run = execute(line, 480, job | FRESH_RANK_0, port)
     assert run.status == 0, run.output[-4000:]
     if script == "digits":
         assert accuracies(run.output)[0] > 0.9, run.output
@@ -61,13 +70,15 @@ def test_the_start_files_train_an_example(
 
 
 def test_a_gpt_learns_by_diloco() -> None:
-    output = in_ranks("gpt", TEXT, "--steps=80", "--method=diloco", "--period=10")
-    assert losses(output)[0] < 3.5, output
+    output = in_ranks("gpt", *gpt(40, 80), "--method=diloco", "--period=10")
+    assert losses(output)[0] < (3.5 if LONG else 4.0), output
 
 
 def test_a_language_model_is_fine_tuned_and_saved(tmp_path: Path) -> None:
     model, out = str(tmp_path / "model"), str(tmp_path / "tuned")
-    arguments = (model, TEXT, f"--out={out}", "--lr=0.003", "--context=32", "--epochs=2")
+    text = tmp_path / "text"
+    text.write_text(Path(TEXT).read_text()[:6000])
+    arguments = (model, str(text), f"--out={out}", "--lr=0.003", "--context=32", "--epochs=2")
     saved, output = run_ranks(2, fine_tune, model, out, arguments)[0]
     assert losses(output)[-1] < losses(output)[0] < 5.5, output
     assert saved == pytest.approx(losses(output)[-1], abs=2e-3), "what was tested is what is saved"
@@ -77,8 +88,8 @@ def test_a_language_model_is_fine_tuned_and_saved(tmp_path: Path) -> None:
 def test_image_folders_are_learned_and_training_resumes(tmp_path: Path) -> None:
     images, checkpoints = str(tmp_path / "images"), tmp_path / "checkpoints"
     run_script("image_folders", images, "--train=160", "--val=40")
-    options = (images, "--recipe=resnet50_long", "--model=resnet18", "--size=32", "--jobs=0")
-    options += ("--batch-size=16", f"--checkpoints={checkpoints}", "--period=4")
+    options = (images, "--recipe=resnet50_long", "--model=shufflenet_v2_x0_5", "--size=32")
+    options += ("--jobs=0", "--batch-size=16", f"--checkpoints={checkpoints}", "--period=4")
     first = in_ranks("imagenet", *options, "--epochs=1")
     again = in_ranks("imagenet", *options, "--epochs=2", "--replica-size=2")
     assert first.startswith("epoch 1:")

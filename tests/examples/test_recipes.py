@@ -14,7 +14,8 @@ from torch.testing import assert_close
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes import recipes
 from consensus_opt.cli import main
-from tests.examples.test_examples import needs_images, run_script
+from tests.examples.imagenet_worker import run_with_tiny_model
+from tests.examples.test_examples import needs_images
 from tests.support.harness import run_ranks
 
 pytestmark = needs_images
@@ -54,11 +55,16 @@ def test_a_recipe_resumes_exports_and_reports(runs: Path, command: str, measured
     assert record[measured] > 0
 
     evaluate, report = recipes.commands(f"runs/{out.name}/model.pt", runs).splitlines()
-    exported = recipes.shell(f"{evaluate} --model squeezenet1_1").checked().output
+    (exported,) = run_ranks(1, _evaluate, shlex.split(evaluate))
     assert f"mean model {exported.split('accuracy ')[1].strip()}" in output.split("epoch 2:")[-3]
     *_, files, _, picture = words = shlex.split(report)
     assert main([words[1], *map(str, out.glob(Path(files).name)), "--out", picture]) == 0
     assert Path(picture).read_bytes().startswith(b"\x89PNG")
+
+
+def _evaluate(rank: int, command: list[str]) -> str:
+    assert command[:2] == ["python", "examples/evaluate.py"]
+    return run_with_tiny_model("evaluate", *command[2:])
 
 
 def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
@@ -74,9 +80,9 @@ def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
 
 
 def _train_with_each(rank: int, runs: Path, flags: list[list[str]]) -> None:
-    tiny = str(runs / "images"), "--quick", "--model=squeezenet1_1", "--epochs=1", "--batch-size=6"
+    tiny = str(runs / "images"), "--quick", "--epochs=1", "--batch-size=6"
     for number, words in enumerate(flags):
-        run_script("imagenet", *tiny, f"--checkpoints={runs / str(number)}", *words)
+        run_with_tiny_model("imagenet", *tiny, f"--checkpoints={runs / str(number)}", *words)
 
 
 def test_the_json_on_the_page_is_that_of_the_examples() -> None:
