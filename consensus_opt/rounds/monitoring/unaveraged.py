@@ -135,5 +135,5 @@ def learning_buffers(names: Sequence[str]) -> str:
         "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
         "an option such as sync_codebook=True), or train it as a parameter. To evaluate with "
         "each worker's own buffers, write optimizer.eval(buffers='local'). Before you make "
-        f"pruning masks, {_SYNCHRONIZE}"
+        f"pruning masks, {_SYNCHRONIZE}, and prune again with importance_scores=layer.weight_orig"
     )
