@@ -38,7 +38,8 @@ def _norms(context: Context) -> Named:
 
 def _frozen_samples(context: Context) -> Named:
     """Start to copy samples to the host; a matrix shaped like a trained one may be its EMA."""
-    inventory, shapes = context.inventory, context.diagnostics.trained_shapes
+    inventory = context.inventory
+    shapes = context.diagnostics.trained_shapes
     found = inventory.shared() | inventory.untrained()
     everything = (*found.values(), *inventory.engine.weights(), *inventory.foreign.values())
     shapes |= {p.shape for p in everything if p.requires_grad or p in inventory.engine.state}
@@ -75,13 +76,15 @@ def _is_handled(module: nn.Module, name: str) -> bool:
 
 def check(context: Context, before: Named) -> Named:
     """Look for unaveraged tensors that have changed; return the ``norms`` for the next check."""
-    now, samples = _norms(context), _frozen_samples(context)
+    now = _norms(context)
+    samples = _frozen_samples(context)
     modules = (module for model in context.inventory.models[:1] for module in model.modules())
     allocators = [module.rankallocator for module in modules if "rankallocator" in vars(module)]
     context.diagnostics.after_compare = partial(_check_adapters, allocators, dict(samples), before)
     if not now:
         return samples
-    device, buffers = next(iter(now.values())).device, other_buffers(context)
+    device = next(iter(now.values())).device
+    buffers = other_buffers(context)
     old = now | {name: torch.zeros_like(now[name]) for name in buffers} | before  # a new mask
     changes = torch.stack([(now[name] - old[name].to(now[name])).to(device) for name in now])
     changed = list(compress(now, changes.abs().gt(0).tolist()))
