@@ -10,6 +10,14 @@ from typing import TypeVar
 Case = TypeVar("Case")
 
 
+def forget_modules(coordinator: type) -> None:
+    """Clear the ``lru_cache`` that stage 3 has behind a decorator: its keys keep engines alive."""
+    for method in vars(coordinator).values():
+        for cell in getattr(method, "__closure__", None) or ():
+            if hasattr(cell.cell_contents, "cache_clear"):
+                cell.cell_contents.cache_clear()
+
+
 def freeing(cases: Iterable[Case]) -> Iterator[Case]:
     """Yield each case after destroying all engines, which ZeRO's hooks would keep alive."""
     for case in cases:
@@ -19,5 +27,6 @@ def freeing(cases: Iterable[Case]) -> Iterator[Case]:
         engine = None
         if stage_3 := sys.modules.get("deepspeed.runtime.zero.parameter_offload"):
             stage_3.FWD_MODULE_STACK.clear()  # it keeps each model for ever
+            forget_modules(stage_3.PartitionedParameterCoordinator)
         gc.collect()
         yield case
