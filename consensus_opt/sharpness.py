@@ -116,7 +116,8 @@ def low_pass(
     The workers share the draws. Source: Bisla et al., "Low-Pass Filtering SGD for Recovering Flat
     Optima in the Deep Learning Optimization Landscape", AISTATS 2022.
     """
-    sigma, draws = positive(sigma, "sigma", "sigma=0.01"), integer(draws, "draws", "draws=100")
+    sigma = positive(sigma, "sigma", "sigma=0.01")
+    draws = integer(draws, "draws", "draws=100")
     with _Mean(optimizer, loss).in_place(buffers) as mean:
         each = -(-draws // mean.workers)
         found = [mean.losses((mean.noise(i), mean.zeros + sigma)) for i in range(each)]
@@ -215,7 +216,9 @@ class _Mean:
 
     def __init__(self, optimizer: ConsensusOptimizer, loss: Loss) -> None:
         optimizer.mean_model.check_absent("a measure of sharpness")
-        self._optimizer, self._loss, self._transport = optimizer, loss, optimizer.connect()
+        self._optimizer = optimizer
+        self._loss = loss
+        self._transport = optimizer.connect()
         self.workers = self._transport.size
         self.zeros = torch.zeros(self._transport.batch, dtype=torch.float64)
 
@@ -227,7 +230,8 @@ class _Mean:
     @contextmanager
     def in_place(self, buffers: Buffers, probe: Callable[[], Any] | None = None) -> Iterator[_Mean]:
         """Load the mean model, clear gradients, and measure the workers' offsets from it."""
-        offset, models = self._offset() if probe is None else [], self._optimizer.models
+        offset = self._offset() if probe is None else []
+        models = self._optimizer.models
         with ExitStack() as restored, torch.no_grad():
             self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]

@@ -60,7 +60,8 @@ class Simulation:
         self.model = copy.deepcopy(model)
         self._trainable = {k: p for k, p in self.model.named_parameters() if p.requires_grad}
         row = torch.cat([p.detach().flatten() for p in self._trainable.values()])
-        self.n, self.flat = n, nn.Parameter(row.repeat(n, 1))
+        self.n = n
+        self.flat = nn.Parameter(row.repeat(n, 1))
         buffers = dict(self.model.named_buffers())
         self._buffers = {k: b.expand(n, *b.shape).clone() for k, b in buffers.items()}
         workers = nn.Module()  # holds all workers' buffers, so that they are averaged too

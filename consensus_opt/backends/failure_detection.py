@@ -55,7 +55,9 @@ class LivenessCheck:
     def __init__(
         self, store: StatusStore, rank: int, size: int, timeout: float, keeper: int | None = None
     ) -> None:
-        self._store, self._rank, self._size = store, rank, size
+        self._store = store
+        self._rank = rank
+        self._size = size
         self._seconds = min(timeout, _MAX_CHECK_SECONDS) + _GRACE_SECONDS
         self._absent: list[int] | None = None if keeper is None else [keeper]
 
@@ -118,7 +120,8 @@ def failure(
     if liveness is not None and liveness.reason:
         return RankMismatchError(liveness.reason)
     named = absent if absent is not None or peer is None else [peer]
-    seconds, own = f"{transport.timeout:g} s", transport.job_ranks[transport.rank]
+    seconds = f"{transport.timeout:g} s"
+    own = transport.job_ranks[transport.rank]
     if named == []:
         text = (
             f"all ranks gave up in the call that rank {own} is in: they did not reach "

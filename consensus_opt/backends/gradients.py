@@ -58,7 +58,8 @@ class GradientAverager:
     """
 
     def __init__(self, optimizer: Any, transport: Transport) -> None:
-        self._optimizer, self.transport = optimizer, transport
+        self._optimizer = optimizer
+        self.transport = transport
         self._hooked: set[Tensor] = set()
         self._averaged: set[Tensor] = set()  # parameters whose gradient has not changed since
         self._steps = self._passes = 0
@@ -83,12 +84,14 @@ class GradientAverager:
     def _on_gradient(self, parameter: Tensor) -> None:
         self._averaged.discard(parameter)
         if self._optimizer.mean_model.in_place is None:  # one rank may evaluate alone
-            self._in_pass, self._is_synchronized = True, False
+            self._in_pass = True
+            self._is_synchronized = False
             torch.autograd.Variable._execution_engine.queue_callback(self._after_backward)
 
     def _after_backward(self) -> None:
         if self._in_pass:  # only the first of a pass's callbacks
-            self._in_pass, self._passes = False, self._passes + 1
+            self._in_pass = False
+            self._passes = self._passes + 1
             passes = getattr(self._optimizer, "backward_passes_per_step", 1)
             if self._passes >= passes or self._optimizer._is_stepping:
                 self.synchronize()
@@ -104,7 +107,9 @@ class GradientAverager:
             self.synchronize()
 
     def _after_step(self, *_: Any) -> None:
-        self._steps, self._passes, self._is_synchronized = self._steps + 1, 0, False
+        self._steps = self._steps + 1
+        self._passes = 0
+        self._is_synchronized = False
         self._averaged.clear()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

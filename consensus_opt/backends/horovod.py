@@ -255,7 +255,9 @@ class _Operation:
     result: Any = None
 
     def __init__(self, transport: HorovodTransport, handle: int, name: str) -> None:
-        self._transport, self._handle, self._name = transport, handle, name
+        self._transport = transport
+        self._handle = handle
+        self._name = name
 
     def wait(self) -> None:
         self.result = self._transport.finish(self._handle, self._name)

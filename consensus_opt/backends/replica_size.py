@@ -41,12 +41,14 @@ def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}
 
 def divide(world: Transport, given: object, local_rank: int) -> list[list[int]]:
     """Return the ranks of each worker, wherever the launcher has placed them; collective."""
-    seen, nodes = Counter[float](), []
+    seen = Counter[float]()
+    nodes = []
     for (each,) in gather_numbers(world, [local_rank]).tolist():
         nodes.append(seen[each])  # the k-th rank with this local rank is on node k
         seen[each] += 1
     if given == "node" and len(seen) > 1:
-        given, sizes = len(seen), sorted(set(Counter(nodes).values()))
+        given = len(seen)
+        sizes = sorted(set(Counter(nodes).values()))
         if len(sizes) > 1:
             raise ValueError(
                 f'replica_size is "node", and nodes have different numbers of ranks, {sizes}; '

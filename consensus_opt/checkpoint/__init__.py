@@ -71,7 +71,8 @@ def save(
 def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Path) -> None:
     if optimizer.workers.is_left_out:
         return
-    transport, others = _handshake(optimizer, Call.SAVE), _extra_parameters(model, optimizer)
+    transport = _handshake(optimizer, Call.SAVE)
+    others = _extra_parameters(model, optimizer)
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
@@ -120,7 +121,8 @@ def _load(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None
 ) -> Any:
     transport = _handshake(optimizer, Call.LOAD)
-    state, (number, files) = _find(folder, step, transport), _file_index(model, optimizer)
+    state = _find(folder, step, transport)
+    (number, files) = _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
         if optimizer.workers.is_elastic:  # ranks change, and a node's own disk has one file

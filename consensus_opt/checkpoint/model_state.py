@@ -61,7 +61,8 @@ def omitted(state: State) -> list[str]:
 
 def fill(state: State, source: State) -> list[str]:
     """Put omitted tensors back from ``source``; return the names of those it lacks or changed."""
-    names, wrong = _match(state, source), []
+    names = _match(state, source)
+    wrong = []
     for name in omitted(state):
         placeholder, state[name] = state[name], source.get(names[name])
         if placeholder != f"{_OMITTED}{fingerprint(name, state[name])}":
@@ -84,7 +85,8 @@ def resize_buffers(model: nn.Module, state: State) -> None:
         for name, buffer in module._buffers.items()
     }
     for key, found in _match(owners, state).items():
-        (module, name, buffer), saved = owners[key], state.get(found)
+        (module, name, buffer) = owners[key]
+        saved = state.get(found)
         if not isinstance(saved, Tensor):
             continue
         if buffer is None:

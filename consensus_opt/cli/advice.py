@@ -33,11 +33,14 @@ def advise(cluster: Cluster, params: int, step: float) -> str:
     if cluster.nodes == 1:
         return one_node(cluster.engine)
     found = estimates.estimate(cluster, params, step)
-    best, seconds = estimates.choose(found, ADAM), cluster.all_reduce(4 * params)
+    best = estimates.choose(found, ADAM)
+    seconds = cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
-    code, notes = "" if best is found[0] else _FP16.get(cluster.engine, ""), []
+    code = "" if best is found[0] else _FP16.get(cluster.engine, "")
+    notes = []
     if best.name == ADAM:
-        code, notes = _streaming_code(cluster), [_for_sgd(found), _setup(cluster)]
+        code = _streaming_code(cluster)
+        notes = [_for_sgd(found), _setup(cluster)]
     notes.append(_source(cluster, params, step))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
@@ -53,7 +56,8 @@ def _verdict(baseline: Option, best: Option) -> str:
 
 
 def _for_sgd(found: list[Option]) -> str:
-    text, best = "That is for Adam. With SGD steps may wait", estimates.choose(found, SGD)
+    text = "That is for Adam. With SGD steps may wait"
+    best = estimates.choose(found, SGD)
     if best.name == SGD:
         return f"{text}: expect {best.time / found[0].time:.0%} of the time."
     return f"{text}, and the choice is: {best.name}."

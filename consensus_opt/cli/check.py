@@ -62,7 +62,8 @@ class Findings(NamedTuple):
             numbers = [each.rank for each in ranks]
             lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
         if self.link is not None:
-            speed, latency = scaled(8 * self.link.bandwidth, "bit/s"), self.link.latency
+            speed = scaled(8 * self.link.bandwidth, "bit/s")
+            latency = self.link.latency
             lines += [f"Between nodes: {speed} each way, latency {scaled(latency, 's')}."]
         return "\n".join([*lines, *(f"Warning: {fault}" for fault in self._faults())])
 
@@ -147,7 +148,8 @@ def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device:
         return gather_numbers(transport, times).amax(0).tolist()
 
     # Headers are sent from the host, which may use another network than NCCL.
-    latency, size = max(min(seconds(1, 10, each)) for each in sorted({device, "cpu"})), _SMALLEST
+    latency = max(min(seconds(1, 10, each)) for each in sorted({device, "cpu"}))
+    size = _SMALLEST
     while size < _LARGEST and seconds(size, 1)[0] < _ENOUGH + 2 * latency:
         size *= 2
     return Link(len(rings) * size / min(seconds(size, 5)), latency)

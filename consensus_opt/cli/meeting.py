@@ -47,8 +47,11 @@ class Rendezvous:
     """
 
     def __init__(self, here: LaunchInfo, engine: str, timeout: float) -> None:
-        self._here, self._engine, self._timeout = here, engine, timeout
-        self.backend, self.advice = "", interfaces.advice(engine)
+        self._here = here
+        self._engine = engine
+        self._timeout = timeout
+        self.backend = ""
+        self.advice = interfaces.advice(engine)
 
     def connect(self) -> BackendTransport:
         """Initialize the backend, and return a transport over all ranks."""
@@ -104,7 +107,8 @@ class Rendezvous:
             The address from which the highest rank connected.
         """
         host, port = os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"]
-        rank, limit = self._here.rank, timedelta(seconds=self._timeout)
+        rank = self._here.rank
+        limit = timedelta(seconds=self._timeout)
         serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
         advice = (
             "Start the command on every node, with the same address and port.\n"

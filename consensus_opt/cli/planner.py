@@ -44,7 +44,8 @@ def plan(communication: float, step: float) -> str:
     if communication < _WORTH_IT * now:
         return f"{lost}\nKeep it: there is little to win."
     steps = min(64, math.ceil(communication / step))  # steps that a round is in flight
-    period, option = max(4, steps), "overlap=True" if steps <= 1 else f"delay={steps}"
+    period = max(4, steps)
+    option = "overlap=True" if steps <= 1 else f"delay={steps}"
     then = max(step, communication / period)
     return f"""{lost}
 A part of that can overlap with the backward pass. This line averages parameters instead, every

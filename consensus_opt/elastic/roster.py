@@ -190,7 +190,8 @@ def restored(living: dict[str, Record], has_waited: bool) -> Roster | None:
 
 def following(view: View, has_waited: bool) -> Roster | None:
     """Return the next roster, once all living members ask for it or were waited for long enough."""
-    holders, asking = view.holders(), view.asking("admit", "repair")
+    holders = view.holders()
+    asking = view.asking("admit", "repair")
     staying = [name for name in holders if name in asking]
     if not staying or not (has_waited or set(view.present()) <= set(asking)):
         return None

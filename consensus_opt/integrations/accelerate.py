@@ -309,7 +309,8 @@ class _Prepared(AcceleratedOptimizer):
         return {k: v for k, v in super().__getstate__().items() if k not in left_out}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.accelerator_state, self.gradient_state = AcceleratorState(), GradientState()
+        self.accelerator_state = AcceleratorState()
+        self.gradient_state = GradientState()
         super().__setstate__(state)
 
 

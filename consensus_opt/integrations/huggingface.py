@@ -170,7 +170,8 @@ def adopt(trainer: Any) -> None:
     """Turn a Trainer whose DeepSpeed configuration has the block into a ConsensusTrainer."""
     if not isinstance(trainer, ConsensusTrainer):
         extend(trainer, ConsensusTrainer)
-        trainer._method, trainer._consensus = None, {}
+        trainer._method = None
+        trainer._consensus = {}
         Accelerator.adopt(trainer.accelerator, None)
         trainer._add_consensus_callbacks()
 
@@ -206,7 +207,8 @@ class _StopTogether(JITCheckpointCallback):
 
     def __init__(self, original: JITCheckpointCallback) -> None:
         super().__init__()
-        self.trainer, self.jit_manager = original.trainer, original.jit_manager
+        self.trainer = original.trainer
+        self.jit_manager = original.jit_manager
         self._rounds = 0
 
     def on_pre_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
@@ -216,7 +218,8 @@ class _StopTogether(JITCheckpointCallback):
 
     def on_step_end(self, *args: Any, **kwargs: Any) -> None:
         """After a round, save and stop if any rank has received SIGTERM."""
-        accelerator, manager = self.trainer.accelerator, self.jit_manager
+        accelerator = self.trainer.accelerator
+        manager = self.jit_manager
         for optimizer in accelerator.consensus_optimizers:
             if optimizer.transport.size > 1 and optimizer.rounds == self._rounds:
                 return

@@ -96,7 +96,8 @@ class ConsensusStrategy(DDPStrategy):
     def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """Step, and pass ``optimizer.summary()`` to the loggers every ``log_every_n_steps``."""
         output = super().optimizer_step(optimizer, *args, **kwargs)
-        connector, wrapped = self.lightning_module.trainer._logger_connector, self._wrapped()
+        connector = self.lightning_module.trainer._logger_connector
+        wrapped = self._wrapped()
         if optimizer in wrapped and connector.should_update_logs:
             connector.log_metrics(metrics(optimizer, wrapped.index(optimizer)))
         return output

@@ -42,7 +42,8 @@ class Replicas:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self.group: Any = None
-        self._timeout, given = options.get("timeout"), options.get("replica_size")
+        self._timeout = options.get("timeout")
+        given = options.get("replica_size")
         world = dist.get_world_size() if dist.is_initialized() else 1
         if world == 1 and isinstance(given, Integral) and int(given) > 1:
             return  # a script for a cluster is tried on one rank

@@ -127,7 +127,8 @@ class ConsensusOptimizer(Collectives):
             self.total_steps = total_steps
         self._timeout = None if timeout is None else seconds(timeout)
         self._replica_size = replica_size
-        self._broadcast, self._rounds.monitor.sinks = broadcast, as_sinks(telemetry)
+        self._broadcast = broadcast
+        self._rounds.monitor.sinks = as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards)
         context = self._rounds.context
         if self._shards > 1 or (transport is not None and not context.inventory.shared()):
@@ -151,7 +152,9 @@ class ConsensusOptimizer(Collectives):
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         is_copy = engine is None  # and so no member of an elastic job
         self._rounds = Rounds(inventory, method) if is_copy else find_rounds(inventory, method)
-        self._is_connected, self._shards, self._overwritten = False, 1, Overwritten()
+        self._is_connected = False
+        self._shards = 1
+        self._overwritten = Overwritten()
         vars(self).update(
             workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
         )
@@ -210,7 +213,8 @@ class ConsensusOptimizer(Collectives):
         rounds = self._rounds
         if transport is not None:
             rounds.connect(transport, shards)
-            self._is_connected, self._shards = True, rounds.context.shards.size
+            self._is_connected = True
+            self._shards = rounds.context.shards.size
             transport.attach(self)
         elif (new := rounds.context.engine.new_transport()) is not None:
             rounds.connect(new, restarted=True)

@@ -50,7 +50,8 @@ def distances(context: Context, tensors: Sequence[Tensor]) -> dict[int, float]:
     """Return the exact consensus distance of each tensor by its ``id``, after a handshake."""
     if not tensors:
         return {}
-    x, transport = context.cut(tensors), context.transport
+    x = context.cut(tensors)
+    transport = context.transport
     squared = torch.zeros(*x.batch, len(tensors), dtype=torch.float64, device="cpu")
     Pipeline((_compare(transport, x, i, squared) for i in range(len(x))), transport.window).wait()
     rows = transport.gather(total(squared, context.shards))
@@ -62,7 +63,8 @@ def _compare(transport: Transport, x: Buckets, number: int, squared: Tensor) -> 
     values = x.read(number)
     mean = torch.empty_like(values)
     yield transport.start_mean(values, mean)
-    difference, start = mean.sub_(values), 0
+    difference = mean.sub_(values)
+    start = 0
     for tensor, begin, end in x.cuts[number]:
         part = difference[..., start : start + end - begin]
         norm = torch.linalg.vector_norm(part, dim=-1, dtype=torch.float64)

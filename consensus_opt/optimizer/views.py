@@ -54,7 +54,8 @@ class Workers:
         self._rounds = rounds
 
     def __getattr__(self, name: str) -> Any:
-        context, state = self._rounds.context, self._rounds.state
+        context = self._rounds.context
+        state = self._rounds.state
         known = {"size": state.workers, "rank": state.worker}
         known |= state._asdict() | {"is_left_out": self._rounds.workers.is_left_out}
         return known[name] if name in known else getattr(context, name)

@@ -56,7 +56,8 @@ def streaming(
     """
     size = len(x[0])
     for clock in range(steps):
-        turn, mean = clock % parts, torch.stack(x).mean(0)
+        turn = clock % parts
+        mean = torch.stack(x).mean(0)
         is_sent = torch.zeros(size, dtype=torch.bool)
         is_sent[size * turn // parts : size * (turn + 1) // parts] = True
         x = [update(m, x_m + pull * (mean - x_m) * is_sent, x_m) for m, x_m in enumerate(x)]

@@ -53,7 +53,9 @@ class Buckets:
         uncounted: Container[int] = (),
     ) -> None:
         self.owners = self.tensors = list(tensors)
-        self.batch, self._bucket_bytes, self.uncounted = batch, bucket_bytes, uncounted
+        self.batch = batch
+        self._bucket_bytes = bucket_bytes
+        self.uncounted = uncounted
         found = [in_memory_order(tensor, batch) for tensor in self.tensors]
         rows = [tensor.reshape(*batch, -1) for tensor in found]
         self.rows = [r if r.shape[-1] < 2 or r.stride(-1) == 1 else r.contiguous() for r in rows]
@@ -141,7 +143,8 @@ class Buckets:
         """Yield the buckets: tensors of ``SMALL_BYTES`` or more first, by themselves."""
         small: dict[tuple[torch.device, torch.dtype], list[tuple[int, int, int]]] = {}
         for i, row in enumerate(self.rows):
-            width, most = row.shape[-1], max(1, self._bucket_bytes // row.itemsize)
+            width = row.shape[-1]
+            most = max(1, self._bucket_bytes // row.itemsize)
             if width >= min(most, SMALL_BYTES // row.itemsize):
                 yield from ([(i, a, min(a + most, width))] for a in range(0, width, most))
             elif width:

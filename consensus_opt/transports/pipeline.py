@@ -66,12 +66,15 @@ class Pipeline:
         window: int,
         on_complete: Callable[[], None] | None = None,
     ) -> None:
-        self._on_complete, self.waited = on_complete, 0.0
-        self._queued, self._window = iter(transfers), window
+        self._on_complete = on_complete
+        self.waited = 0.0
+        self._queued = iter(transfers)
+        self._window = window
         self._running: deque[tuple[Iterator[Pending], Pending]] = deque()
         self._join: Callable[[], object] | None = None
         self._device_done: tuple[torch.device, Any] | None = None
-        self._is_awaited, self._is_complete = threading.Event(), False
+        self._is_awaited = threading.Event()
+        self._is_complete = False
 
     def launch(self) -> None:
         """Start as many buckets as the window holds."""
@@ -178,7 +181,9 @@ class Pipeline:
             pending.wait()
             self._advance(transfer)
             self.launch()
-        on_complete, self._on_complete, self._is_complete = self._on_complete, None, True
+        on_complete = self._on_complete
+        self._on_complete = None
+        self._is_complete = True
         if on_complete is not None:
             on_complete()
 

@@ -46,11 +46,15 @@ class Exits:
     """
 
     def __init__(self, mpi: Any) -> None:
-        self._mpi, self._pid, self._lock = mpi, os.getpid(), Lock()
+        self._mpi = mpi
+        self._pid = os.getpid()
+        self._lock = Lock()
         self._started: Counter[int] = Counter()
         self._receives: dict[int, Any] = {}
-        self._has_announced, self._misses_peer = Event(), False
-        self.timeout, self._unanswered = 0.0, 0  # pings, one a second
+        self._has_announced = Event()
+        self._misses_peer = False
+        self.timeout = 0.0
+        self._unanswered = 0  # pings, one a second
         self._watchdog = Thread(target=self._watch, name="consensus-opt exits", daemon=True)
         atexit.register(self._announce)
         self.listen()
@@ -59,7 +63,8 @@ class Exits:
         """Post a receive for each rank's notice, so that the user's wildcards never match it."""
         if self._receives or not self._has_peers():
             return
-        mpi, world = self._mpi, self._mpi.COMM_WORLD
+        mpi = self._mpi
+        world = self._mpi.COMM_WORLD
         # Never freed: MPI_Finalize may use these buffers after the interpreter has shut down.
         counts = np.frombuffer(mpi.Alloc_mem(2 * world.size * 8), np.int64)
         self._theirs, self._ours = counts.reshape(2, world.size, 1)

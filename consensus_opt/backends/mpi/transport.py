@@ -124,7 +124,8 @@ class MPITransport(BackendTransport):
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
         """Wait for requests up to the timeout; MPI makes progress only while it is polled."""
-        start, pause = time.monotonic(), _PAUSES[0]
+        start = time.monotonic()
+        pause = _PAUSES[0]
         with self._peer_errors(requests, peers), self.waiting():
             while not MPI.Request.Testall(requests):
                 waited = time.monotonic() - start
@@ -157,7 +158,8 @@ class MPITransport(BackendTransport):
         super().give_up(reason)
 
     def _use(self, comm: MPI.Intracomm) -> None:
-        self._comm, self._statuses = comm, _StatusMessages(comm)
+        self._comm = comm
+        self._statuses = _StatusMessages(comm)
         self._liveness = _LivenessCheck(self._statuses, self.rank, self.size, self.timeout)
 
     def _is_direct(self, tensor: Tensor) -> bool:
@@ -176,7 +178,9 @@ class _Messages:
     def __init__(
         self, transport: MPITransport, requests: list[MPI.Request], peers: Sequence[int | None]
     ) -> None:
-        self._transport, self._requests, self._peers = transport, requests, peers
+        self._transport = transport
+        self._requests = requests
+        self._peers = peers
 
     def wait(self) -> None:
         self._transport.complete(self._requests, self._peers)
@@ -225,7 +229,8 @@ def _buffer(tensor: Tensor) -> Any:
 
 
 def _ranks_in_world(comm: MPI.Intracomm) -> list[int]:
-    group, world = comm.Get_group(), MPI.COMM_WORLD.Get_group()
+    group = comm.Get_group()
+    world = MPI.COMM_WORLD.Get_group()
     ranks = MPI.Group.Translate_ranks(group, list(range(group.size)), world)
     group.Free()
     world.Free()

@@ -59,7 +59,8 @@ class File(NamedTuple):
 def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
     """Return the files with records among paths, folders and patterns, and what was left out."""
     paths = {path.resolve(): path for each in given for path in _find(each)}
-    files, unused = [], []
+    files = []
+    unused = []
     for path in paths.values():
         try:
             file = read(path)

@@ -48,7 +48,8 @@ class _Pooled:
 
 def draw(run: Run) -> Figure:
     """Return the picture of a run."""
-    rounds, is_real = run.rounds, not run.is_simulated
+    rounds = run.rounds
+    is_real = not run.is_simulated
     wanted: dict[Callable[[Axes, Run], None], Any] = {
         _distance: (rounds["distance"] > 0).any() or (rounds["radius"] > 0).any(),
         _bytes: True,
@@ -76,7 +77,8 @@ def draw(run: Run) -> Figure:
 
 
 def _distance(axes: Axes, run: Run) -> None:
-    rounds, pooled = run.rounds, _Pooled(run.rounds)
+    rounds = run.rounds
+    pooled = _Pooled(run.rounds)
     name = "radius" if (rounds["radius"] > 0).any() else "distance"
     axes.plot(pooled.steps, pooled.mean(rounds[name]), color=_OURS, label=name, **pooled.style)
     if len(rounds) > _POINTS:
@@ -97,8 +99,11 @@ def _distance(axes: Axes, run: Run) -> None:
 
 
 def _bytes(axes: Axes, run: Run) -> None:
-    rounds, pooled, steps = run.rounds, _Pooled(run.rounds, _FEWER_POINTS), steps_of(run.rounds)
-    sent, ddp = pooled.ratio(rounds["bytes_sent"], steps), pooled.mean(rounds["ddp_step_bytes"])
+    rounds = run.rounds
+    pooled = _Pooled(run.rounds, _FEWER_POINTS)
+    steps = steps_of(run.rounds)
+    sent = pooled.ratio(rounds["bytes_sent"], steps)
+    ddp = pooled.mean(rounds["ddp_step_bytes"])
     if (ddp > 0).any():
         axes.plot(pooled.steps, ddp, "--", color=_REFERENCE, label="DDP", **pooled.style)
     axes.plot(pooled.steps, sent, color=_OURS, label="this run", **pooled.style)
@@ -114,10 +119,13 @@ def _bytes(axes: Axes, run: Run) -> None:
 
 
 def _waiting(axes: Axes, run: Run) -> None:
-    slow, are_many = waiting.straggler(run), len(run.ranks) > len(_RANKS)
-    labels, has_time = set(), waiting.times(run.rounds)[1].any()
+    slow = waiting.straggler(run)
+    are_many = len(run.ranks) > len(_RANKS)
+    labels = set()
+    has_time = waiting.times(run.rounds)[1].any()
     for i, (label, table) in enumerate(run.ranks.items()):
-        color, pooled = _RANKS[i % len(_RANKS)], _Pooled(table, _FEWER_POINTS)
+        color = _RANKS[i % len(_RANKS)]
+        pooled = _Pooled(table, _FEWER_POINTS)
         label = label if len(label) <= 28 else f"…{label[-27:]}"
         if slow is not None and slow.is_single and waiting.is_of(table, slow.worker).all():
             color, label = _SLOW, slow.name.replace(" (", "\n(") + ", straggler"

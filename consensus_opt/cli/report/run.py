@@ -56,7 +56,8 @@ class Run:
     @property
     def last_step(self) -> float:
         """The step of the last round; one that is made ahead of its step can outlast the run."""
-        step, total = self.rounds["step"][-1], self.rounds["total_steps"][-1]
+        step = self.rounds["step"][-1]
+        total = self.rounds["total_steps"][-1]
         return float(step - (step == total + 1))
 
     @property
@@ -67,7 +68,8 @@ class Run:
 
 def steps_of(table: Table) -> NDArray[Any]:
     """Return the steps that each round stands for; also where records before it are missing."""
-    steps, rounds = table["step"], table["round"]
+    steps = table["step"]
+    rounds = table["round"]
     between = np.diff(steps) / np.diff(rounds)
     first = between[0] if len(between) else steps[0] / max(rounds[0], 1)
     return np.concatenate([[first], between]).clip(0)
@@ -103,7 +105,8 @@ def join(files: Sequence[File]) -> Run:
 
 
 def _processes(files: Sequence[File], notes: list[str]) -> Iterator[_Process]:
-    parts, repeated = defaultdict[float, list[tuple[str, Table]]](list), 0
+    parts = defaultdict[float, list[tuple[str, Table]]](list)
+    repeated = 0
     for name, table, _ in files:
         if len(older := table[np.isnan(table["started"] + table["time"])]):
             yield _Process(name, kept := _latest(older), -math.inf, -math.inf)
@@ -130,7 +133,8 @@ def _latest(table: Table) -> Table:
 
 def _launches(processes: list[_Process]) -> list[list[_Process]]:
     launches: list[list[_Process]] = []
-    ended, ranks = -math.inf, set[float]()
+    ended = -math.inf
+    ranks = set[float]()
     for each in sorted(processes, key=lambda process: process.started):
         rank, workers = each.table["rank"][0], each.table["workers"][0]
         is_peer = launches and rank not in ranks and not math.isnan(rank)
@@ -186,13 +190,16 @@ def _mixed(runs: list[list[_Process]]) -> ValueError:
 
 def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     parts: list[tuple[str, Table]] = []
-    resumes, repeated = list[float](), 0
+    resumes = list[float]()
+    repeated = 0
     for launch in launches:
         first = min((each.table[0] for each in launch), key=lambda record: record["round"])
         method = parts[-1][1]["method"][-1] if parts else ""
         if method not in ("", first["method"]):
             notes.append(f"The steps before {first['step']:,.0f} used {method}, and are left out.")
-            parts, resumes, repeated = [], [], 0
+            parts = []
+            resumes = []
+            repeated = 0
         if parts:
             resumes.append(first["step"])
             repeated += max(0, max(table["round"][-1] for _, table in parts) + 1 - first["round"])
@@ -224,7 +231,8 @@ def _pool_step_times(rounds: Table, tables: list[Table]) -> None:
 
 def _by_rank(parts: list[tuple[str, Table]]) -> dict[str, Table]:
     """Sort records by their rank; older ones take that of the newer ones in their file."""
-    numbered, named = defaultdict[int, list[Table]](list), defaultdict[str, list[Table]](list)
+    numbered = defaultdict[int, list[Table]](list)
+    named = defaultdict[str, list[Table]](list)
     rank_of = {name: table["rank"][0] for name, table in parts}
     for name, table in parts:
         ranks = np.where(np.isnan(table["rank"]), rank_of[name], table["rank"])

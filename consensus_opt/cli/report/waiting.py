@@ -66,7 +66,8 @@ def straggler(run: Run) -> Straggler | None:
     if len(uneven) < max(_ENOUGH, _OFTEN * len(timed)):
         return None
     workers, counts = np.unique(uneven["slowest_rank"], return_counts=True)
-    worker, size = int(workers[counts.argmax()]), uneven["ranks_per_worker"][-1]
+    worker = int(workers[counts.argmax()])
+    size = uneven["ranks_per_worker"][-1]
     name = f"rank {worker}" if size == 1 else f"worker {worker}"
     if size > 1:
         name += f" (ranks {worker * size:.0f} to {(worker + 1) * size - 1:.0f})"
@@ -86,7 +87,8 @@ def findings(run: Run) -> list[Finding]:
         text = _extremes(each, lambda seconds: scaled(seconds, "s"), "a step")
         unknown = "Older records have no wall time, so its share is unknown."
         return [Finding("Waiting", f"{text} {unknown}"), _stragglers(run, slow)]
-    text, advice = _extremes(shares, percent, "of the time"), ""
+    text = _extremes(shares, percent, "of the time")
+    advice = ""
     if (share := _for_exchanges(run, slow)) >= _MUCH and len(run.rounds) >= _ENOUGH:
         advice = f"Waiting for exchanges takes {percent(share)} of the time. {_remedy(run, share)}"
         if not _sees_all(run):
@@ -99,7 +101,8 @@ def findings(run: Run) -> list[Finding]:
 
 def _overhead(run: Run) -> list[Finding]:
     """Return the time of a step that is neither training nor waiting, if it is much."""
-    (idle, seconds), steps = times(run.rounds), steps_of(run.rounds)
+    (idle, seconds) = times(run.rounds)
+    steps = steps_of(run.rounds)
     is_known = (seconds * steps * run.rounds["slowest_step"]) > 0
     if is_known.sum() < _ENOUGH:
         return []
@@ -160,7 +163,8 @@ def is_of(table: Table, worker: Any) -> NDArray[Any]:
 
 def _for_exchanges(run: Run, slow: Straggler | None) -> float:
     """Return the share of the time in waiting that uneven step times do not explain."""
-    tables, shares = _recent_ranks(run), []
+    tables = _recent_ranks(run)
+    shares = []
     own = [table for table in tables if slow and slow.is_single and is_of(table, slow.worker).all()]
     for table in own or tables:
         idle, seconds = times(table)
@@ -172,7 +176,8 @@ def _for_exchanges(run: Run, slow: Straggler | None) -> float:
 
 
 def _remedy(run: Run, share: float) -> str:
-    rounds, method = run.rounds, run.method
+    rounds = run.rounds
+    method = run.method
     idle, seconds = times(rounds)
     is_blocking = idle[rounds["is_awaited"] > 0].sum() > idle.sum() / 2
     if len(distance.held_back(rounds)):

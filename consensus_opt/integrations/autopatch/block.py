@@ -43,7 +43,8 @@ def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         ValueError: If they give none or two, or the file cannot be read.
     """
-    args, config = arguments.get("args"), arguments.get("config")
+    args = arguments.get("args")
+    config = arguments.get("config")
     config = arguments.get("config_params") if config is None else config
     in_args = getattr(args, "deepspeed_config", None) or getattr(args, "deepscale_config", None)
     if (config is None) == (in_args is None):

@@ -181,7 +181,8 @@ class _Checkpoints:
 
     def _load_first_release(self, state: dict[str, Any]) -> None:
         """Release 0.1.0 kept the state in ``client_state``, and counted one worker's samples."""
-        engine, consensus = self._engine, self._consensus
+        engine = self._engine
+        consensus = self._consensus
         consensus.load_state_dict({KEY: state})
         engine.global_samples *= state["workers"]
         has_state = any(state["history"][part] for part in ("kept", "outer", "compressed"))

@@ -77,7 +77,8 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     from deepspeed.utils import groups
 
     optimizer = engine.optimizer
-    local_step, destroy = optimizer.step, engine.destroy
+    local_step = optimizer.step
+    destroy = engine.destroy
     masters: Any = consensus.inner
 
     def update(*args: Any, **kwargs: Any) -> Any:

@@ -161,7 +161,8 @@ class DistributedOptimizer(ConsensusOptimizer):
         caller = find_caller(lambda frame: frame.f_code is code)
         if caller is None:
             return super().state_dict()
-        root, file = caller.f_locals["root_rank"], io.BytesIO()
+        root = caller.f_locals["root_rank"]
+        file = io.BytesIO()
         if hvd.rank() == root:
             torch.save(super().state_dict(), file)
         length = hvd.broadcast_object(file.tell(), root)

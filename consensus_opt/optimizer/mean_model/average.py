@@ -49,7 +49,9 @@ class MeanModel:
     """
 
     def __init__(self, inner: Any, rounds: Rounds) -> None:
-        self._inner, self._rounds, self.models = inner, rounds, rounds.context.inventory.models
+        self._inner = inner
+        self._rounds = rounds
+        self.models = rounds.context.inventory.models
         # A schedule-free optimizer evaluates other parameters than it trains.
         self._has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
@@ -95,7 +97,8 @@ class MeanModel:
             stack.enter_context(entered.pop_all())
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
-        modes, context = Modes(self.models), self._rounds.context
+        modes = Modes(self.models)
+        context = self._rounds.context
         at_first = Snapshot([], modes.written)
         with ExitStack() as undo:
             undo.callback(setattr, self, "in_place", self.in_place)
@@ -151,7 +154,8 @@ class MeanModel:
 
     def _handshake(self, call: Call, buffers: Buffers = "average") -> None:
         """Apply a delayed round that is still in flight, and compare the ranks."""
-        rounds, context = self._rounds, self._rounds.context
+        rounds = self._rounds
+        context = self._rounds.context
         if buffers != "average":
             context.check_outside_join(f"buffers={buffers!r}")
         check_buffers(buffers, self.models)
@@ -195,14 +199,16 @@ class MeanModel:
 
     def _frozen(self) -> Named:
         """Return the optimizer's parameters that rounds leave out."""
-        context, trained = self._rounds.context, set(map(id, self._trained()))
+        context = self._rounds.context
+        trained = set(map(id, self._trained()))
         context.engine.refresh()  # modules may hold copies derived from the parameters
         found = context.inventory.shared().items()
         return {name: p for name, p in found if id(p) not in trained and has_mean(p)}
 
     def _untrained(self) -> Named:
         """Return the tensors that the mean model averages like parameters, and rounds do not."""
-        context, found = self._rounds.context, self._frozen()
+        context = self._rounds.context
+        found = self._frozen()
         if self._has_modes:  # what it evaluates is made from parameters and state
             state = chain(*averaged_state(context.engine.state, self._trained()))
             found |= {f"state {i}": tensor for i, tensor in enumerate(state)}
@@ -263,8 +269,10 @@ class MeanModel:
     @torch.no_grad()
     def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
         """Return the swapped-in mean's state dict; average other optimizers' parameters in it."""
-        context, state = self._rounds.context, model.state_dict()
-        levels, held = context.transport.levels(), model.state_dict(keep_vars=True)
+        context = self._rounds.context
+        state = model.state_dict()
+        levels = context.transport.levels()
+        held = model.state_dict(keep_vars=True)
         names = [name for name, tensor in held.items() if id(tensor) in context.inventory.foreign]
         with context.guard.hold():
             shared = context.inventory.named(held[name] for name in common(levels, names))

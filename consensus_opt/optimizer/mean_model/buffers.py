@@ -26,7 +26,8 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
 
     The others stay each rank's own; of those that are saved with the model, a warning says so.
     """
-    found, shape = context.inventory.buffers().items(), context.transport.batch
+    found = context.inventory.buffers().items()
+    shape = context.transport.batch
     own = {f"{n}: {layout(b, shape)}": b for n, b in found if has_mean(b)}
     matching = [own.pop(text) for text in common(ranks, own)]
     modules = (each for model in context.inventory.models for each in model.modules() if own)
@@ -96,7 +97,8 @@ def fit_spectral_norms(models: Sequence[nn.Module]) -> None:
                 hook.compute_weight(module, do_power_iteration=True)
         if isinstance(module, ParametrizationList):
             for norm in (each for each in module if isinstance(each, _SpectralNorm)):
-                mode, norm.training = norm.training, True
+                mode = norm.training
+                norm.training = True
                 for _ in range(_POWER_ITERATIONS):
                     module()
                 norm.training = mode
