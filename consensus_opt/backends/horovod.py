@@ -28,6 +28,7 @@ from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError
+from consensus_opt.patching import require
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background, wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
@@ -95,6 +96,7 @@ class HorovodTransport(BackendTransport):
         self, process_set: Any = None, timeout: float | None = None, bucket_bytes: int = 8 << 20
     ) -> None:
         super().__init__(timeout, bucket_bytes)
+        require("horovod", mpi_ops, "_handle_map join _basics._get_process_set_ids_and_ranks")
         if timeout is None:
             self.timeout = max(self.timeout, *(float(os.getenv(name) or 0) for name in _TIMEOUTS))
         self.process_set = hvd.global_process_set if process_set is None else process_set
