@@ -33,6 +33,8 @@ COARSE_FACTOR = 1.5  # set: a compiled step is compiled again only if that size 
 
 # Parameters that the script writes
 WRITE_DECAY = 0.9  # set: writes and jumps are remembered for about ten steps
+SMALL_TENSOR = 0.002  # set: a temperature or a bias is below this share of the model
+SMALL_WRITE_DECAY = 0.995  # set: its writes are remembered for about 200 steps
 ROUTINE_WRITES = 1.5  # set: from this count on, the writes to a tensor are part of its update
 WRITE_INTERVAL = 8  # set: longer than Lookahead's period, shorter than that of gradual pruning
 WRITE_BURST = 3  # set: so many writes may follow the first one at shorter intervals

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections import OrderedDict
+from collections.abc import Iterable
 from itertools import chain
 from typing import Any, SupportsIndex
 
 import numpy as np
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import register_pytree_node, tree_map_only
 
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state_dict.format import warn_of_loss, without_tensors
@@ -36,6 +37,9 @@ class Entry(dict[str, Any]):
         history = "gradients", "loss", "drift", _CARRIER, *self.tensors
         return {n: self[n] for n in names} | {"history": {n: self["history"][n] for n in history}}
 
+    def keys(self) -> Any:
+        return self.shown().keys()
+
     def items(self) -> Any:
         shown = self.shown()
         if isinstance(shown["history"][_CARRIER], str):
@@ -48,17 +52,27 @@ class Entry(dict[str, Any]):
         return Entry, (dict(self),), vars(self)
 
 
+def _rebuilt(values: Iterable[Any], context: Any) -> Entry:
+    entry = Entry(zip(context[0], values, strict=True))
+    vars(entry).update(context[1])
+    return entry
+
+
+register_pytree_node(Entry, lambda e: (list(e.values()), (list(e), dict(vars(e)))), _rebuilt)
+
+
 def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Rounds) -> dict[str, Any]:
     """Return the state of rounds, also if ``torch.distributed.checkpoint`` has loaded it."""
     value = own["history"][_CARRIER]
     if not isinstance(value, str):  # tensors of another shard would corrupt this one
         return dict(value[0] if value[1] == _shard(rounds) else without_tensors(value[0]))
-    if isinstance(own, Entry) and value is not own.unloaded:  # from a folder that has no tuple
+    if isinstance(own, Entry) and own.unloaded and value is not own.unloaded:  # an earlier folder
         if rounds.state.compressors and not own.tensors:
             warn_of_loss("the error-feedback state", "convert this folder with dcp_to_torch_save")
-        own = (carried or {"travelling": None}) | own.shown()
+        own = own.shown()
     empty: dict[str, Any] = {"kept": {}, "outer": None, "compressed": []}  # a folder omits {}
-    return {"memory": {}} | own | {"history": empty | own["history"]}
+    rest = carried or {"travelling": None, "memory": {}}
+    return rest | own | {"history": empty | own["history"]}
 
 
 def _shard(rounds: Rounds) -> str:

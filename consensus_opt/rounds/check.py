@@ -90,8 +90,7 @@ class Check:
         self._difference: Difference | None = None
         self._their_texts: list[str] = []
         self.not_finite = finite.start_count([], [])
-        needs_search = call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1
-        if needs_search and not (is_ahead and state.writes.shows_finite(parameters)):
+        if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
             sent = list(chain(*sends))
             searched = parameters.probes + probes(sent)
             self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)

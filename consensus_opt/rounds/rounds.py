@@ -121,28 +121,25 @@ class Rounds:
             meter = now if now is not None and now.runs == meter.runs else meter
             self.assign(update=meter.update_since(sample, is_awaited(context, self.state)))
         self._mark_moved()
-        self._note_values()
         if not context.method.mix_first:
             self._count_step()
         elif context.method.overlap and is_due(context, self.state):
             self._run_ahead()
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
+        self._note_values()
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""
         waits = is_awaited(self.context, self.state)
         in_background = self.context.join is None
-        has_new_values = bool(self.checks.to_broadcast)
         while waits or in_background:
             turn = self.state.exchanges
             self._run(self.state.clock + 1, in_background)
             if waits:
                 self.apply_flight()
             if self.state.exchanges == turn or not repeats(self.context, self.state):
-                break
-        if waits or has_new_values:
-            self._note_values()
+                return
 
     def _count_step(self) -> None:
         context = self.context
@@ -180,7 +177,7 @@ class Rounds:
             self.context.inventory.announce()
 
     def _find_writes(self) -> None:
-        if (writes := self.state.writes).norms is not None:
+        if (writes := self.state.writes).sums is not None:
             parameters = self.context.participants(self.state.moved)
             self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
 

@@ -18,7 +18,7 @@ from consensus_opt.transports.tensors import checksum
 SLOW = 1.3
 """A rank is a straggler if its step time exceeds the median by this factor."""
 PATIENCE = 10
-"""Consecutive slow rounds before the warning."""
+"""Consecutive slow rounds, or rebuilt references, before the warning."""
 NOISE = 0.005
 """Seconds of jitter that are ignored."""
 _MAX_RADIUS = 0.2
@@ -52,7 +52,7 @@ class Diagnostics:
         self._warned: set[str] = set()
         self._slow = SlowRanks()
         self._last_lr = 0.0
-        self._rounds_at_peak = 0
+        self._rounds_at_peak = self._rebuilds = 0
 
     def watch(self, rows: Sequence[Tensor] | None) -> None:
         """Watch whether these parameters come to differ between ranks; None stops watching."""
@@ -121,6 +121,17 @@ class Diagnostics:
         pull, push = force.pull.bounds[1], force.push.bounds[1]
         if push / pull > _MAX_RADIUS * norm:
             self.warn_once("large radius", _large_radius(pull, push, norm))
+
+    def count_rebuild(self) -> None:
+        """Count a reference that is rebuilt after a write by the script, and warn of many."""
+        self._rebuilds += 1
+        if self._rebuilds == PATIENCE:
+            warnings.warn(
+                f"the script has written parameters between steps {PATIENCE} times, and each such "
+                "write costs one broadcast of the model in fp32. Write less often, apply a mask in "
+                "the forward pass, or use streaming(), whose fp16 messages need no reference",
+                stacklevel=2,
+            )
 
     def warn_once(self, what: str, text: str) -> None:
         """Warn, unless there was a warning about ``what`` before."""

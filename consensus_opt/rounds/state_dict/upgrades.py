@@ -36,7 +36,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     8: _from_8,
     9: _from_9,
     10: dict,  # 11 may hold the state of one-bit messages, and the sketch of the last update
-    11: dict,  # 12 may hold the norms by which a streamed method finds writes, and their count
+    11: dict,  # 12 may hold the checksums by which a streamed method finds writes, and their count
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

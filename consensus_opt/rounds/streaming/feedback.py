@@ -46,6 +46,8 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         state = state._replace(steering=steering)
         is_stale |= jumps or is_split
     if is_stale and state.compressors:
+        if is_written and context.is_rank_0:
+            context.diagnostics.count_rebuild()
         if state.model_compressor is not None:
             state.model_compressor.reset()
         return state._replace(compressors=()), torch.tensor(False, device="cpu")

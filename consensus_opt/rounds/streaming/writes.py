@@ -1,76 +1,77 @@
 """Finds parameters that the script has written between two steps, also through ``.data``.
 
-The round in flight must not land on them. Their norms are compared where they lie, so that a GPU
-need not be waited for. Routine writes, as by clipping after every step, do not count.
+The round in flight must not land on them. Their checksums are compared where they lie, so that a
+GPU need not be waited for. Routine writes, as by clipping after every step, do not count.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.methods.tuning import ROUTINE_WRITES, WRITE_DECAY
+from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Participants
 from consensus_opt.transports.tensors import norms, probes
 
-_AFTER_LOAD = 1e-5
-"""The relative tolerance for saved norms: another processor may have summed them."""
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Writes(NamedTuple):
     """The state of the search.
 
     Attributes:
-        norms: Of the parameters' probes, as the last step has left them.
+        sums: Of the parameters' probes, as the last step has left them.
         source: Those parameters; None after a load.
+        weights: Two rows: the size of each probe, and the decay of its count.
         recent: For each probe, a decaying count of its writes.
         is_new: Whether the last search has found a write that is not routine.
         is_pending: Whether there was such a write that no applied round has told all ranks of.
     """
 
-    norms: Tensor | None = None
+    sums: Tensor | None = None
     source: Participants | None = None
+    weights: Tensor | None = None
     recent: Tensor | None = None
     is_new: Tensor | None = None
     is_pending: Tensor | None = None
 
     def noted(self, parameters: Participants) -> Writes:
         """Return the state with the current values as those to compare with."""
-        found = norms(parameters.probes) if parameters.probes else None
-        return self._replace(norms=found, source=parameters, is_new=None)
+        if not parameters.probes:
+            return Writes()
+        sums = _checksums(parameters.probes)
+        weights = self.weights if self.source is parameters else _weights(parameters, sums.device)
+        return self._replace(sums=sums, source=parameters, weights=weights, is_new=None)
 
     def compared(self, parameters: Participants, is_first: bool) -> Writes:
         """Return the state after a search; a write after the first step is taken to be routine."""
         source = self.source or parameters
         views = parameters.probes if source is parameters else probes(source.named.values())
-        if self.norms is None or len(views) != len(self.norms):
+        if self.sums is None or len(views) != len(self.sums):
             return self
-        now = norms(views)
-        changed = torch.ne(now, self.norms.to(now), out=torch.empty_like(now))
-        if self.source is None:
-            changed *= ~now.isclose(self.norms.to(now), rtol=_AFTER_LOAD, atol=0.0)
-        recent = self.recent
-        if recent is None or recent.shape != now.shape:
-            recent = changed * (is_first / (1 - WRITE_DECAY))
+        now = _checksums(views)
+        weights = _weights(source, now.device) if self.weights is None else self.weights
+        sizes, decay = weights.to(now.device)
+        changed = torch.ne(now, self.sums.to(now), out=torch.empty_like(sizes))
+        if self.recent is None or self.recent.shape != now.shape:
+            recent = changed * is_first / (1 - decay)
+        else:
+            recent = self.recent.to(sizes)
         # Clipping may reach one more tensor at any time. So the written ones vote; new wins a tie.
-        is_new = changed @ (ROUTINE_WRITES - recent.to(now)).sign_().add_(1e-3) > 0
-        recent = torch.add(changed, recent.to(now), alpha=WRITE_DECAY)
+        is_new = changed @ sizes.copysign(tuning.ROUTINE_WRITES - recent).add_(0.5) > 0
+        state = self._replace(sums=None, recent=changed.addcmul_(recent, decay))
         if is_new.is_cpu and not is_new:
-            return Writes(recent=recent, is_pending=self.is_pending)
+            return state
         is_pending = is_new if self.is_pending is None else is_new | self.is_pending.to(now.device)
-        return Writes(recent=recent, is_new=is_new, is_pending=is_pending)
-
-    def shows_finite(self, parameters: Participants) -> bool:
-        """Tell whether norms on the host, just noted, spare a search for NaN."""
-        found = self.norms if self.source is parameters else None
-        return found is not None and found.is_cpu and bool(found.isfinite().all())
+        return state._replace(is_new=is_new, is_pending=is_pending)
 
     def saved(self) -> dict[str, Any]:
         """Return the state in plain types."""
-        held = {"norms": self.norms, "recent": self.recent, "is_pending": self.is_pending}
+        held = {"sums": self.sums, "recent": self.recent, "is_pending": self.is_pending}
         return {name: each.tolist() for name, each in held.items() if each is not None}
 
     @classmethod
@@ -80,3 +81,20 @@ class Writes(NamedTuple):
             name: torch.as_tensor(np.array(values), device="cpu") for name, values in saved.items()
         }
         return cls(**held)
+
+
+def _checksums(views: Sequence[Tensor]) -> Tensor:
+    """Sum the bits of each view; on a GPU the absolute values, which takes two launches in all."""
+    if not all(view.is_cpu for view in views):
+        return norms(views, 1)
+    reals = (torch.view_as_real(view) if view.is_complex() else view for view in views)
+    bits = (real.view(_INTEGERS[real.itemsize]) for real in reals)
+    return torch.stack([each.sum(dtype=each.dtype) for each in bits]).double()
+
+
+def _weights(parameters: Participants, device: torch.device) -> Tensor:
+    """A small tensor's writes are routine sooner: they are not worth a broadcast of the model."""
+    sizes = torch.tensor([v.numel() for v in parameters.probes], dtype=torch.float32, device="cpu")
+    is_small = sizes < tuning.SMALL_TENSOR * sizes.sum()
+    decay = torch.where(is_small, tuning.SMALL_WRITE_DECAY, tuning.WRITE_DECAY)
+    return torch.stack([sizes, decay.to(sizes)]).to(device)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import pickle
 from dataclasses import dataclass
@@ -11,13 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.distributed.checkpoint.staging import BlockingAsyncStager
+from torch.utils._pytree import tree_map_only
 
 from consensus_opt import (
     ConsensusOptimizer,
     Method,
     StackedTransport,
     consensus_control,
+    controlled_streaming,
     diloco,
     dppf,
     easgd,
@@ -27,6 +31,7 @@ from consensus_opt import (
     slowmo,
 )
 from consensus_opt.topology import Ring
+from tests.support import noise
 from tests.support.problems import random_rows, same
 
 pytestmark = pytest.mark.filterwarnings("error:training goes on without")
@@ -149,3 +154,26 @@ def test_an_unpickled_optimizer_takes_a_loss_before_its_first_step() -> None:
     twin = pickle.loads(pickle.dumps(optimizer))
     twin.report_loss(2.5)
     assert twin.state_dict()["consensus"]["history"]["loss"] == [2.5, 1.0]
+
+
+def by_keys(value: Any) -> Any:
+    if isinstance(value, dict):
+        return type(value)({key: by_keys(value[key]) for key in value})
+    return copy.deepcopy(value)
+
+
+def staged(state: Any) -> Any:
+    """As ``async_save`` copies it, if it is given a ``FileSystemWriter``."""
+    return BlockingAsyncStager().stage(state)
+
+
+@pytest.mark.parametrize("method", [controlled_streaming(), diloco(2)], ids=["streamed", "DiLoCo"])
+@pytest.mark.parametrize("snapshot", [by_keys, staged, partial(tree_map_only, Tensor, torch.clone)])
+def test_a_snapshot_of_the_state_dict_resumes_bitwise(method: Any, snapshot: Any) -> None:
+    run = noise.Run(method).train(5)
+    weights = copy.deepcopy(run.x.state_dict())
+    saved = snapshot(run.optimizer.state_dict())
+    end = run.train(5).values()
+    run.x.load_state_dict(weights)
+    run.optimizer.load_state_dict(saved)
+    assert torch.equal(run.train(5).values(), end)

@@ -34,7 +34,7 @@ def freeze(run: Run, where: Tensor) -> Callable[..., None]:
     """Stop the updates of these values, and return what masks their gradients."""
     for name in {"exp_avg", "momentum_buffer"} & (held := run.optimizer.state[run.x[0]]).keys():
         held[name][:, where] = 0
-    return lambda weight, _: weight.grad.masked_fill_(where, 0)
+    return lambda weight, *_: weight.grad.masked_fill_(where, 0)
 
 
 def rebind(p: nn.Parameter) -> None:
@@ -102,6 +102,24 @@ def test_frequent_writes_stop_no_rounds_and_cost_no_broadcasts(method: Method, p
         run.train(period).x[0].data.mul_(0.999)
     assert run.distance() < 1.3 * usual.distance()
     assert max(each.bytes_sent for each in run.records[30:]) < run.values().nbytes
+
+
+def test_the_smallest_weights_of_a_large_tensor_stay_pruned() -> None:
+    run = Run(controlled_streaming(), 2, sizes=[200_000]).train(3)
+    where = run.x[0][0].abs() < 0.004  # they are lost in its norm
+    run.x[0].data[:, where] = 0
+    assert not run.train(4, freeze(run, where)).x[0][:, where].any()
+
+
+def test_writes_to_a_scalar_become_routine_and_many_large_ones_are_named() -> None:
+    run = Run(controlled_streaming(), sizes=(4000, 1))
+    for _ in range(6):
+        run.train(10).x[1].data.mul_(0.999)
+    assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == 2
+    for _ in range(8):
+        run.train(9).x[0].data.mul_(0.999)
+    with pytest.warns(UserWarning, match="written parameters between steps 10 times"):
+        run.train(3)
 
 
 def test_a_write_that_changes_nothing_changes_no_bit() -> None:
