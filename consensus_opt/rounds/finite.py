@@ -39,7 +39,12 @@ def start_count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> Callable
     others = [tensor for tensor in tensors if not tensor.is_cuda]
     on_host = count(others, [probe for probe in probes if not probe.is_cuda])
     largest = start_copy_to_host(norms(on_gpu, math.inf))
-    return lambda: on_host + int((largest().isnan() * _NAN + largest().isinf()).sum())
+
+    def result() -> int:
+        found = largest()
+        return on_host + int((found.isnan() * _NAN + found.isinf()).sum())
+
+    return result
 
 
 def check(context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool) -> None:

@@ -54,7 +54,7 @@ def test_wheel_and_sdist_hold_each_module_once(built: Path) -> None:
 
 def test_pip_takes_the_wheel_for_newer_than_every_release(built: Path) -> None:
     (wheel,) = built.glob("*.whl")
-    archives = (ROOT / "tests" / "released").glob("*.tar.xz")
+    archives = (ROOT / "tests" / "released").glob("*.*.*.tar.xz")  # not those named by a commit
     newest = max(Version(archive.name.removesuffix(".tar.xz")) for archive in archives)
     assert Version(wheel.name.split("-")[1]) > newest
 

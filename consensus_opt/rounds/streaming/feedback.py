@@ -18,12 +18,6 @@ from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.parts import repeats
 
-_SPLIT = (
-    "the ranks' references of the compression differ at step {step}, and are rebuilt with one "
-    "broadcast of the model. They were loaded from different checkpoints, or a device computes or "
-    "transmits wrongly; if it recurs, which bytes_sent shows, test the nodes' memory"
-)
-
 
 def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor | None]:
     """Return the new state, and the gate through which the round reaches the parameters.
@@ -40,7 +34,12 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
     if is_written:
         state = state._replace(writes=state.writes._replace(is_pending=None))
     if is_split and context.is_rank_0:
-        context.diagnostics.warn_once("split", _SPLIT.format(step=plan.clock))
+        context.diagnostics.warn_once(
+            "split",
+            f"the ranks' references of the compression differ at step {plan.clock}, and are "
+            "rebuilt with one broadcast of the model. They were loaded from different checkpoints, "
+            "or a device computes or transmits wrongly; if it recurs, test the nodes' memory",
+        )
     if state.model_compressor is not None:
         steering, jumps = _with_lag(state.steering, reading)
         state = state._replace(steering=steering)

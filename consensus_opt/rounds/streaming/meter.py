@@ -139,12 +139,12 @@ class Meter:
         known = torch.tensor(facts, dtype=torch.float32, device="cpu").expand(*batch, -1)
         update = self._zero.expand(*batch, _UPDATE) if update is None else update.to(sample)
         position = [_fold(_POSITION, sample)] if update.shape[-1] == _UPDATE else []
-        floats = start_copy_to_host(torch.cat([*position, update, *self._of(probe, sample)], -1))
         zero = self._zero.view(torch.int32)[..., 0]
         exact = (zero if each is None else each for each in (is_written, probe.checksum))
         columns = [each.to(zero.device).expand(batch) for each in exact]
-        integers = start_copy_to_host(torch.stack(columns, -1))
-        return lambda: torch.cat([floats(), (integers() % _PRIME).float(), known], -1)
+        integers = torch.stack(columns, -1).to("cpu", non_blocking=True)  # done before the floats
+        floats = start_copy_to_host(torch.cat([*position, update, *self._of(probe, sample)], -1))
+        return lambda: torch.cat([floats(), (integers % _PRIME).float(), known], -1)
 
     def _of(self, probe: Probe, sample: Tensor) -> list[Tensor]:
         """Return the first three ``Scalars``."""

@@ -24,6 +24,7 @@ from consensus_opt.methods.averaging import AllReduce, FlatMean, Leader, MovingC
 from consensus_opt.topology.custom import FromMatrix
 from tests.support.harness import error_of
 from tests.support.problems import mlp
+from tests.support.thoroughness import LONG
 
 
 @pytest.mark.deepspeed
@@ -184,7 +185,8 @@ def test_any_wrong_value_is_named_and_the_advice_is_json_that_works(name: str) -
     if name == "consensus_control":
         plain["accelerated"] = False  # its default conflicts with int8
     refused = set()
-    for other, key, value in product([{}, *others], keys, ANY_VALUES):
+    beside_others = [*product(others, keys, ANY_VALUES)][:: 1 if LONG else 7]
+    for other, key, value in [*product([{}], keys, ANY_VALUES), *beside_others]:
         block = plain | other | {key: value}
         try:
             deepspeed_block.consensus({"consensus": block}, workers=4)

@@ -27,7 +27,7 @@ def main(kind: str) -> None:
     hvd.init()
     tests = TESTS[kind, hvd.size()]
     report(hvd.rank(), {name: run(test) for name, test in tests.items()})
-    if kind == GLOO:  # MPI cannot be started twice
+    if kind == GLOO and hvd.size() > 1:  # MPI cannot be started twice
         end_with_horovods_own_shutdown()
         hvd.init()
     end_with_our_shutdown()
