@@ -102,6 +102,7 @@ class Checks:
         at = self._owner.state
         lr = self._owner.context.engine.lr()
         text = describe(extra or {})
+        self.last_call = call
         agreed = self._compare(self._check(call, at, text, [], lr), at)
         while agreed.is_void and call not in FILE_CALLS:
             at = self._after_void(at, agreed)
@@ -115,11 +116,13 @@ class Checks:
         owner = self._owner
         context = owner.context
         sends = owner.sends(at)
-        x = context.participants(at.moved).x
+        parameters = context.participants(at.moved)
+        x = parameters.x
+        self.last_call = call
         is_routine = call is Call.STEP and self.has_agreed
         is_routine &= not (self.to_broadcast or self._must_find_replicated)
         if may_go_ahead and is_routine and ahead.can_go_ahead(context, at, x):
-            check = self._check(call, at, _sizes(at, sends), sends, lr, is_ahead=True)
+            check = Check(context, at, call, parameters, _sizes(at, sends), sends, lr, True)
             check.on_end = owner.workers.after_payload
             x.load()
             return Start(agreement([check.own]), x, check=check)
@@ -160,16 +163,10 @@ class Checks:
             self._owner.assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
 
     def _check(
-        self,
-        call: Call,
-        at: State,
-        extra: str,
-        sends: list[list[Tensor]],
-        lr: float,
-        is_ahead: bool = False,
+        self, call: Call, at: State, extra: str, sends: list[list[Tensor]], lr: float
     ) -> Check:
-        self.last_call = call
-        return Check(self._owner.context, at, call, extra, sends, lr, is_ahead)
+        context = self._owner.context
+        return Check(context, at, call, context.participants(at.moved), extra, sends, lr)
 
     def _compare(self, check: Check, at: State) -> Agreement:
         """Run a check now, and adopt its result."""

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds import finite
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import Context, Participants
 from consensus_opt.rounds.handshake import (
     CALLS,
     FILE_CALLS,
@@ -54,6 +54,7 @@ class Check:
         context: Of this worker.
         state: Of this worker, with the clock of the call.
         call: What this rank is about to do.
+        parameters: Those that take part.
         extra: Describes what else has to be identical.
         sends: What extensions send with each parameter.
         lr: The learning rate that this rank proposes.
@@ -72,6 +73,7 @@ class Check:
         context: Context,
         state: State,
         call: Call,
+        parameters: Participants,
         extra: str,
         sends: Sequence[list[Tensor]],
         lr: float,
@@ -79,7 +81,6 @@ class Check:
     ) -> None:
         self._context = context
         self.call = call
-        parameters = context.participants(state.moved)
         self._x = parameters.x
         self.period = state.period
         self._levels = [*reversed(context.transport.levels())]
@@ -96,6 +97,8 @@ class Check:
             self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
         self._measurement: Callable[[], Tensor] | None = None
         if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
+            if not is_ahead:  # the parameters may have changed since the update
+                parameters.meter.latest = None
             self._measurement = _start_measurement(context, state, parameters.meter, parameters.x)
         diagnostics = context.diagnostics
         is_step = call is Call.STEP

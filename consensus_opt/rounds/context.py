@@ -126,7 +126,7 @@ class Context:
         shared = self.inventory.shared()
         positions = self.inventory.positions
         names = [name for name in {**self.order, **shared} if name in shared]
-        return [shared[n] for n in names if shared[n].requires_grad or positions[n] in moved]
+        return [shared[n] for n in names if positions[n] in moved or shared[n].requires_grad]
 
     def participants(self, moved: Container[int]) -> Participants:
         """Return the trained parameters in buckets, which are cached until one is replaced."""

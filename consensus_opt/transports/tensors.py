@@ -12,7 +12,7 @@ _SEARCHED_BYTES = 32 << 20
 
 def local(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, and any other tensor as it is."""
-    if not hasattr(tensor, "to_local"):
+    if type(tensor) is torch.nn.Parameter or not hasattr(tensor, "to_local"):  # the first is fast
         return tensor
     with torch.no_grad():  # where it is the shard itself, and not a view of it
         shard: Tensor = tensor.to_local()

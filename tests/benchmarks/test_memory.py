@@ -11,6 +11,7 @@ from tests.support.harness import run_ranks
 
 
 def measure(rank: int, case: str) -> float:
+    memory.ROUNDS = 4  # in this rank's process; the peak comes in the first rounds
     return memory.copies(case, 4 * [(2048, 2048)])
 
 

@@ -86,6 +86,7 @@ class Meter:
 
     def __init__(self, x: Buckets) -> None:
         self._x = x
+        self.latest: Tensor | None = None  # the sample after an update, for the round that follows
         self.runs: list[tuple[int, int, int]] = []
         weights: list[float] = []
         widths = {i: row.shape[-1] for i, row in enumerate(x.rows) if i not in x.uncounted}
@@ -125,7 +126,8 @@ class Meter:
 
     def update_since(self, sample: Tensor, with_position: bool) -> Tensor:
         """Return the sketch of the change since that sample, optionally after the sample's."""
-        update = _fold(_UPDATE, self.sample().sub_(sample))
+        self.latest = self.sample()
+        update = _fold(_UPDATE, self.latest - sample)
         return torch.cat([_fold(_POSITION, sample), update], -1) if with_position else update
 
     @torch.no_grad()
@@ -134,7 +136,8 @@ class Meter:
     ) -> Callable[[], Tensor]:
         """Start a measurement; return what waits for it, shape ``batch + (WIDTH,)``, on the CPU."""
         batch = self._x.batch
-        sample = self.sample()
+        sample = self.sample() if self.latest is None else self.latest
+        self.latest = None
         facts = update is not None, is_adaptive, self._epsilon, probe.blocks, probe.group
         known = torch.tensor(facts, dtype=torch.float32, device="cpu").expand(*batch, -1)
         update = self._zero.expand(*batch, _UPDATE) if update is None else update.to(sample)

@@ -26,6 +26,7 @@ class Writes(NamedTuple):
     Attributes:
         sums: Of the parameters' probes, as the last step has left them.
         source: Those parameters; None after a load.
+        views: Their probes, as ``_checksums`` takes them.
         weights: Two rows: the size of each probe, and the decay of its count.
         recent: For each probe, a decaying count of its writes.
         is_new: Whether the last search has found a write that is not routine.
@@ -34,6 +35,7 @@ class Writes(NamedTuple):
 
     sums: Tensor | None = None
     source: Participants | None = None
+    views: Sequence[Tensor] = ()
     weights: Tensor | None = None
     recent: Tensor | None = None
     is_new: Tensor | None = None
@@ -43,22 +45,26 @@ class Writes(NamedTuple):
         """Return the state with the current values as those to compare with."""
         if not parameters.probes:
             return Writes()
-        sums = _checksums(parameters.probes)
-        weights = self.weights if self.source is parameters else _weights(parameters, sums.device)
-        return self._replace(sums=sums, source=parameters, weights=weights, is_new=None)
+        views = self.views if self.source is parameters else _views(parameters.probes)
+        sums = _checksums(views)
+        weights = self.weights if self.source is parameters else _weights(views, sums.device)
+        return self._replace(
+            sums=sums, source=parameters, views=views, weights=weights, is_new=None
+        )
 
     def compared(self, parameters: Participants, is_first: bool) -> Writes:
-        """Return the state after a search; a write after the first step is taken to be routine."""
-        source = self.source or parameters
-        views = parameters.probes if source is parameters else probes(source.named.values())
+        """Search; a write after the first step with this set of parameters counts as routine."""
+        views = self.views
+        if self.source is not parameters:  # after a load, or tensors may have new memory
+            views = _views(probes((self.source or parameters).named.values()))
         if self.sums is None or len(views) != len(self.sums):
             return self
         now = _checksums(views)
-        weights = _weights(source, now.device) if self.weights is None else self.weights
+        weights = _weights(views, now.device) if self.weights is None else self.weights
         sizes, decay = weights.to(now.device)
         changed = torch.ne(now, self.sums.to(now), out=torch.empty_like(sizes))
         if self.recent is None or self.recent.shape != now.shape:
-            recent = changed * is_first / (1 - decay)
+            recent = changed * (is_first or self.recent is not None) / (1 - decay)
         else:
             recent = self.recent.to(sizes)
         # Clipping may reach one more tensor at any time. So the written ones vote; new wins a tie.
@@ -83,18 +89,24 @@ class Writes(NamedTuple):
         return cls(**held)
 
 
+def _views(found: list[Tensor]) -> list[Tensor]:
+    """Return the probes; if all are on the CPU, their bits as integers."""
+    if not all(each.is_cpu for each in found):
+        return found
+    reals = (torch.view_as_real(each) if each.is_complex() else each for each in found)
+    return [real.view(_INTEGERS[real.itemsize]) for real in reals]
+
+
 def _checksums(views: Sequence[Tensor]) -> Tensor:
     """Sum the bits of each view; on a GPU the absolute values, which takes two launches in all."""
-    if not all(view.is_cpu for view in views):
+    if views[0].is_floating_point() or views[0].is_complex():
         return norms(views, 1)
-    reals = (torch.view_as_real(view) if view.is_complex() else view for view in views)
-    bits = (real.view(_INTEGERS[real.itemsize]) for real in reals)
-    return torch.stack([each.sum(dtype=each.dtype) for each in bits]).double()
+    return torch.stack([view.sum(dtype=view.dtype) for view in views]).double()
 
 
-def _weights(parameters: Participants, device: torch.device) -> Tensor:
+def _weights(views: Sequence[Tensor], device: torch.device) -> Tensor:
     """A small tensor's writes are routine sooner: they are not worth a broadcast of the model."""
-    sizes = torch.tensor([v.numel() for v in parameters.probes], dtype=torch.float32, device="cpu")
+    sizes = torch.tensor([view.numel() for view in views], dtype=torch.float32, device="cpu")
     is_small = sizes < tuning.SMALL_TENSOR * sizes.sum()
     decay = torch.where(is_small, tuning.SMALL_WRITE_DECAY, tuning.WRITE_DECAY)
     return torch.stack([sizes, decay.to(sizes)]).to(device)

@@ -86,8 +86,12 @@ class Blocks:
     def difference(self, at: slice, reference: Tensor) -> Tensor:
         """Return ``x - reference`` in these blocks; 0 in the padding and where it is not finite."""
         values = self.read(at).sub_(reference[..., at, :]).nan_to_num_(0.0, 0.0, 0.0)
-        has_padding = bisect_left(self._short, at.start) < bisect_left(self._short, at.stop)
-        return clear_padding(values, self.lengths[at]) if has_padding else values
+        short = self._short[bisect_left(self._short, at.start) : bisect_left(self._short, at.stop)]
+        if not values.is_cpu:  # launches cost more than a pass over memory
+            return clear_padding(values, self.lengths[at]) if short else values
+        for block in short:
+            values[..., block - at.start, int(self.lengths[block]) :] = 0
+        return values
 
     def views(self, at: slice, values: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         """Return the parameters in these blocks, and their places in ``values``."""
@@ -97,6 +101,9 @@ class Blocks:
         first = bisect_right(self.starts, at.start) - 1
         for i in range(first, bisect_right(self.starts, at.stop - 1)):
             offset = (self.starts[i] - at.start) * BLOCK
-            parameters.append(self.x.rows[i][..., max(0, -offset) : flat.shape[-1] - offset])
+            row = self.x.rows[i]
+            if offset < 0 or offset + self.widths[i] > flat.shape[-1]:  # slicing takes time
+                row = row[..., max(0, -offset) : flat.shape[-1] - offset]
+            parameters.append(row)
             places.append(flat.narrow(-1, max(0, offset), parameters[-1].shape[-1]))
         return parameters, places

@@ -37,7 +37,7 @@ from consensus_opt.transports.tensors import checksum
 from consensus_opt.transports.transport import Pending, Transport
 
 _CHECKED_BLOCKS = 1024
-_MAX_CHECK_CYCLES = 16
+_MAX_CHECK_CYCLES = 64
 """A checksum covers about that many blocks or more, and all of them within this many cycles."""
 
 
@@ -148,8 +148,8 @@ class OneBit(ModelCompressor):
         message = torch.empty(shape, dtype=torch.uint8, device=x.device)
         gain = part.pull if mixing is None else 1.0  # more would make gossip oscillate
         for at, sent in chunks:
-            values = blocks.difference(at, self._state[0])
-            encode(values, blocks.lengths[at], gain, message[..., sent, :])
+            out = message[..., sent, :]
+            encode(blocks.difference(at, self._state[0]), blocks.lengths[at], gain, out)
         kind = Exchange if mixing is not None else ShardedMean if blocks.group > 1 else Swap
         self._transfers = self._earlier + [
             kind(transport, blocks, p, m.to(x.device), mixing, self._state[1])
@@ -177,9 +177,9 @@ class OneBit(ModelCompressor):
             for at, sent in transfer.chunks:
                 own = decode(transfer.message[..., sent, :])
                 change = transfer.update(own, self._state[0][..., at, :], at, sent)
-                blocks.add(
-                    at, change if gate is None else change * gate, strength * transfer.factor
-                )
+                change = change if gate is None else change * gate
+                blocks.add(at, change, strength * transfer.factor)
+                del own, change  # the next chunk takes their memory, which is in the cache
         self._saved = []
         self._earlier = self._transfers = [each for each in self._transfers if not each.is_due]
         for transfer in self._earlier:
