@@ -41,12 +41,6 @@ with importing("transformers", "pip install 'consensus-opt[huggingface]'"):
     from transformers.trainer import _is_peft_model
     from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-# An override that Trainer no longer calls would lose the workers' state without a word.
-require("transformers", Trainer, "_save_optimizer_and_scheduler _load_optimizer_and_scheduler")
-require("transformers", Trainer, "create_accelerator_and_postprocess _wrap_model")
-require("transformers", Trainer, "evaluation_loop save_model _load_best_model")
-require("transformers", PreTrainedModel, "_hf_peft_config_loaded")
-
 
 class ConsensusTrainer(Trainer):
     """A ``transformers.Trainer`` for workers that take local steps.
@@ -71,6 +65,7 @@ class ConsensusTrainer(Trainer):
         consensus: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
+        _require_overridden()
         self._method = method
         self._consensus = dict(consensus or {})
         super().__init__(*args, **kwargs)
@@ -166,9 +161,18 @@ def _read_weights(checkpoint: str) -> dict[str, torch.Tensor]:
     return {key: value for file in files for key, value in load_state_dict(str(file)).items()}
 
 
+def _require_overridden() -> None:
+    """An override that Trainer no longer calls would lose the workers' state without a word."""
+    require("transformers", Trainer, "_save_optimizer_and_scheduler _load_optimizer_and_scheduler")
+    require("transformers", Trainer, "create_accelerator_and_postprocess _wrap_model")
+    require("transformers", Trainer, "evaluation_loop save_model _load_best_model")
+    require("transformers", PreTrainedModel, "_hf_peft_config_loaded")
+
+
 def adopt(trainer: Any) -> None:
     """Turn a Trainer whose DeepSpeed configuration has the block into a ConsensusTrainer."""
     if not isinstance(trainer, ConsensusTrainer):
+        _require_overridden()
         extend(trainer, ConsensusTrainer)
         trainer._method = None
         trainer._consensus = {}

@@ -33,11 +33,6 @@ with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.plugins import MixedPrecision, Precision
     from lightning.pytorch.strategies import DDPStrategy
 
-# An override that Lightning no longer calls would lose the workers' state without a word.
-require("lightning", DDPStrategy, "lightning_module_state_dict load_optimizer_state_dict")
-require("lightning", DDPStrategy, "configure_ddp on_validation_start on_validation_end")
-require("lightning", Precision, "_after_closure")
-
 _WORKERS = "consensus_workers"
 """Key that ties worker files to their checkpoint: its original file name, and a random ID."""
 
@@ -61,6 +56,10 @@ class ConsensusStrategy(DDPStrategy):
         self, method: Method, consensus: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(**kwargs)
+        # An override that Lightning no longer calls would lose the workers' state without a word.
+        require("lightning", DDPStrategy, "lightning_module_state_dict load_optimizer_state_dict")
+        require("lightning", DDPStrategy, "configure_ddp on_validation_start on_validation_end")
+        require("lightning", Precision, "_after_closure")
         require("lightning", self, "_ddp_comm_hook _ddp_kwargs _setup_model _precision_plugin")
         self._method = method
         self._consensus = dict(consensus or {})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import runpy
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +20,14 @@ INITIALIZE = "transformers.trainer.deepspeed_init"
 
 def adapters(folder: Path) -> dict[str, Any]:
     """What the import of an adapter, or the construction of its class, raises."""
-    hugging_face, strategies = (
-        partial(runpy.run_path, module.__file__) for module in (huggingface, lightning)
-    )
+
+    def hugging_face() -> None:
+        trainer = runpy.run_path(huggingface.__file__)["ConsensusTrainer"]
+        trainer(Net(), arguments(folder), None, data(), data(1), method=controlled_streaming())
+
+    def strategies() -> None:
+        lightning.ConsensusStrategy(controlled_streaming())
+
     starts: dict[str, Callable[[], Any]] = {
         "transformers.Trainer._save_optimizer_and_scheduler": hugging_face,
         "transformers.Trainer._load_optimizer_and_scheduler": hugging_face,
