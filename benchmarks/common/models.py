@@ -85,11 +85,12 @@ class ResNet20(nn.Module):
         return outputs
 
 
-def resnet8(channels: int = 1) -> nn.Module:
+def resnet8(channels: int = 1, width: int = 16) -> nn.Module:
     """Three residual blocks with BatchNorm, for ten classes: 75,002 parameters on grey images."""
-    stem = (_conv(channels, 16, 1), nn.BatchNorm2d(16), nn.ReLU())
-    blocks = (_Block(a, b, "batch") for a, b in ((16, 16), (16, 32), (32, 64)))
-    return nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+    stem = (_conv(channels, width, 1), nn.BatchNorm2d(width), nn.ReLU())
+    blocks = (_Block(a * width, b * width, "batch") for a, b in ((1, 1), (1, 2), (2, 4)))
+    pool = (nn.AdaptiveAvgPool2d(1), nn.Flatten())
+    return nn.Sequential(*stem, *blocks, *pool, nn.Linear(4 * width, 10))
 
 
 class GPT(nn.Module):

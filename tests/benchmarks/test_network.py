@@ -20,6 +20,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.nodes import __main__ as nodes
+from benchmarks.quality import real, runs
 from benchmarks.rounds import __main__ as rounds
 from tests.benchmarks.marks import long
 
@@ -172,3 +173,11 @@ def test_a_resnet_trains_between_two_nodes_with_a_node_as_one_worker(launcher: s
     run = nodes.measure(launcher, steps=8, turns=1)
     assert run["workers"] == 2
     assert run["loss"] == pytest.approx(2.2217, abs=0.002)  # as with DDP inside each node
+
+
+@pytest.mark.usefixtures("as_root")
+def test_muon_beside_adamw_reaches_the_loss_of_the_simulation_on_real_ranks() -> None:
+    simulated, found = (each.train("muon", 2, runs.LINE, 0, steps=30) for each in (runs, real))
+    assert found["real"]
+    assert found["loss"] == pytest.approx(simulated["loss"], abs=0.02)
+    assert found["bytes"] == pytest.approx(simulated["bytes"], rel=0.1)

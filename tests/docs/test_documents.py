@@ -5,19 +5,19 @@ from __future__ import annotations
 import ast
 import re
 import runpy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 import yaml
 
-from benchmarks import goals
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
 from benchmarks.nodes import __main__ as nodes
-from benchmarks.one_bit import tables as one_bit
 from benchmarks.papers import report as papers
+from benchmarks.quality import goals, packing
+from benchmarks.quality.tables import losses
 from consensus_opt.cli import main
 from tests.docs import training_script
 
@@ -163,11 +163,10 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     assert [table in page for table in tables] == [True] * 3
 
 
-def test_the_tables_of_one_bit_are_those_of_the_results() -> None:
-    runs = store.read(ROOT / "benchmarks" / "results" / "one_bit.json")
-    page = (ROOT / "docs" / "methods" / "streaming.md").read_text()
-    assert one_bit.losses(runs) in page
-    assert one_bit.packing(runs) in page
+@pytest.mark.parametrize("table", [losses, packing.table], ids=["losses", "packing"])
+def test_the_tables_of_quality_are_those_of_the_results(table: Callable[..., str]) -> None:
+    runs = store.read(ROOT / "benchmarks" / "results" / "quality.json")
+    assert table(runs) in (ROOT / "docs" / "methods" / "streaming.md").read_text()
 
 
 def test_the_table_of_launchers_is_that_of_the_results() -> None:
@@ -176,7 +175,8 @@ def test_the_table_of_launchers_is_that_of_the_results() -> None:
 
 
 def test_the_table_of_goals_is_that_of_the_results() -> None:
-    assert goals.table() in (ROOT / "docs" / "speed.md").read_text()
+    kept = (store.read(ROOT / "benchmarks" / "results" / f"{n}.json") for n in ("quality", "race"))
+    assert goals.table(*kept) in (ROOT / "docs" / "methods" / "streaming.md").read_text()
 
 
 @of_each_document

@@ -13,9 +13,9 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.recipes import shell
-from benchmarks.one_bit.losses import LINE
 from benchmarks.papers.comparisons import DDP, FIRST_PHASE
 from benchmarks.papers.training import SEEDS
+from benchmarks.quality.runs import LINE
 from benchmarks.race import report as race
 from benchmarks.race.contenders import OURS
 from benchmarks.race.scores import entrants

@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 import consensus_opt
-from benchmarks.common.store import Run
+from benchmarks.common import report
+from benchmarks.common.store import Run, select
 from benchmarks.rounds.runs import resnet50_shapes
 from consensus_opt.transports import Pending, PointToPoint
 from consensus_opt.transports.point_to_point import Message
@@ -18,6 +19,7 @@ from consensus_opt.transports.transport import Done
 
 BASELINE = "streaming()"
 METHODS = (BASELINE, *(f"controlled_streaming(share={share})" for share in (0.25, 0.5, 2)))
+WORKERS = (2, 8)
 TURNS, STEPS = 5, 2
 
 
@@ -84,3 +86,15 @@ def measure(workers: int, shapes: Sequence[Sequence[int]] | None = None) -> list
         }
         for name, found in times.items()
     ]
+
+
+def table(runs: Sequence[Run]) -> str:
+    """Return the processor time of a step's rounds, divided by that of ``streaming()``."""
+    rows = []
+    for workers in WORKERS:
+        own = select(runs, task="packing", workers=workers)
+        if times := {run["method"]: run["ms"] for run in own}:
+            ratios = (f"{times[name] / times[BASELINE]:.1f}" for name in METHODS[1:])
+            rows.append([str(workers), f"{times[BASELINE]:.0f} ms", *ratios])
+    shares = (f"share {name.partition('=')[2][:-1]}" for name in METHODS[1:])
+    return report.markdown(["workers", f"`{BASELINE}`", *shares], rows)

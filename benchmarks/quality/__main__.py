@@ -1,0 +1,82 @@
+"""What a method costs in loss, bytes and waiting, against DDP. See docs/methods/streaming.md.
+
+Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+
+from benchmarks import network
+from benchmarks.common import cifar, store
+from benchmarks.quality import goals, packing, real, rows, tables
+from benchmarks.quality.runs import DDP, recipe, train
+from benchmarks.quality.tasks import TASKS
+from benchmarks.race.report import KEPT as RACES
+from consensus_opt import Method
+
+_LINE = "{task}, {workers} workers, {method}, seed {seed}: loss {loss}"
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Make the runs that are missing, then print the tables."""
+    options = parse(arguments)
+    wanted, runs = rows.chosen(options.tasks, options.workers, options.methods), _packing(options)
+    for _ in range(2):  # an even share follows from the runs of control
+        runs = store.extend(options, train, rows.missing(runs, wanted, options.seeds), _LINE)
+    if options.real:
+        calls = rows.missing(runs, wanted, options.seeds, real=True)
+        runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
+    print(tables.losses(runs, options.seeds), end="\n\n")
+    print(goals.table(runs, store.read(RACES), options.seeds), packing.table(runs), sep="\n\n")
+
+
+def _packing(options: argparse.Namespace) -> list[store.Run]:
+    timed = {run["workers"] for run in store.select(store.read(options.json), task="packing")}
+    calls = [(n,) for n in packing.WORKERS if options.packing and n not in timed]
+    return store.extend(options, packing.measure, calls, "{method}: {ms} ms")
+
+
+def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
+    """Read the options; a wrong one ends the program with what is allowed."""
+    parser, choices = store.command_line("quality", __doc__), [*TASKS, "packing"]
+    add, count = parser.add_argument, store.positive_int
+    add("--tasks", nargs="+", choices=choices, default=choices, metavar="TASK", help="what runs")
+    add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")
+    add("--seeds", nargs="+", type=int, default=rows.SEEDS, help="that are run and shown")
+    add("--methods", nargs="+", type=_method, default=[], help='further ones, as "local_sgd(4)"')
+    add("--real", action="store_true", help="run on real ranks too, in namespaces; needs root")
+    options = store.parse(parser, arguments)
+    options.packing = "packing" in options.tasks
+    options.tasks = [task for task in options.tasks if task in TASKS]
+    if not options.kept and (reason := next(obstacles(options), None)):
+        parser.error(reason)
+    return options
+
+
+def _method(text: str) -> str:
+    try:
+        if text == DDP or isinstance(recipe(text), Method):
+            return text
+        reason = "it is no method"
+    except (NameError, SyntaxError, TypeError, ValueError) as error:
+        reason = str(error)
+    raise argparse.ArgumentTypeError(f'{text!r}: {reason}; write one such as "local_sgd(4)"')
+
+
+def obstacles(options: argparse.Namespace) -> Iterator[str]:
+    """Yield what keeps the runs from being made."""
+    for task in options.tasks:
+        batch = TASKS[task].batch
+        for n in (n for n in options.workers if n < 2 or batch % n):
+            yield f"--workers {n} does not suit {task}; write a divisor of {batch} from 2 up"
+    images = [task for task in options.tasks if TASKS[task].needs_cifar]
+    if images and (reason := cifar.obstacle()):
+        yield f"{reason}; or leave {', '.join(images)} out of --tasks"
+    if options.real and (reason := network.obstacle()):
+        yield f"{reason}; or leave --real out"
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,115 @@
+"""Which runs the benchmark consists of, and which of them a file lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from statistics import fmean
+from typing import NamedTuple
+
+from benchmarks.common.store import Run, select
+from benchmarks.quality.runs import DDP, LINE, ddp_workers
+
+SEEDS = (3, 4, 5)
+"""No default of the package is chosen on these."""
+RING = 'controlled_streaming(topology="ring")'
+EVEN = "a fixed, even share, at about the bytes of LINE"
+WHOLE_EXCHANGE = 34 / 1024
+"""The bytes of one exchange of the whole model, as a share of DDP's."""
+Call = tuple[str, int, str, int]
+"""A task, its workers, a method and a seed."""
+
+
+class Row(NamedTuple):
+    """Methods that are compared with DDP on the first `seeds` of the seeds; by default on all."""
+
+    task: str
+    workers: int
+    methods: tuple[str, ...] = (LINE,)
+    seeds: int | None = None
+
+
+ROWS = (
+    Row("adamw", 2),
+    Row("adamw", 8),
+    Row("adamw", 16),
+    Row("adamw", 32),
+    Row("adamw", 64),
+    Row("subclass", 8),
+    Row("muon", 2),
+    Row("muon", 8),
+    Row("lamb", 8),
+    Row("adafactor", 8),
+    Row("rmsprop", 8),
+    Row("lora", 8),
+    Row("word2vec", 8),
+    Row("diffusion", 8),
+    Row("lion", 8),
+    Row("cnn-adamw", 8),
+    Row("cnn-sgd", 8),
+    Row("cnn-adamw-sorted", 8),
+    Row("cnn-sgd-sorted", 8),
+    Row("nadam", 8),
+    Row("adamax", 8),
+    Row("adadelta", 8),
+    Row("lars", 8),
+    Row("language-model", 2, (LINE, EVEN)),
+    Row("language-model", 8, (LINE, EVEN)),
+    Row("language-model", 8, (RING,), seeds=1),
+    Row("resnet", 8, (LINE, EVEN)),
+    Row("resnet", 8, (RING,), seeds=1),
+    Row("wide-resnet", 8, (LINE, EVEN)),
+    Row("distilgpt2", 2),
+)
+
+
+def chosen(tasks: Sequence[str], workers: Sequence[int], methods: Sequence[str]) -> list[Row]:
+    """Return the rows of these tasks, and further ones for `methods` and for other `workers`."""
+    rows = [row for row in ROWS if row.task in tasks and (not workers or row.workers in workers)]
+    listed = [row[:2] for row in rows]
+    rows += [Row(task, n) for task in tasks for n in workers if (task, n) not in listed]
+    cells = dict.fromkeys(row[:2] for row in rows)
+    return rows + [Row(*cell, tuple(methods)) for cell in cells if methods]
+
+
+def simulated(runs: Sequence[Run], **wanted: object) -> list[Run]:
+    """Return the runs with these values that were not made on real ranks."""
+    return [run for run in select(runs, **wanted) if not run.get("real")]
+
+
+def even_share(runs: Sequence[Run], row: Row, seeds: Sequence[int]) -> str | None:
+    """Return the method that `EVEN` stands for; None without runs of control.
+
+    It waits if most steps of control did. A share that has runs already is kept while its bytes
+    are within a tenth of control's, so that a further seed does not start a new row.
+    """
+    own = [run for run in simulated(runs, task=row.task, workers=row.workers) if "bytes" in run]
+    if not (controlled := [run for run in select(own, method=LINE) if run["seed"] in seeds]):
+        return None
+    sent, waits = (fmean(run[key] for run in controlled) for key in ("bytes", "waits"))
+    for run in own:
+        is_alike = abs(run["bytes"] / sent - 1) < 0.1 and (run["waits"] > 0.5) == (waits > 0.5)
+        if is_alike and run["method"].startswith("controlled_streaming(share="):
+            return run["method"]
+    share = sent / WHOLE_EXCHANGE
+    share = round(share, 2) if share < 1 else round(share)
+    return f"controlled_streaming(share={share}{', wait=True' * (waits > 0.5 and share <= 1)})"
+
+
+def calls(runs: Sequence[Run], rows: Sequence[Row], seeds: Sequence[int]) -> Iterator[Call]:
+    """Yield the runs of some rows; those of `EVEN` once `runs` has control's."""
+    for row in rows:
+        methods = [even_share(runs, row, seeds) if each == EVEN else each for each in row.methods]
+        for seed in seeds[: row.seeds]:
+            for method in DDP, *filter(None, methods):
+                workers = ddp_workers(row.task, row.workers) if method == DDP else row.workers
+                yield row.task, workers, method, seed
+
+
+def missing(
+    runs: Sequence[Run], rows: Sequence[Row], seeds: Sequence[int], real: bool = False
+) -> list[Call]:
+    """Return the calls that `runs` lack, each once. DDP is always simulated."""
+    own = select(runs, real=True) if real else simulated(runs)
+    made = {(run["task"], run["workers"], run["method"], run.get("seed")) for run in own}
+    wanted = dict.fromkeys(calls(runs, rows, seeds))
+    return [call for call in wanted if call not in made and not (real and call[2] == DDP)]
