@@ -90,10 +90,10 @@ def _bytes(optimizers: Sequence[ConsensusOptimizer]) -> Run:
 
 
 def waiting(records: Sequence[RoundRecord], steps: int) -> Run:
-    """Return the share of steps that waited, and the exchanges of all optimizers in such a step."""
+    """Return the share of steps that waited, and the exchanges of a round that was awaited."""
     awaited = [each for each in records if each.is_awaited]
     count = len({each.step for each in awaited})
-    exchanges = sum(each.exchanges for each in awaited) / max(count, 1)
+    exchanges = sum(each.exchanges for each in awaited) / max(len(awaited), 1)
     return {"waits": round(count / steps, 3), "exchanges": round(exchanges, 2)}
 
 

@@ -59,31 +59,34 @@ def controlled_streaming(
     translate: bool = True,
     share: float | None = None,
     wait: bool = False,
+    tolerance: float = 1.0,
 ) -> Method:
     """The recommended recipe: one bit per value, and only as many values as keep workers close.
 
     Keep the settings that you use with DDP. In every step the workers exchange a fraction of the
     model while they compute gradients. Consensus control chooses that fraction. If the whole model
-    is not enough, the step waits and repeats the exchange. See :class:`Steering`.
+    is not enough, the step waits for its exchange. See :class:`Steering`.
 
     Args:
-        target: The consensus distance to hold, as a multiple of the largest local step. Default:
-            0.33 for SGD; 2.2 for optimizers with ``betas`` or ``eps``, or 2.45 with two workers.
+        target: The consensus distance to hold, as a multiple of the largest local step. By default
+            it follows from how the workers' mean moves; prefer ``tolerance`` to change it.
         max_bytes: Cap on the payload that a worker sends per step. It warns if the cap keeps the
             distance above the target.
-        max_exchanges: Maximum number of exchanges that a step waits for; 0 never waits.
+        max_exchanges: The most that a step waits for, in exchanges of one bit; 0 never waits.
         topology: Gossip over this fixed graph instead of averaging over all workers.
         delay: Number of steps that a round may stay in flight while later rounds start; raise it
             for a long round trip. A round with more than ``1 / delay`` of the model gets fewer.
-        translate: As in :func:`streaming`. In addition, a learning rate that is small relative to
-            the weights, as in fine-tuning, may rise above its peak.
+        translate: Rescale the optimizer's settings, so that the workers' mean moves as DDP's model
+            does. With ``target`` or ``share``, only those of Adam and AdamW.
         share: Turn control off, and send this fraction of the model in each step. Above 1 it is the
             number of exchanges that each step waits for.
         wait: With ``share=1``, wait for the exchange.
+        tolerance: A factor on the default target. Above 1, steps send and wait less, and the loss
+            rises; ``consensus-opt plan`` says which is fastest behind your link.
     """
     method = streaming(tuning.PARTS, translate=translate, compress="1bit", topology=topology)
     assert method.parts is not None
-    control = Steering(target, max_bytes, max_exchanges, share, wait)
+    control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance)
     return replace(method, control=control, parts=replace(method.parts, delay=delay))
 
 

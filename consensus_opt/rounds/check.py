@@ -34,9 +34,7 @@ from consensus_opt.rounds.handshake import (
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import meter, parts
 from consensus_opt.topology.mixing_matrix import MixingMatrix
-from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import model_compressor
-from consensus_opt.transports.compressors.model import Probe
+from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import probes
@@ -96,10 +94,15 @@ class Check:
             searched = parameters.probes + probes(sent)
             self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
         self._measurement: Callable[[], Tensor] | None = None
+        part = parts.part_of(context, state) if is_ahead else Part(size=0)
+        groups = -1
         if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
             if not is_ahead:  # the parameters may have changed since the update
                 parameters.meter.latest = None
-            self._measurement = _start_measurement(context, state, parameters.meter, parameters.x)
+            probe = parts.probe(context, state, parameters.x, parameters.meter.runs)
+            facts = probe, state.writes.is_pending, parts.normalizes(context, state)
+            self._measurement = parameters.meter.start(state.update, *facts)
+            groups = parts.groups(part, probe)
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
@@ -112,7 +115,8 @@ class Check:
             step_time=context.timer.seconds if is_step else 0.0,
             is_ahead=is_ahead,
             buffers=diagnostics.learning_buffers[1],
-            parts=parts.part_of(context, state).size if is_ahead else 0,
+            parts=part.size,
+            groups=groups,
             fingerprint=fingerprint(parameters.text),
             extra=fingerprint(extra),
             replica=fingerprint(self._texts["replica"]),
@@ -249,17 +253,6 @@ class Check:
             context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
         elif self.call not in (Call.START, *FILE_CALLS):
             context.diagnostics.check_steps(self.own, headers)
-
-
-def _start_measurement(
-    context: Context, state: State, sampler: meter.Meter, x: Buckets
-) -> Callable[[], Tensor]:
-    probe = Probe()
-    if (kind := model_compressor(context.method.compress)) is not None:
-        is_gossip = context.method.topology is not None
-        sample = sampler.runs, parts.cycle(context, state)
-        probe = (state.model_compressor or kind()).probe(context.transport, x, is_gossip, *sample)
-    return sampler.start(state.update, probe, state.writes.is_pending, context.engine.is_adaptive())
 
 
 def neighbourhood(context: Context, state: State) -> MixingMatrix | None:

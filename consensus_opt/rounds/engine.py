@@ -41,6 +41,11 @@ class Engine:
         state: Mapping[Any, Any] = getattr(self.optimizer, "state", {})
         return state
 
+    @property
+    def base_optimizer(self) -> Any:
+        """The optimizer that computes the update, inside whatever the engine wraps around it."""
+        return self.optimizer
+
     def parameters(self) -> list[Tensor]:
         """Return all parameters, each once; those with ``requires_grad`` are averaged."""
         groups = self.optimizer.param_groups
@@ -78,8 +83,16 @@ class Engine:
         return max([*others, self._lr_cache[1]] if on_gpu else others)
 
     def is_adaptive(self) -> bool:
-        """Tell whether the optimizer normalizes its updates, as Adam, Lion and Muon do."""
+        """Guess from its settings whether the optimizer normalizes its updates, as Adam does."""
         return any("betas" in group or "eps" in group for group in self.optimizer.param_groups)
+
+    def momentum(self) -> float:
+        """Return the slowest decay with which the optimizer remembers a gradient's direction."""
+        found: list[Any] = [0.0]
+        for group in self.optimizer.param_groups:
+            betas = group.get("betas") or ()
+            found += [*betas[: 1 if has_second_moment(group) else None], group.get("momentum")]
+        return max(float(each) for each in found if isinstance(each, float | Tensor))
 
     def spell(self, name: str, value: object) -> str:
         """Return how the user sets an option here; warnings give their advice in this form."""
@@ -121,3 +134,8 @@ class Engine:
     def refresh_before_step(self) -> None:
         """Like :meth:`refresh`, just before an inner update that may refresh anyway."""
         self.refresh()
+
+
+def has_second_moment(group: Mapping[str, Any]) -> bool:
+    """Tell whether a group's ``betas`` are Adam's; Lion has no eps, and two momenta."""
+    return "eps" in group and len(group.get("betas") or ()) == 2

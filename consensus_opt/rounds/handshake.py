@@ -64,6 +64,7 @@ class Header(NamedTuple):
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
         buffers: Checksum of the buffers that change in training, for the diagnostics.
         parts: The number of parts in the payload that was sent ahead.
+        groups: Its size in groups of one-bit blocks, if it has no range of parts; else -1.
     """
 
     fingerprint: int
@@ -79,6 +80,7 @@ class Header(NamedTuple):
     is_ahead: bool = False
     buffers: int = 0
     parts: int = 0
+    groups: int = -1
 
 
 class Agreement(NamedTuple):

@@ -83,6 +83,7 @@ class Rounds:
         """Apply a background round that is due; with ``mix_first``, run this step's round."""
         method = self.context.method
         self.workers.check(Call.STEP)
+        self.monitor.log.note_gradients(self.context)
         if not self._has_stepped:
             self._first_step()
         for extension in self._extensions:
@@ -111,7 +112,7 @@ class Rounds:
         """Run this step's round if one is due; with ``overlap``, launch that of the next step."""
         context = self.context
         for extension in self._extensions:
-            extension.after_update(context, self.state, step)
+            self.assign(**extension.after_update(context, self.state, step) or {})
         if self._needs_gradient_norm:
             self._measure_gradients()
         if self._before_update is not None:
@@ -119,7 +120,8 @@ class Rounds:
             self._before_update = None
             now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
             meter = now if now is not None and now.runs == meter.runs else meter
-            self.assign(update=meter.update_since(sample, is_awaited(context, self.state)))
+            by_part = bool(self.state.steering.allocation.credit)
+            self.assign(update=meter.update_since(sample, is_awaited(context, self.state), by_part))
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()

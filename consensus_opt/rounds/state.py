@@ -55,6 +55,7 @@ class State(NamedTuple):
         has_averaged: Whether these workers have made a round together since the last reset.
         control: The state of a periodic method's control.
         steering: That of a streamed method.
+        normalizes: Whether the optimizer was measured to normalize its updates; None if unknown.
         writes: What tells a streamed method that the script has written parameters.
         moved: Positions in the optimizer of the parameters that trained since the last round.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
@@ -79,6 +80,7 @@ class State(NamedTuple):
     has_averaged: bool = False
     control: Mapping[str, float] = {}
     steering: SteeringState = SteeringState()
+    normalizes: bool | None = None
     writes: Writes = Writes()
     moved: frozenset[int] = frozenset()
     gradients: Tensor = NO_STEPS

@@ -163,6 +163,10 @@ class DeepSpeedEngine(Engine):
         super().__init__(masters)
         self._masters = masters
 
+    @property
+    def base_optimizer(self) -> Any:
+        return self._masters.engine.basic_optimizer
+
     def start_values(self) -> list[Tensor]:
         """Return the masters, and the weights that the model computes with."""
         weights = (getattr(weight, "ds_tensor", weight) for weight in self.weights())
@@ -192,7 +196,7 @@ class DeepSpeedEngine(Engine):
     def around_update(
         self, change: Callable[[Any], AbstractContextManager[None]]
     ) -> AbstractContextManager[None]:
-        block = partial(change, self._masters.engine.basic_optimizer)
+        block = partial(change, self.base_optimizer)
         return patched(self._masters, around_update=block)
 
     def refresh(self) -> None:

@@ -40,8 +40,9 @@ class Extension:
     def before_update(self, context: Context, state: State, step: Step) -> None:
         """Run just before the inner optimizer."""
 
-    def after_update(self, context: Context, state: State, step: Step) -> None:
-        """Run just after the inner optimizer."""
+    def after_update(self, context: Context, state: State, step: Step) -> Changes | None:
+        """Run just after the inner optimizer; return new state."""
+        return None
 
     def sends(self, context: Context, state: State) -> list[list[Tensor]]:
         """Return for each parameter the tensors that a round averages with it, in place."""

@@ -9,7 +9,7 @@ from multiprocessing.util import Finalize
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.monitoring import idle_settings, unaveraged
+from consensus_opt.rounds.monitoring import heterogeneity, idle_settings, unaveraged
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
@@ -39,6 +39,7 @@ class Monitor:
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
+        self._heterogeneity: heterogeneity.Heterogeneity | None = None
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
 
@@ -46,6 +47,8 @@ class Monitor:
         """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context)
         self._limited = state.steering.limited
+        if (steering := context.method.steering) is not None and steering.is_automatic:
+            self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
         self.log.start(context, state)
         idle_settings.check_workers(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
@@ -55,6 +58,11 @@ class Monitor:
         limit = _limit(flight, state, state.steering.limited > self._limited)
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
+        if self._heterogeneity and flight.plan.measured and context.is_rank_0:
+            reading = flight.plan.measured.reading
+            if (found := self._heterogeneity.find(reading.updates)) is not None:
+                text = heterogeneity.warning(found, state.clock, reading.normalizes)
+                context.diagnostics.warn_once("heterogeneity", text)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
         self._first = record if repeats(context, state) else None
@@ -75,6 +83,7 @@ def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:
         round=repeated.round,
         exchanges=first.exchanges + repeated.exchanges,
         bytes_sent=first.bytes_sent + repeated.bytes_sent,
+        bits=first.bits and first.bits + (repeated.bits or 0.0),
         wait_seconds=first.wait_seconds + repeated.wait_seconds,
     )
 
@@ -85,10 +94,11 @@ def _above_target(context: Context, record: RoundRecord) -> str:
     assert steering is not None
     limits = [spell("max_bytes", steering.max_bytes)] if steering.max_bytes else []
     limits.append(spell("max_exchanges", steering.max_exchanges))
+    other = "" if steering.is_automatic else ", or the target"
     return (
         f"the consensus distance is {record.distance:.3g} at step {record.step}, and stays above "
         f"its target of {record.target:.3g} within {' and '.join(limits)}. The model may end worse "
-        "than DDP's; raise the limit, or lower the learning rate"
+        f"than DDP's; raise the limit{other}"
     )
 
 
@@ -98,7 +108,8 @@ def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | Non
     spell = flight.context.engine.spell
     outcome = flight.plan.outcome
     if (steering := method.steering) is not None and is_steering_limited:
-        if (state.steering.level or 0) < 1 + steering.max_exchanges:
+        reading = flight.plan.measured and flight.plan.measured.reading
+        if reading and steering.is_capped_by_bytes(reading):
             return spell("max_bytes", steering.max_bytes)
         return spell("max_exchanges", steering.max_exchanges)
     if isinstance(method.control, KeepBelow) and outcome.target is not None:
@@ -127,6 +138,13 @@ def _distance(flight: Flight) -> tuple[float | None, str]:
     if plan.spread is not None:
         return plan.spread.squared.mean().sqrt().item(), "sketch"
     return 0.0 if flight.gives_average else None, "exact"
+
+
+def _bits(flight: Flight) -> float | None:
+    part = flight.plan.part
+    if flight.context.method.steering is None:
+        return None
+    return flight.start.steering.allocation.mean if part.bits else part.size / part.total
 
 
 def _record(flight: Flight, state: State, waited: float, limit: str | None) -> RoundRecord:
@@ -168,4 +186,5 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         ranks_per_worker=context.ranks_per_node * context.shards.size,
         total_steps=context.total_steps,
         limit=limit,
+        bits=_bits(flight),
     )

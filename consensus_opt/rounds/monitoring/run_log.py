@@ -20,6 +20,7 @@ from consensus_opt.transports.buckets import Buckets
 LOG = logging.getLogger("consensus_opt")
 _INTERVAL = 60.0
 """Minimum seconds between two summaries; the final one is always printed."""
+_SPARSE_INTERVAL = 16
 
 
 class _Stderr(logging.Handler):
@@ -55,7 +56,8 @@ class RunLog:
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
         self._printed_at, self._finished_at = -_INTERVAL, 0
         self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
-        self._advice = ""
+        self._advice = self._optimizer = ""
+        self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
 
     def start(self, context: Context, state: State) -> None:
         """Print the start line, once."""
@@ -68,6 +70,7 @@ class RunLog:
         self._awaits_push = context.method.pushes and context.total_steps is None
         self._mixes_first = context.method.mix_first
         self._advice = context.engine.spell("total_steps", 10000)
+        self._optimizer = type(context.engine.base_optimizer).__name__
         across = context.transport.levels()[-1]
         ranks, workers = context.ranks_per_node * context.shards.size, self._workers
         self._print(
@@ -80,8 +83,20 @@ class RunLog:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = context.transport.size
         self._workers, self._is_rank_0 = n, context.is_rank_0
-        ranks = n * context.ranks_per_node
-        self._ddp_step_bytes = 2 * (n - 1) * context.gradient_bytes(x) // ranks
+        dense = context.gradient_bytes(x) - self._sparse_as_dense
+        self._ddp_step_bytes = (
+            (n - 1) * (2 * dense + n * self._sparse) // (n * context.ranks_per_node)
+        )
+
+    def note_gradients(self, context: Context) -> None:
+        """Measure sparse gradients in every few steps: DDP all-gathers their indices and values."""
+        if self._steps % _SPARSE_INTERVAL == 0:
+            found = [
+                p for p in context.engine.parameters() if p.grad is not None and p.grad.is_sparse
+            ]
+            merged = [p.grad.coalesce() for p in found if p.grad is not None]
+            self._sparse = sum(each.indices().nbytes + each.values().nbytes for each in merged)
+            self._sparse_as_dense = sum(p.nbytes for p in found)
 
     def count_step(self, clock: int) -> None:
         """Count a step, and the bytes that DDP would have sent in it."""
@@ -159,7 +174,7 @@ class RunLog:
         texts += [f"{name} {found[name]:.3g}" for name in optional if name in found]
         if self._measured is not None and self._measured is not self._last:
             texts[-1] += f" (last measured at step {self._measured.step})"
-        return ", ".join(texts)
+        return f"{', '.join(texts)} ({self._optimizer})"
 
     def _final_warnings(self) -> list[str]:
         last, texts = self._last, []

@@ -60,6 +60,8 @@ class RoundRecord:
             for which the device stood still, which is known a round later.
         time: When the round ended, in seconds since 1970.
         started: When this optimizer began its first step; it tells the starts of a run apart.
+        bits: Under ``controlled_streaming()``, the bits that the round sent for each value of the
+            model, on average.
     """
 
     step: int
@@ -91,6 +93,7 @@ class RoundRecord:
     idle_seconds: float | None = field(default=None, compare=False)
     time: float | None = field(default=None, compare=False)
     started: float | None = field(default=None, compare=False)
+    bits: float | None = None
 
 
 Sink = Callable[[RoundRecord], Any]

@@ -41,6 +41,7 @@ def to_dict(context: Context, state: State) -> Saved:
     launched = state.launched
     drift = state.drift
     writes = {"writes": json.dumps(found)} if (found := state.writes.saved()) else {}
+    measured = {} if state.normalizes is None else {"normalizes": state.normalizes}
     buffers = {n: v for n, v in state.buffers.values().items() if launched or n != "snapshot"}
     return {
         "version": VERSION,
@@ -51,6 +52,7 @@ def to_dict(context: Context, state: State) -> Saved:
         "history": {
             **_sums(state),
             **writes,
+            **measured,
             "compressed": [
                 list(each.copy("cpu").buffers) for each in (launched or state).compressors
             ],
@@ -71,13 +73,27 @@ def _progress(state: State, keys: Keys) -> Saved:
     values = (
         zip(_STEERING, state.steering, strict=True) if state.steering != SteeringState() else ()
     )
-    control = {**state.control, **{key: value for key, value in values if value is not None}}
+    control = {**state.control, **{key: _plain(v) for key, v in values if v is not None}}
     return {
         "clock": state.clock,
         "period": list(state.period),
         "memory": control | (peak if state.has_averaged or state.peak_lr else {}),
         "moved": keys.save_positions(state.moved),
     }
+
+
+def _plain(value: Any) -> Any:
+    return json.dumps(value) if isinstance(value, tuple) else value
+
+
+def _steering(saved: Saved) -> SteeringState:
+    """Read the fields that a saved state has; the others keep their defaults."""
+    fields = {_STEERING[key]: value for key, value in saved.items()}
+    for name, default in SteeringState._field_defaults.items():
+        if isinstance(default, tuple) and name in fields:
+            values = json.loads(fields[name])
+            fields[name] = type(default)(*(tuple(v) if isinstance(v, list) else v for v in values))
+    return SteeringState(**fields)
 
 
 def _sums(state: State) -> Saved:
@@ -108,7 +124,8 @@ def from_dict(context: Context, saved: Saved) -> State:
         **_read_progress(saved | history, keys),
         has_averaged=_PEAK in control,
         peak_lr=control.pop(_PEAK, control.pop(_PEAK_AFTER_RESET, 0.0)),
-        steering=SteeringState(**{_STEERING[key]: control.pop(key) for key in steered}),
+        steering=_steering({key: control.pop(key) for key in steered}),
+        normalizes=history.get("normalizes"),
         control=control,
         writes=Writes.loaded(json.loads(history.get("writes", "{}"))),
         drift=Drift(**history["drift"] | {"rows": rows and np.array(rows)}),

@@ -19,6 +19,7 @@ from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.handshake import Header
 from consensus_opt.rounds.plan import plan
 from consensus_opt.rounds.state import State
+from consensus_opt.rounds.streaming import parts
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import AnyCompressor
 
@@ -60,6 +61,10 @@ def send_filler(context: Context, headers: Sequence[Header]) -> None:
     write_back = context.write_back(x, None, BufferStore())
     planned = plan(context, state, x)
     part = planned.part._replace(size=int(ahead.parts), steps=1)
+    if ahead.groups >= 0:  # any bits will do that add up to the same size
+        layout = parts.probe(context, state, x, [(0, 0, 0)])
+        each, more = divmod(int(ahead.groups), count := layout.blocks // layout.group or 1)
+        part = part._replace(bits=(each + 1,) * more + (each,) * (count - more))
     flight = Flight(context, state, planned._replace(part=part), write_back)
     flight.launch()
     flight.wait()

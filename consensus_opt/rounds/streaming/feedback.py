@@ -63,7 +63,9 @@ def _steered(context: Context, state: State, plan: Plan) -> State:
     steering = state.steering
     if method.steering is not None:
         decay = plan.lr / plan.changes["peak_lr"] if plan.changes["peak_lr"] else 0.0
-        steering = method.steering.observe(reading, steering, plan.part.total, decay)
+        steering = method.steering.observe(
+            reading, steering, plan.part.total, decay, method.translate
+        )
     if method.pushes:
         context.diagnostics.check_radius(method.force, reading.norm)
         radius = reading.radius if reading.radius > reading.rounding else 0.0

@@ -16,8 +16,10 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods import Method
-from consensus_opt.methods.steering import Reading, rounded
+from consensus_opt.methods.motion import rounded
+from consensus_opt.methods.steering import Reading
 from consensus_opt.rounds.handshake import Agreement
+from consensus_opt.rounds.streaming import energies
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
@@ -37,7 +39,7 @@ _GOSSIP_ROUNDING = 1e-5
 
 
 class Scalars(NamedTuple):
-    """What follows the sketches in a measurement.
+    """What follows the sketches and the energies in a measurement.
 
     Attributes:
         lag: The norm of ``x - r``, for the compressor's reference r.
@@ -46,7 +48,7 @@ class Scalars(NamedTuple):
         is_written: Whether the script has written parameters since r was made.
         checksum: Of r, modulo ``_PRIME``.
         has_update: Whether there was an update since the last round.
-        is_adaptive: Whether the optimizer normalizes its updates.
+        normalizes: Whether the optimizer normalizes its updates.
         epsilon: The precision of most parameters.
         blocks: See ``Probe``.
         group: See ``Probe``.
@@ -58,13 +60,15 @@ class Scalars(NamedTuple):
     is_written: Matrix
     checksum: Matrix
     has_update: Matrix
-    is_adaptive: Matrix
+    normalizes: Matrix
     epsilon: Matrix
     blocks: Matrix
     group: Matrix
 
 
-WIDTH = _POSITION + _UPDATE + len(Scalars._fields)
+_SKETCHES = _POSITION + _UPDATE
+_SCALARS = _SKETCHES + energies.WIDTH
+WIDTH = _SCALARS + len(Scalars._fields)
 """The fp32 values of a measurement; an even number, because they are sent as fp64."""
 
 
@@ -87,6 +91,7 @@ class Meter:
     def __init__(self, x: Buckets) -> None:
         self._x = x
         self.latest: Tensor | None = None  # the sample after an update, for the round that follows
+        self._change: Tensor | None = None  # its change in that update, if the energies are needed
         self.runs: list[tuple[int, int, int]] = []
         weights: list[float] = []
         widths = {i: row.shape[-1] for i, row in enumerate(x.rows) if i not in x.uncounted}
@@ -104,6 +109,7 @@ class Meter:
         self.runs.append((0, 0, padding))
         weights += [0.0] * padding
         signs = np.random.RandomState(0).choice([-1, 1], len(weights))  # a stream that is frozen
+        self._squared_weights = np.square(weights)
         self._weights = torch.from_numpy((signs * weights).astype(np.float32)).to(x.device)
         self._is_on_one_device = all(row.device == x.device for row in x.rows)
         self._zero = self._weights.new_zeros(*x.batch, 1)
@@ -124,21 +130,24 @@ class Meter:
         counts = (values if masks is None else masks).abs() < _MASKED
         return torch.where(counts, values, self._zero).mul_(self._weights)
 
-    def update_since(self, sample: Tensor, with_position: bool) -> Tensor:
+    def update_since(self, sample: Tensor, with_position: bool, by_part: bool) -> Tensor:
         """Return the sketch of the change since that sample, optionally after the sample's."""
         self.latest = self.sample()
-        update = _fold(_UPDATE, self.latest - sample)
+        change = self.latest - sample
+        self._change = change if by_part else None
+        update = _fold(_UPDATE, change)
         return torch.cat([_fold(_POSITION, sample), update], -1) if with_position else update
 
     @torch.no_grad()
     def start(
-        self, update: Tensor | None, probe: Probe, is_written: Tensor | None, is_adaptive: bool
+        self, update: Tensor | None, probe: Probe, is_written: Tensor | None, normalizes: bool
     ) -> Callable[[], Tensor]:
         """Start a measurement; return what waits for it, shape ``batch + (WIDTH,)``, on the CPU."""
         batch = self._x.batch
         sample = self.sample() if self.latest is None else self.latest
-        self.latest = None
-        facts = update is not None, is_adaptive, self._epsilon, probe.blocks, probe.group
+        change = [] if self._change is None or probe.places is None else [self._change]
+        self.latest = self._change = None
+        facts = update is not None, normalizes, self._epsilon, probe.blocks, probe.group
         known = torch.tensor(facts, dtype=torch.float32, device="cpu").expand(*batch, -1)
         update = self._zero.expand(*batch, _UPDATE) if update is None else update.to(sample)
         position = [_fold(_POSITION, sample)] if update.shape[-1] == _UPDATE else []
@@ -146,8 +155,15 @@ class Meter:
         exact = (zero if each is None else each for each in (is_written, probe.checksum))
         columns = [each.to(zero.device).expand(batch) for each in exact]
         integers = torch.stack(columns, -1).to("cpu", non_blocking=True)  # done before the floats
-        floats = start_copy_to_host(torch.cat([*position, update, *self._of(probe, sample)], -1))
-        return lambda: torch.cat([floats(), (integers % _PRIME).float(), known], -1)
+        measured = torch.cat([*position, update, *self._of(probe, sample), *change], -1)
+        floats = start_copy_to_host(measured)
+
+        def result() -> Tensor:
+            sketches, scalars, sampled = floats().tensor_split([_SKETCHES, _SKETCHES + 3], -1)
+            by_part = energies.pack(sampled, self._squared_weights, probe)
+            return torch.cat([sketches, by_part, scalars, (integers % _PRIME).float(), known], -1)
+
+        return result
 
     def _of(self, probe: Probe, sample: Tensor) -> list[Tensor]:
         """Return the first three ``Scalars``."""
@@ -169,12 +185,13 @@ def _fold(size: int, sample: Tensor) -> Tensor:
 def read(agreed: Agreement, method: Method, phase: int) -> Measured:
     """Evaluate the measurements that came with a round's headers, in this phase of the graph."""
     assert agreed.measurements is not None
-    every = Scalars(*np.moveaxis(agreed.measurements[..., _POSITION + _UPDATE :], -1, 0))
+    every = Scalars(*np.moveaxis(agreed.measurements[..., _SCALARS:], -1, 0))
     n = len(agreed.measurements)
     rows = agreed.measurements[:, :, 0]  # the ranks of a node follow its first one
     first = Scalars(*(each[:, :, 0] for each in every))
     positions = rows[..., :_POSITION].reshape(n, -1)
-    updates = rows[..., _POSITION : _POSITION + _UPDATE].reshape(n, -1)
+    by_shard = rows[..., _POSITION:_SKETCHES]
+    updates = by_shard.reshape(n, -1)
     centred = positions - positions.mean(0)
     mixing = next(iter(method.average.matrices(n, phase) or ()), None)
     messages = max(len(mixing.sends(m)) for m in range(n)) if mixing else 2 * (n - 1) / n
@@ -193,8 +210,12 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
         values=blocks * block_values,
         exchange_bytes=messages * blocks * block_bytes,
         spare_bytes=messages * (float(first.group.sum()) / n) * block_bytes,
-        is_adaptive=bool(first.is_adaptive.all()),
+        normalizes=bool(2 * first.normalizes.sum() > first.normalizes.size),
         workers=n,
+        is_gossip=mixing is not None,
+        updates=by_shard[has_update].sum(1),
+        energies=energies.unpack(rows[..., _SKETCHES:_SCALARS]),
+        part_bytes=messages * block_bytes * energies.blocks(first.blocks[0], first.group[0]),
     )
     is_split = bool(np.ptp(every.checksum, axis=2 if mixing else (0, 2)).any())
     if mixing:  # each worker has its own reference, which the neighbours' corrections have to fit

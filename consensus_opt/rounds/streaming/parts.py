@@ -5,6 +5,10 @@ from __future__ import annotations
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.state import State
+from consensus_opt.rounds.streaming import energies
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import model_compressor
+from consensus_opt.transports.compressors.model import Probe, Runs
 from consensus_opt.transports.compressors.plain import Part
 
 
@@ -30,16 +34,50 @@ def part_of(context: Context, state: State) -> Part:
         return Part()
     steering = method.steering
     size = steering.size(state.steering, parts.number) if steering else 1
-    is_mean = method.topology is None
+    pull, mean_gain = parts.pull, 1.0
+    if steering and method.topology is None:
+        pull, mean_gain = steering.gains(state.steering, pull)
     in_flight = state.model_compressor.in_flight() if state.model_compressor else []
+    waits = is_awaited(context, state)
     return Part(
         number=state.exchanges % parts.number,
         total=parts.number,
-        pull=steering.pull(state.steering, parts.pull) if steering and is_mean else parts.pull,
+        pull=pull,
         size=min(size, parts.number - sum(part.size for part, _ in in_flight)),
-        steps=min(parts.delay, parts.number // size),
-        is_awaited=is_awaited(context, state),
+        steps=1 if waits else min(parts.delay, parts.number // size),
+        is_awaited=waits,
+        mean_gain=mean_gain,
+        outer_rate=outer_rate(context, state),
+        bits=state.steering.allocation.bits if waits and not in_flight else (),
     )
+
+
+def outer_rate(context: Context, state: State) -> float:
+    """Return the factor by which the next local step is damped, and its round makes up for that."""
+    is_damped = context.method.translate and context.transport.size > 1
+    return state.steering.outer_rate if is_damped and is_awaited(context, state) else 1.0
+
+
+def normalizes(context: Context, state: State) -> bool:
+    """Tell whether this rank's optimizer normalizes its updates: as measured, or by a guess."""
+    return context.engine.is_adaptive() if state.normalizes is None else state.normalizes
+
+
+def probe(context: Context, state: State, x: Buckets, sample: Runs) -> Probe:
+    """Measure the compressor of the whole model, if the method has one."""
+    if (kind := model_compressor(context.method.compress)) is None:
+        return Probe()
+    is_gossip = context.method.topology is not None
+    compressor = state.model_compressor or kind()
+    return compressor.probe(context.transport, x, is_gossip, sample, cycle(context, state))
+
+
+def groups(part: Part, layout: Probe) -> int:
+    """Return ``Header.groups``."""
+    if not part.bits:
+        return -1
+    sizes = energies.blocks(layout.blocks, layout.group, len(part.bits))
+    return int(sizes @ part.bits) // layout.group
 
 
 def strength(state: State, pull: float, push: float) -> float:

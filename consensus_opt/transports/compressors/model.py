@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from numpy.typing import NDArray
 from torch import Tensor
 
 from consensus_opt.topology.mixing_matrix import MixingMatrix
@@ -26,6 +27,7 @@ class Probe(NamedTuple):
         reference: Its values in the sample, shape ``batch + (k,)``.
         correction: In gossip, those of ``sum_j W[m, j] (r_j - r_m)`` as this worker has kept it.
         checksum: Of the reference, in int32 and of shape ``batch``.
+        places: The block of each value in the sample.
     """
 
     blocks: int = 0
@@ -33,6 +35,7 @@ class Probe(NamedTuple):
     reference: Tensor | None = None
     correction: Tensor | None = None
     checksum: Tensor | None = None
+    places: NDArray[Any] | None = None
 
 
 class ModelCompressor(ABC):

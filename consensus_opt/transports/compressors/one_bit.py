@@ -8,7 +8,7 @@ A message holds ``pull q_m``. If the step waits, r moves by ``pull mean(q)`` too
 then sends exactly what this one has left. What Q drops stays in ``x_m - r`` and is sent later:
 error feedback without a buffer of its own. Two workers swap their messages. Of more, each averages
 every n-th block and sends ``Q(mean + e)`` to all, with a residual e for those blocks. So the bytes
-do not grow with the workers.
+do not grow with the workers. With an outer rate, x and r both move on by a multiple of r's move.
 
 Gossip. Each worker has its own reference, and keeps ``c_m = sum_j W[m, j] (r_j - r_m)``:
 
@@ -56,8 +56,8 @@ class OneBit(ModelCompressor):
     def __init__(self, buffers: Sequence[Tensor] = ()) -> None:
         self._state = list(buffers[:3])
         parts = [
-            Part(int(number), int(total), pull, int(size), int(steps))
-            for number, total, pull, size, steps, _ in map(Tensor.tolist, buffers[3::2])
+            Part(int(number), int(total), pull, int(size), int(steps), False, *gains)
+            for number, total, pull, size, steps, _, *gains in map(Tensor.tolist, buffers[3::2])
         ]
         self._saved = list(zip(parts, buffers[4::2], strict=True))
         self._earlier: list[Transfer] = []
@@ -68,7 +68,8 @@ class OneBit(ModelCompressor):
     def buffers(self) -> list[Tensor]:
         found = list(self._state)
         for part, message in self._saved + [(each.part, each.message) for each in self._earlier]:
-            found += [torch.tensor(part, dtype=torch.float64, device="cpu"), message]
+            assert not part.bits  # a step waits for these
+            found += [torch.tensor(part[:-1], dtype=torch.float64, device="cpu"), message]
         return found
 
     def in_flight(self) -> list[tuple[Part, bool]]:
@@ -111,6 +112,7 @@ class OneBit(ModelCompressor):
             blocks.sample(reference, sample),
             blocks.sample(correction, sample) if is_gossip else None,
             bits.sum((-2, -1), dtype=torch.int32),
+            blocks.places(sample)[0],
         )
 
     def _make_reference(self, transport: Transport, blocks: Blocks, is_gossip: bool) -> None:
@@ -119,7 +121,7 @@ class OneBit(ModelCompressor):
         x = blocks.x
         reference = torch.zeros(*x.batch, blocks.count, BLOCK, dtype=torch.float32, device=x.device)
         if blocks.count:
-            parameters, places = blocks.views(slice(0, blocks.count), reference)
+            parameters, places = blocks.views(blocks.whole(), reference)
             torch._foreach_copy_(places, parameters)
         reference.nan_to_num_(0.0, 0.0, 0.0)
         own = checksum(reference, x.batch).unsqueeze(-1)
@@ -143,13 +145,13 @@ class OneBit(ModelCompressor):
         blocks = self._layout(transport, x, mixing is not None)
         if not self._has_reference(blocks):
             self._make_reference(transport, blocks, mixing is not None)
-        chunks = list(blocks.chunks(part.number, part.size, part.total))
-        shape = *x.batch, chunks[-1][1].stop if chunks else 0, BLOCK_BYTES
+        chunks = list(blocks.chunks(part))
+        shape = *x.batch, chunks[-1].sent.stop if chunks else 0, BLOCK_BYTES
         message = torch.empty(shape, dtype=torch.uint8, device=x.device)
         gain = part.pull if mixing is None else 1.0  # more would make gossip oscillate
-        for at, sent in chunks:
-            out = message[..., sent, :]
-            encode(blocks.difference(at, self._state[0]), blocks.lengths[at], gain, out)
+        for chunk in chunks:
+            out = message[..., chunk.sent, :]
+            encode(blocks.difference(chunk, self._state[0]), blocks.lengths[chunk.at], gain, out)
         kind = Exchange if mixing is not None else ShardedMean if blocks.group > 1 else Swap
         self._transfers = self._earlier + [
             kind(transport, blocks, p, m.to(x.device), mixing, self._state[1])
@@ -174,11 +176,11 @@ class OneBit(ModelCompressor):
     def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
         for transfer in self._due() if self._state else ():
             blocks = transfer.blocks if transfer.blocks.x is x else Blocks(x, transfer.blocks.group)
-            for at, sent in transfer.chunks:
-                own = decode(transfer.message[..., sent, :])
-                change = transfer.update(own, self._state[0][..., at, :], at, sent)
+            for chunk in transfer.chunks:
+                own = decode(transfer.message[..., chunk.sent, :], chunk.bits)
+                change = transfer.update(own, self._state[0], chunk)
                 change = change if gate is None else change * gate
-                blocks.add(at, change, strength * transfer.factor)
+                blocks.add(chunk, change, strength * transfer.factor)
                 del own, change  # the next chunk takes their memory, which is in the cache
         self._saved = []
         self._earlier = self._transfers = [each for each in self._transfers if not each.is_due]

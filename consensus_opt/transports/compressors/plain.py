@@ -27,6 +27,9 @@ class Part(NamedTuple):
         size: The number of parts that it sends; after the last one comes part 0.
         steps: The steps until they are applied.
         is_awaited: Whether the step waits for them.
+        mean_gain: What ``pull`` is to a worker's one-bit message, for that of a shard's mean.
+        outer_rate: The factor of the mean's move; above 1 it makes up for damped local steps.
+        bits: In place of ``number`` and ``total``: the bits a value for each of some equal parts.
     """
 
     number: int = 0
@@ -35,6 +38,9 @@ class Part(NamedTuple):
     size: int = 1
     steps: int = 1
     is_awaited: bool = False
+    mean_gain: float = 1.0
+    outer_rate: float = 1.0
+    bits: tuple[int, ...] = ()
 
     def of(self, x: Buckets) -> Buckets:
         """Return views of the elements of one part."""

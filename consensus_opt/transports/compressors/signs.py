@@ -5,6 +5,8 @@ A *symmetric* block stands for ``sign(v) gain mean |v|``. That would move values
 outliers is *one-sided*: a bit stands for ``s = sum v^2 / sum |v|`` or for 0, whichever is nearer.
 It sends the sign that has the larger sum of squares; error feedback sends the other one later.
 
+More bits a value are further such blocks, each of what the earlier ones have left.
+
 The scale is a bf16 number. Its sign says which sign the set bits stand for, and its lowest bit
 whether the block is one-sided.
 
@@ -14,7 +16,8 @@ Sources: Seide et al., "1-Bit Stochastic Gradient Descent", Interspeech 2014; Ka
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, reduce
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -25,6 +28,8 @@ BLOCK_BYTES = BLOCK // 8 + 2
 _MIN_ENERGY = 0.3
 """A symmetric block has to carry this fraction of the sum of squares; 0.64 for Gaussian values."""
 _MAX_SCALE = 1e36
+_FIRST_GAINS = 1.27, 1.5, 1.62
+"""The first of 2, 3 or 4 bits overshoots by this much more, and the others correct it."""
 
 
 def encode(
@@ -37,9 +42,20 @@ def encode(
         lengths: The number of values in each block without its padding, shape ``(k,)``.
         gain: The factor of a symmetric block's scale. With 1 a single message has the least error;
             a larger one keeps up with values that momentum drives in one direction.
-        out: The message, shape ``(..., k, BLOCK_BYTES)``.
+        out: The message, shape ``(..., bits * k, BLOCK_BYTES)``.
         is_dense: Blocks in which a value of 0 is a coincidence, shape ``(..., k)``.
     """
+    first, *others = torch.split(out, values.shape[-2], -2)
+    gain *= _FIRST_GAINS[len(others) - 1] if others else 1
+    _encode_bit(values, lengths, gain, first, is_dense)
+    for before, message in pairwise([first, *others]):
+        values = clear_padding(values - decode(before), lengths)
+        _encode_bit(values, lengths, 1.0, message, is_dense)
+
+
+def _encode_bit(
+    values: Tensor, lengths: Tensor, gain: float, out: Tensor, is_dense: Tensor | None
+) -> None:
     scratch = values.abs()
     total = scratch.sum(-1)
     squares = torch.linalg.vector_norm(values, dim=-1).square_()
@@ -61,12 +77,13 @@ def encode(
     _scales(out).copy_(scales.bfloat16().view(torch.int16).bitwise_and_(-2).add_(is_one_sided))
 
 
-def decode(message: Tensor) -> Tensor:
+def decode(message: Tensor, bits: int = 1) -> Tensor:
     """Return the values of a message, shape ``(..., k, BLOCK)``; the padding holds anything."""
     codes = _scales(message).unsqueeze(-1)
     rows = message[..., :-2].int().add_(codes & 1, alpha=256)
     values = _levels(message.device).index_select(0, rows.view(-1)).view(*rows.shape[:-1], BLOCK)
-    return values.mul_((codes & -2).view(torch.bfloat16).float())
+    values.mul_((codes & -2).view(torch.bfloat16).float())
+    return values if bits == 1 else reduce(torch.add, values.chunk(bits, -2))
 
 
 def is_dense(message: Tensor) -> Tensor:

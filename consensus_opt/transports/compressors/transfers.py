@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.topology.mixing_matrix import MixingMatrix
-from consensus_opt.transports.compressors.blocks import Blocks
+from consensus_opt.transports.compressors.blocks import Blocks, Chunk
 from consensus_opt.transports.compressors.plain import Part, all_to_all, post
 from consensus_opt.transports.compressors.signs import (
     BLOCK,
@@ -29,8 +29,6 @@ from consensus_opt.transports.transport import Done, Pending, Transport
 
 _ALIGNMENT = 16
 """NCCL is slow with messages that are not aligned to this many bytes."""
-_MEAN_GAIN = 1.25
-"""The quantizer's gain for the mean of a shard in a step that waits: its residual lags less."""
 
 
 class Transfer(ABC):
@@ -39,7 +37,7 @@ class Transfer(ABC):
     Attributes:
         part: Which blocks, and in how many steps they are applied.
         factor: Of the changes that ``update`` returns.
-        chunks: Those blocks, each range with its place in the message.
+        chunks: Those blocks.
         message: This worker's ``q``, shape ``batch + (k, BLOCK_BYTES)``.
         results: What arrives.
         last: The last operation, which may stay in flight while later rounds begin.
@@ -62,7 +60,7 @@ class Transfer(ABC):
         self._transport = transport
         self._mixing = mixing
         self._state = state
-        self.chunks = list(blocks.chunks(part.number, part.size, part.total))
+        self.chunks = list(blocks.chunks(part))
         self.last: Pending = Done()
         self._is_started = not self.chunks
         self.results = self._allocate()
@@ -74,7 +72,8 @@ class Transfer(ABC):
 
     def tensors(self) -> list[Tensor]:
         """Return the tensors that it uses in flight."""
-        return [self.message, self._state, self.blocks.lengths, *self.results]
+        indices = [each.groups for each in self.chunks if isinstance(each.groups, Tensor)]
+        return [self.message, self._state, self.blocks.lengths, *self.results, *indices]
 
     def start(self) -> Iterator[Pending]:
         """Start all operations, unless an earlier round has; wait for all but the last."""
@@ -101,9 +100,17 @@ class Transfer(ABC):
         received = (row for each in rows.unbind(1) for row in each)
         torch._foreach_copy_(shards, [r[: len(s)] for s, r in zip(shards, received, strict=True)])
 
-    def _advance(self, reference: Tensor, mean: Tensor) -> None:
-        """Move the shared reference, without a fused multiply-add: not all processors have one."""
-        reference.add_(mean.mul_(self.factor / (1.0 if self.part.is_awaited else self.part.pull)))
+    def _advance(self, reference: Tensor, chunk: Chunk, mean: Tensor, change: Tensor) -> Tensor:
+        """Move the shared reference by the mean; return the change with the outer rate's share.
+
+        It uses no fused multiply-add, which not all processors have.
+        """
+        rate = self.part.outer_rate
+        factor = self.factor / (1.0 if self.part.is_awaited else self.part.pull)
+        if rate != 1:
+            change.add_(mean * (rate - 1))
+        _add(reference, chunk.at, mean.mul_(factor * rate))
+        return change
 
     def _flat(self, values: Tensor) -> Tensor:
         return values.flatten(len(self._transport.batch))
@@ -123,7 +130,7 @@ class Transfer(ABC):
         """Start the operations."""
 
     @abstractmethod
-    def update(self, own: Tensor, reference: Tensor, at: slice, sent: slice) -> Tensor:
+    def update(self, own: Tensor, reference: Tensor, chunk: Chunk) -> Tensor:
         """Update the state for one chunk of decoded ``q``; return the change of the parameters."""
 
 
@@ -159,10 +166,10 @@ class Swap(Transfer):
             self._leave_running(post(across, sends, receives))
         return iter(())
 
-    def update(self, own: Tensor, reference: Tensor, at: slice, sent: slice) -> Tensor:
-        other = decode(self.results[0][..., sent, :]) if self.results else own.clone()
-        self._advance(reference, torch.add(other, own))
-        return other.sub_(own)
+    def update(self, own: Tensor, reference: Tensor, chunk: Chunk) -> Tensor:
+        theirs = (self.results or [self.message])[0]
+        other = decode(theirs[..., chunk.sent, :], chunk.bits)
+        return self._advance(reference, chunk, torch.add(other, own), other.sub_(own))
 
 
 class Exchange(Swap):
@@ -176,15 +183,15 @@ class Exchange(Swap):
     def _sends(self, rank: int) -> Sequence[int]:
         return self._mixing.sends(rank)
 
-    def update(self, own: Tensor, reference: Tensor, at: slice, sent: slice) -> Tensor:
+    def update(self, own: Tensor, reference: Tensor, chunk: Chunk) -> Tensor:
         self.factor = self.part.pull
-        correction = self._state[..., at, :]
         for peers, result in zip(self._peers, self.results, strict=True):
             weights = [weight for _, weight in peers]
             factor = own.new_tensor(weights)[:, None, None] if len(peers) > 1 else weights[0]
-            correction.add_(decode(result[..., sent, :]).sub_(own).mul_(factor))
-        reference.add_(own)
-        return correction
+            theirs = decode(result[..., chunk.sent, :], chunk.bits)
+            _add(self._state, chunk.at, theirs.sub_(own).mul_(factor))
+        _add(reference, chunk.at, own)
+        return self._state[..., chunk.at, :]
 
 
 class ShardedMean(Transfer):
@@ -205,33 +212,41 @@ class ShardedMean(Transfer):
         shape = *self._transport.batch, self._transport.size, -1, values.shape[-1]
         return self._shard(by_owner.contiguous()).view(shape)
 
-    def _groups(self, blocks: slice) -> slice:
-        return slice(blocks.start // self.blocks.group, blocks.stop // self.blocks.group)
+    def _rows(self, chunk: Chunk, bits: int) -> slice:
+        """Return the rows of a chunk's first bits in the shard of one owner."""
+        start, stop = (each // self.blocks.group for each in (chunk.sent.start, chunk.sent.stop))
+        return slice(start, start + (stop - start) // chunk.bits * bits)
 
     def _send(self) -> Iterator[Pending]:
         across = self._transport.levels()[-1]
         rows = self._by_owner(self.message)
         received = torch.empty_like(rows)
         yield all_to_all(across, rows.flatten(-2), received.flatten(-2))
-        lengths = self._by_owner(self.blocks.lengths.unsqueeze(-1).expand(*across.batch, -1, 1))
-        lengths = lengths[0, ..., 0] if across.batch else lengths[across.rank, :, 0]
+        owned = self._by_owner(self.blocks.lengths.unsqueeze(-1).expand(*across.batch, -1, 1))
+        owned = owned[0, ..., 0] if across.batch else owned[across.rank, :, 0]
         means = rows.new_empty(*across.batch, 1, rows.shape[-2], BLOCK_BYTES)
         for chunk in self.chunks:
-            at, sent = map(self._groups, chunk)
-            messages = received[..., sent, :]
+            sent, first = self._rows(chunk, chunk.bits), self._rows(chunk, 1)
+            lengths = owned[..., chunk.groups]
             message = means[..., 0, sent, :]
-            mean = decode(messages).mean(-3).add_(self._state[..., at, :])
-            gain = _MEAN_GAIN if self.part.is_awaited else 1.0
-            clear_padding(mean, lengths[..., at])
-            encode(mean, lengths[..., at], gain, message, is_dense(messages).any(-2))
-            self._residual[..., sent, :] = mean.sub_(decode(message))
+            mean = decode(received[..., sent, :], chunk.bits).mean(-3)
+            clear_padding(mean.add_(self._state[..., chunk.groups, :]), lengths)
+            dense = is_dense(received[..., first, :]).any(-2)
+            encode(mean, lengths, self.part.mean_gain, message, dense)
+            self._residual[..., first, :] = mean.sub_(decode(message, chunk.bits))
         result = self._shard(self.results[0]).view(*across.batch, across.size, -1)
         self._leave_running(all_to_all(across, means.flatten(-2).expand_as(result), result))
 
-    def update(self, own: Tensor, reference: Tensor, at: slice, sent: slice) -> Tensor:
-        self._state[..., self._groups(at), :] = self._residual[..., self._groups(sent), :]
+    def update(self, own: Tensor, reference: Tensor, chunk: Chunk) -> Tensor:
+        self._state[..., chunk.groups, :] = self._residual[..., self._rows(chunk, 1), :]
         by_owner = self.results[0].view(*self._transport.batch, self.blocks.group, -1, BLOCK_BYTES)
-        mean = decode(by_owner[..., self._groups(sent), :].transpose(-2, -3).flatten(-3, -2))
-        torch.sub(mean, own, out=own)
-        self._advance(reference, mean)
-        return own
+        messages = by_owner[..., self._rows(chunk, chunk.bits), :]
+        mean = decode(messages.transpose(-2, -3).flatten(-3, -2), chunk.bits)
+        return self._advance(reference, chunk, mean, torch.sub(mean, own, out=own))
+
+
+def _add(blocks: Tensor, at: slice | Tensor, values: Tensor) -> None:
+    if isinstance(at, slice):
+        blocks[..., at, :].add_(values)
+    else:
+        blocks[..., at, :] += values

@@ -52,8 +52,7 @@ class Exact(ModelCompressor):
     def encode(self, transport: Any, x: Any, part: Any, mixing: Any) -> list[torch.Tensor]:
         self._transport = transport
         self._blocks = Blocks(x, 1)
-        chunks = self._blocks.chunks(part.number, part.size, part.total)
-        self._sent = [(at, self._blocks.read(at)) for at, _ in chunks]
+        self._sent = [(at, self._blocks.read(at)) for at in self._blocks.chunks(part)]
         self._means = [torch.empty_like(values) for _, values in self._sent]
         return self._means
 

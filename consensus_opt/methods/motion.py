@@ -1,0 +1,80 @@
+"""How the workers' mean moves, as the sketches of their updates ``u_m`` show it.
+
+Two measurements tell control what the optimizer does, whatever its class:
+
+    shortfall = ||u_m|| / ||mean(u)||           persistence = cos(mean(u), the mean before)
+
+An optimizer that normalizes its update takes as long a step on one worker's batch as on DDP's. So
+the mean falls short of DDP's step by the first factor: 1 where workers agree, sqrt(n) in noise.
+
+The *stride* ``||mean(u)|| / sqrt(1 - persistence)`` is the unit of the default target. Momentum
+lengthens it, and tolerates gradients from further away. It shrinks as workers are added.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from consensus_opt.methods import tuning
+from consensus_opt.topology.mixing_matrix import Matrix
+
+
+class Motion(NamedTuple):
+    """Moving averages over the steps so far.
+
+    Attributes:
+        update: The sketch of the last mean update.
+        weight: The divisor that corrects the bias of ``stride``.
+        coherence: Of ``1 / shortfall^2``.
+        persistence: See above; Adam's own until there are two updates.
+        stride: See above, without bias correction.
+        peak_stride: The largest ``stride`` so far.
+    """
+
+    update: tuple[float, ...] = ()
+    weight: float = 0.0
+    coherence: float = 1.0
+    persistence: float = tuning.ADAM_PERSISTENCE
+    stride: float = 0.0
+    peak_stride: float = 0.0
+
+    def after(self, updates: Matrix, outer_rate: float, normalizes: bool) -> Motion:
+        """Return the averages after a step, given the sketch of each worker's update."""
+        mean = updates.mean(0)
+        norm = rounded(math.hypot(*mean))
+        if not 0 < norm < math.inf:
+            return self
+        keep = tuning.STEP_SMOOTHING
+        weight = keep * self.weight + (1 - keep)
+        rate = max((1 - keep) / weight, tuning.MOTION_RATE)
+        coherence = norm**2 / (updates**2).sum(1).mean()
+        persistence = self.persistence
+        if self.update:
+            cosine = mean @ self.update / (norm * math.hypot(*self.update))
+            persistence = rounded(persistence + rate * (cosine - persistence))
+        most = tuning.MAX_PERSISTENCE if normalizes else tuning.MAX_PERSISTENCE_SGD
+        stride = outer_rate * norm / math.sqrt(1 - min(persistence, most))
+        stride = keep * self.stride + (1 - keep) * stride
+        return Motion(
+            update=tuple(mean.tolist()),
+            weight=weight,
+            coherence=rounded(self.coherence + rate * (coherence - self.coherence)),
+            persistence=persistence,
+            stride=stride,
+            peak_stride=max(self.peak_stride, stride),
+        )
+
+    def shortfall(self, workers: int) -> float:
+        """Return it within its bounds; it exceeds them where the workers' data differ."""
+        return math.sqrt(min(workers, max(1.0, 1 / self.coherence)))
+
+    def between(self, without_momentum: float, with_momentum: float) -> float:
+        """Interpolate by the persistence, from 0 to Adam's."""
+        share = min(1.0, max(0.0, self.persistence / tuning.ADAM_PERSISTENCE))
+        return rounded(without_momentum + share * (with_momentum - without_momentum))
+
+
+def rounded(value: float) -> float:
+    """Round to 4 digits, so that decisions do not depend on a math library's last bits."""
+    return float(f"{value:.3e}")
