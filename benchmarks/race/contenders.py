@@ -15,7 +15,7 @@ from torch.distributed.algorithms.model_averaging.utils import average_parameter
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.common.tasks import Task, loss
-from benchmarks.race import diloco
+from benchmarks.race import diloco, levels
 from benchmarks.race.sparse_loco import SparseLoCo
 from consensus_opt import ConsensusOptimizer, RoundRecord, controlled_streaming
 
@@ -34,6 +34,7 @@ VARIANTS: dict[str, tuple[Options, ...]] = {name: ({},) for name in CONTENDERS} 
         {"period": 16, "sparsity": 32},
         {"period": 4, "sparsity": 8},
     ),
+    OURS: ({}, {"tolerance": 1.5}, {"tolerance": 2}),
 }
 """What trades bytes for loss. Each variant races; the first is the one that is tuned."""
 OUTER: dict[str, Options] = {
@@ -48,7 +49,7 @@ BUCKETS = 12
 class Training:
     """One rank's training of a task by a contender; constructing it is a collective call.
 
-    `options` are a variant and the outer settings, or the arguments of `controlled_streaming`.
+    `options` are a variant and the outer settings, or one of our `levels`.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class Training:
         if name == SPARSE_LOCO:
             self.optimizer.register_step_post_hook(SparseLoCo(self.model.parameters(), **options))
         if name == OURS:
-            method = controlled_streaming(**options)
+            method = (levels.pinned if "bits" in options else controlled_streaming)(**options)
             self.optimizer = ConsensusOptimizer(
                 self.optimizer,
                 method,

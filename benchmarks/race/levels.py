@@ -9,39 +9,59 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
-from consensus_opt import RoundRecord
+from consensus_opt import Method, RoundRecord, controlled_streaming
+from consensus_opt.methods import tuning
+from consensus_opt.methods.steering import Reading, Steering, SteeringState
 
 Level = dict[str, Any]
-"""Arguments of `controlled_streaming` that switch control off."""
-SHARES = (1 / 16, 1 / 4, 1 / 2, 0.51, 1)
+"""The `bits` that a step sends for a value of the model, on average, and whether it has to `wait`."""
+IN_BACKGROUND = (1 / 16, 1 / 4, 1 / 2, 0.51, 1)
 """Above a half a round has one step in place of two, so the time of a step jumps there."""
+AWAITED = (0.3, 1, 2, 4)
+
+
+@dataclass(frozen=True)
+class Pinned(Steering):
+    """Measures and divides its bits as the default control does, but never changes its level."""
+
+    bits: float = 1.0
+    waits: bool = False
+
+    def _with_level(self, reading: Reading, state: SteeringState, *_: float) -> SteeringState:
+        awaited = 1 + self.bits if reading.normalizes else self.bits / tuning.BITS_PER_LEVEL
+        return state._replace(level=awaited if self.waits else self.bits)
+
+
+def pinned(bits: float, wait: bool, **options: Any) -> Method:
+    """Return `controlled_streaming()` at one level."""
+    return replace(controlled_streaming(**options), control=Pinned(bits=bits, waits=wait))
 
 
 def count(records: Sequence[RoundRecord]) -> list[tuple[Level, float]]:
-    """Return the steps at each level; a share between two levels is divided between them.
+    """Return the steps at each level; a step between two levels is divided between them.
 
-    A step's time is convex in its share, so that this errs toward slower steps.
+    A step's time is convex in its bits, so that this errs toward slower steps.
     """
     found: Counter[tuple[bool, float]] = Counter()
     for record in records:
-        for share, weight in _neighbours(record):
-            found[record.is_awaited, share] += weight
+        levels = AWAITED if record.is_awaited else IN_BACKGROUND
+        for bits, weight in _neighbours(record.bits, levels):
+            found[record.is_awaited, bits] += weight
     return [
-        ({"share": share, "wait": wait}, round(steps, 1))
-        for (wait, share), steps in sorted(found.items())
+        ({"bits": bits, "wait": wait}, round(steps, 1))
+        for (wait, bits), steps in sorted(found.items())
         if round(steps, 1)
     ]
 
 
-def _neighbours(record: RoundRecord) -> Iterator[tuple[float, float]]:
-    if record.is_awaited:
-        yield record.exchanges, 1
-    elif record.share <= SHARES[0]:
-        yield SHARES[0], 1
+def _neighbours(bits: float, levels: Sequence[float]) -> Iterator[tuple[float, float]]:
+    if bits <= levels[0]:
+        yield levels[0], 1
     else:
-        above = bisect_left(SHARES, record.share)
-        low, high = SHARES[above - 1 : above + 1]
-        weight = (record.share - low) / (high - low)
+        above = bisect_left(levels, bits)
+        low, high = levels[above - 1 : above + 1]
+        weight = (bits - low) / (high - low)
         yield from ((low, 1 - weight), (high, weight))

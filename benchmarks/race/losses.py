@@ -34,21 +34,17 @@ TRIES = {
     "language_model": (4, 0.667),  # shorter runs all end at the loss of pairs of characters
     "resnet": (4, 0.375),
     "vit": (4, 0.375),
-    "distilgpt2": (2, 0.5),
+    "muon": (4, 0.667),
 }
 """How many tries DDP and each rival get, and their share of the steps."""
 SEEDS, WORKERS = (3, 4, 5), (2, 8)
 LENGTHS = (0.75, 0.5, 0.25)
 """DDP's shorter schedules, which the first seed runs."""
-NO_WAITING = {"target": 1.4}
-"""With SGD: the lowest of four targets, on seeds 0 and 1, with which steps hardly ever waited."""
 _LINE = "{task}, {name} {variant}, {workers} workers, {settings}, seed {seed} x {length}: {loss}"
 
 
 def variants(task: str, name: str) -> list[Options]:
     """Return a contender's variants, without those whose period outlasts the training."""
-    if name == OURS and task == "resnet":
-        return [{}, NO_WAITING]
     return [each for each in VARIANTS[name] if each.get("period", 1) <= TASKS[task].steps]
 
 

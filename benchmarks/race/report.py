@@ -18,7 +18,7 @@ from benchmarks.race.seconds import LINKS
 from benchmarks.race.tasks import IMAGES
 
 KEPT = Path(__file__).parents[1] / "results" / "race.json"
-TITLES = {"language_model": "GPT", "resnet": "ResNet", "vit": "ViT", "distilgpt2": "distilgpt2"}
+TITLES = {"language_model": "GPT", "resnet": "ResNet", "vit": "ViT", "muon": "GPT with Muon"}
 _COLOURS = ("#4c4c4c", "#a6a6a6", "#e69f00", "#009e73", "#cc79a7", "#0072b2")
 COLOURS = dict(zip(CONTENDERS, _COLOURS, strict=True))
 MISSING = "not run"

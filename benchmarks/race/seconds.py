@@ -39,7 +39,7 @@ from benchmarks.race.tasks import TASKS
 
 LINKS = {1: 0.0, 4: 0.0, 10: 0.0, 48: 0.1}
 """Steps that an all-reduce of the gradients takes between two nodes, and the round trip."""
-SECONDS = dict.fromkeys(TASKS, 0.2) | {"distilgpt2": 2.0}
+SECONDS = 0.2
 """What the forward and backward passes of a step take."""
 TIMED_SECONDS = 3.2
 """Cycles are repeated while their passes fit into this time."""
@@ -50,7 +50,7 @@ Entry = tuple[str, Options]
 def measure(task: str, workers: int, link: int, entries: Sequence[Entry]) -> list[Run]:
     """Time contenders one after the other, behind one link; needs root."""
     size = size_in_bytes(TASKS[task].model())
-    bandwidth = network.bandwidth_for(size, link * SECONDS[task])
+    bandwidth = network.bandwidth_for(size, link * SECONDS)
     samples = [each.tolist() for each in TASKS[task].draw(workers, torch.Generator())]
     what = [json.dumps([task, samples, entries])]  # so that no rank loads the data
     found = network.among(workers, bandwidth, __name__, what, TIMEOUT, round_trip=LINKS[link])
@@ -61,9 +61,9 @@ def time_all(task: str, samples: Sequence[list], entries: Sequence[Entry]) -> li
     """Return the step of each entry, beside the step without a network."""
     batch = tuple(map(torch.tensor, samples))
     tiny = replace(TASKS[task], draw=lambda *_: batch, lr=1e-6, warm_up=None)
-    alone = time_steps(tiny, SECONDS[task], ALONE, {})["seconds"]
+    alone = time_steps(tiny, SECONDS, ALONE, {})["seconds"]
     return [
-        {"name": name, "variant": own, **time_steps(tiny, SECONDS[task], name, own), "alone": alone}
+        {"name": name, "variant": own, **time_steps(tiny, SECONDS, name, own), "alone": alone}
         for name, own in entries
     ]
 
@@ -75,7 +75,7 @@ def rhythm(name: str, options: Options) -> tuple[int, int]:
     if name == SPARSE_LOCO:
         return 1, options["period"]
     if name == OURS:
-        return 3 if options["wait"] else 5, max(1, round(1 / options["share"]))
+        return (4, 2) if options["wait"] else (5, round(1 / options["bits"]))
     return 1, 1
 
 

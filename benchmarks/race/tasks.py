@@ -7,20 +7,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torch import Generator
 from torch.optim import AdamW
 
 from benchmarks.common import models
-from benchmarks.common.tasks import CIFAR_RESNET, CONTEXT, DISTILGPT2, LANGUAGE_MODEL, Batch, Task
+from benchmarks.common.tasks import CIFAR_RESNET, CONTEXT, LANGUAGE_MODEL, Batch, Task
+from benchmarks.race.muon import MuonWithAdamW
 
 
 def _first(count: int, batch: Batch) -> Batch:
     return batch[0][:count], batch[1][:count]
-
-
-def _short_windows(count: int, generator: Generator) -> Batch:
-    x, y = DISTILGPT2.draw(count, generator)
-    return x[:, :CONTEXT], y[:, :CONTEXT]
 
 
 TASKS = {
@@ -41,21 +36,24 @@ TASKS = {
         steps=512,
         batch=64,
     ),
-    "distilgpt2": replace(
-        DISTILGPT2,
-        draw=_short_windows,
-        held_out=lambda: _first(16, DISTILGPT2.held_out()),
-        steps=32,
-        batch=4,
+    "muon": replace(
+        LANGUAGE_MODEL,
+        held_out=lambda: _first(1024, LANGUAGE_MODEL.held_out()),
+        inner=MuonWithAdamW,
+        lr=0.02,
+        steps=384,
+        batch=16,
     ),
 }
 DECAYS = {
     "language_model": ("beta2", 0.95, 0.995),
     "resnet": ("momentum", 0.9, 0.8),
     "vit": ("beta2", 0.95, 0.995),
-    "distilgpt2": ("beta2", 0.999, 0.95),
+    "muon": ("beta2", 0.95, 0.995),
 }
 """The optimizer's setting that is tuned beside the rate: its name, its value, and the other one."""
+OPTIMIZERS = {"language_model": "adam", "resnet": "sgd", "vit": "adam", "muon": "muon"}
+"""What `consensus-opt plan --optimizer` is told."""
 IMAGES = ("resnet", "vit")
 WITH_BATCH_NORM = ("resnet",)
 
