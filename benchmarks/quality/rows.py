@@ -12,6 +12,8 @@ from benchmarks.quality.runs import DDP, LINE, ddp_workers
 SEEDS = (3, 4, 5)
 """No default of the package is chosen on these."""
 RING = 'controlled_streaming(topology="ring")'
+TOLERANT = "controlled_streaming(tolerance=2)"
+NO_WAITING = "controlled_streaming(max_exchanges=0)"
 EVEN = "a fixed, even share, at about the bytes of LINE"
 WHOLE_EXCHANGE = 34 / 1024
 """The bytes of one exchange of the whole model, as a share of DDP's."""
@@ -30,13 +32,13 @@ class Row(NamedTuple):
 
 ROWS = (
     Row("adamw", 2),
-    Row("adamw", 8),
-    Row("adamw", 16),
+    Row("adamw", 8, (LINE, EVEN)),
     Row("adamw", 32),
-    Row("adamw", 64),
+    Row("adamw", 64, seeds=2),
     Row("subclass", 8),
-    Row("muon", 2),
-    Row("muon", 8),
+    Row("muon", 2, seeds=1),
+    Row("muon", 8, (LINE, TOLERANT)),
+    Row("muon", 8, (NO_WAITING,), seeds=1),
     Row("lamb", 8),
     Row("adafactor", 8),
     Row("rmsprop", 8),
@@ -44,20 +46,19 @@ ROWS = (
     Row("word2vec", 8),
     Row("diffusion", 8),
     Row("lion", 8),
-    Row("cnn-adamw", 8),
     Row("cnn-sgd", 8),
-    Row("cnn-adamw-sorted", 8),
-    Row("cnn-sgd-sorted", 8),
-    Row("nadam", 8),
-    Row("adamax", 8),
-    Row("adadelta", 8),
-    Row("lars", 8),
-    Row("language-model", 2, (LINE, EVEN)),
-    Row("language-model", 8, (LINE, EVEN)),
+    Row("cnn-adamw-sorted", 8, (LINE, 'local_sgd(4, state="control_variates")'), seeds=1),
+    Row("cnn-sgd-sorted", 8, (LINE, 'local_sgd(1, compress="int8")'), seeds=1),
+    Row("nadam", 8, seeds=2),
+    Row("adamax", 8, seeds=2),
+    Row("adadelta", 8, seeds=2),
+    Row("lars", 8, seeds=2),
+    Row("language-model", 2),
+    Row("language-model", 8),
     Row("language-model", 8, (RING,), seeds=1),
     Row("resnet", 8, (LINE, EVEN)),
     Row("resnet", 8, (RING,), seeds=1),
-    Row("wide-resnet", 8, (LINE, EVEN)),
+    Row("wide-resnet", 8, (LINE, EVEN), seeds=2),
     Row("distilgpt2", 2),
 )
 
@@ -88,11 +89,10 @@ def even_share(runs: Sequence[Run], row: Row, seeds: Sequence[int]) -> str | Non
     sent, waits = (fmean(run[key] for run in controlled) for key in ("bytes", "waits"))
     for run in own:
         is_alike = abs(run["bytes"] / sent - 1) < 0.1 and (run["waits"] > 0.5) == (waits > 0.5)
-        if is_alike and run["method"].startswith("controlled_streaming(share="):
+        if is_alike and run["method"].startswith(("controlled_streaming(share=", "even(")):
             return run["method"]
-    share = sent / WHOLE_EXCHANGE
-    share = round(share, 2) if share < 1 else round(share)
-    return f"controlled_streaming(share={share}{', wait=True' * (waits > 0.5 and share <= 1)})"
+    share = round(sent / WHOLE_EXCHANGE, 2)
+    return f"even({share})" if waits > 0.5 else f"controlled_streaming(share={min(share, 1)})"
 
 
 def calls(runs: Sequence[Run], rows: Sequence[Row], seeds: Sequence[int]) -> Iterator[Call]:

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 import consensus_opt
 from benchmarks.common.store import Run
+from benchmarks.quality.even import even
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
@@ -25,7 +26,7 @@ DDP, LINE = "DDP", "controlled_streaming()"
 
 def recipe(text: str) -> Method:
     """Return the method that a text such as ``local_sgd(4)`` makes of the package's names."""
-    return eval(text, dict(vars(consensus_opt)))
+    return eval(text, {**vars(consensus_opt), "even": even})
 
 
 def ddp_workers(task: str, workers: int) -> int:

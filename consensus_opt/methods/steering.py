@@ -15,6 +15,8 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
+
 from consensus_opt.errors import integer_field, positive
 from consensus_opt.methods import tuning
 from consensus_opt.methods.allocation import Allocation
@@ -244,8 +246,12 @@ class Steering(Control):
             return self.target * _peak(now, state.peak_step, decay)
         now = state.motion.stride / state.motion.weight
         peak = _peak(now, state.motion.peak_stride, decay)
-        multiple = tuning.TARGET if reading.workers > 2 else tuning.TARGET_PAIR
-        multiple = multiple if reading.normalizes else tuning.TARGET_SGD
+        multiple = tuning.TARGET_SGD
+        if reading.normalizes:
+            multiple = float(
+                np.interp(state.motion.persistence, tuning.PERSISTENCES, tuning.TARGETS)
+            )
+            multiple *= tuning.PAIR if reading.workers == 2 else 1
         if (state.level or 0) > tuning.AWAITED_LEVEL and not reading.is_gossip:
             multiple *= tuning.AWAITED_TARGET
         return rounded(self.tolerance * multiple * peak * (now / peak) ** tuning.TARGET_DECAY)

@@ -6,8 +6,9 @@ values. Those of the quantizer stand beside it, in ``transports/compressors/``.
 """
 
 # Control. The default target is in strides; see motion.py for these, and steering.py for the level.
-TARGET = 0.88  # tuned: all optimizers that normalize, with 8 and 32 workers
-TARGET_PAIR = 1.04  # tuned: AdamW with 2 workers, whose mean is not quantized a second time
+TARGETS = 0.78, 0.93  # tuned: with 8 and 32 workers; Muon, Lion and RMSprop, and then AdamW
+PERSISTENCES = 0.75, 0.87  # set: about theirs; between them the target is interpolated
+PAIR = 1.12  # tuned: a factor for AdamW with 2 workers, whose mean is not quantized a second time
 TARGET_SGD = 1.3  # tuned: looser, because the distance lies in few parts, which get the bits
 TARGET_DECAY = 0.25  # tuned: the target falls with this power of the stride
 AWAITED_TARGET = 1.5  # tuned: waiting has bought most of the loss; more bits need this multiple
@@ -44,7 +45,8 @@ FIRST_OF_MORE_PULLS = 2.6  # set: the same, with more corrections to come
 MIN_STRENGTH = -0.5  # set: limits DPPF's push while the radius is far below lambda / alpha
 
 # The optimizer's settings
-AWAITED_PEAK = 2.1  # tuned: a step that waits may take this multiple of the peak rate
+AWAITED_PEAK = 1.7  # tuned: a step that waits may take this multiple of the peak rate
+AWAITED_PLATEAU = 2.5  # tuned: the same at a constant rate, which is further from diverging
 DECOUPLED_DECAY = 0.005  # set: an L2 penalty is usually below this, and decoupled decay above
 MAX_BETA2 = 0.995  # set: a translated second moment still has to follow the gradients
 SMALL_RATE = 0.003  # set: a rate up to this fraction of the weights' size does no lasting harm

@@ -100,6 +100,7 @@ def _factors(context: Context, state: State, is_compiled: bool) -> _Factors | No
     """Return them, or None if the settings stay. A compiled step gets ones that rarely change."""
     steering = state.steering
     shortfall = math.sqrt(context.transport.size)
+    lr = context.engine.lr()
     peak = state.peak_lr
     if not _is_automatic(context):
         if not _is_adam(context.engine.base_optimizer):
@@ -111,10 +112,10 @@ def _factors(context: Context, state: State, is_compiled: bool) -> _Factors | No
         return None if rate == 1 else _Factors(rate, None)
     elif not is_compiled:
         shortfall = steering.motion.shortfall(context.transport.size)
-        peak *= tuning.AWAITED_PEAK if parts.is_awaited(context, state) else 1
+        if parts.is_awaited(context, state):
+            peak *= tuning.AWAITED_PLATEAU if lr == peak else tuning.AWAITED_PEAK
     rms = steering.coarse_rms if is_compiled else steering.rms
     most = max(peak, tuning.SMALL_RATE * rms if context.method.steering else 0.0)
-    lr = context.engine.lr()
     return _Factors(min(shortfall, most / lr) if 0 < lr < most else 1.0, shortfall)
 
 
@@ -237,7 +238,7 @@ def _changes(context: Context) -> str:
             changes.add(f"weight_decay {before:.4g} -> {'down to ' * bool(up_to)}{now:.4g}; ")
     when = "once it falls, never above its peak"
     if context.method.steering is not None:
-        peak = f" ({tuning.AWAITED_PEAK} times that if the step waits)" * bool(up_to)
+        peak = " (about twice that in a step that waits)" * bool(up_to)
         when = (
             f"but not above its peak{peak} or {tuning.SMALL_RATE} of the weights' size, whichever "
             "is larger"
