@@ -5,8 +5,9 @@ from __future__ import annotations
 from textwrap import fill, indent
 
 from consensus_opt.cli import estimates
-from consensus_opt.cli.estimates import ADAM, BASELINES, RECIPE, SGD, Cluster, Option
+from consensus_opt.cli.estimates import BASELINES, Cluster, Option
 from consensus_opt.cli.units import scaled
+from consensus_opt.rounds.monitoring import prices
 
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"
@@ -28,19 +29,31 @@ def one_node(engine: str) -> str:
     return f"Stay with {BASELINES[engine]}: all ranks are on one node, with no network between."
 
 
-def advise(cluster: Cluster, params: int, step: float) -> str:
+def kind_of(optimizer: str) -> str:
+    """Return the measured optimizer nearest to this name; raise ``ValueError`` if there is none."""
+    if (kind := prices.KINDS.get(optimizer.lower())) is None:
+        raise ValueError(
+            f"--optimizer is {optimizer!r}, which is not known; write adam for Adam and its "
+            "relatives, sgd for SGD with or without momentum, or muon for any other optimizer that "
+            "normalizes its updates"
+        )
+    return kind
+
+
+def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = None) -> str:
     """Compare the training options on a cluster, and show the code for the best."""
     if cluster.nodes == 1:
         return one_node(cluster.engine)
-    found = estimates.estimate(cluster, params, step)
-    best = estimates.choose(found, ADAM)
+    kind = kind_of(optimizer or "adam")
+    found = estimates.estimate(cluster, params, step, kind)
+    best = estimates.choose(found)
     seconds = cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
     code = "" if best is found[0] else _FP16.get(cluster.engine, "")
-    notes = []
-    if best.name == ADAM:
-        code = _streaming_code(cluster)
-        notes = [_for_sgd(found), _setup(cluster)]
+    notes = [_for_optimizer(optimizer, kind)]
+    if best.tolerance is not None:
+        code = _streaming_code(cluster, best)
+        notes = [f"{notes[0]} {_loss(best)}", _round_trip(cluster, step), _setup(cluster)]
     notes.append(_source(cluster, params, step))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
@@ -51,16 +64,34 @@ def _verdict(baseline: Option, best: Option) -> str:
     stay = f"Stay with {baseline.name}"
     if best is baseline:
         return f"{stay}: nothing that was measured saves a tenth of its time."
-    action = f"Use {RECIPE}" if best.name == ADAM else f"{stay}, and send gradients in fp16"
+    action = f"Use {best.name}" if best.tolerance else f"{stay}, and send gradients in fp16"
     return f"{action}: the same loss in about {best.time / baseline.time:.0%} of the time."
 
 
-def _for_sgd(found: list[Option]) -> str:
-    text = "That is for Adam. With SGD steps may wait"
-    best = estimates.choose(found, SGD)
-    if best.name == SGD:
-        return f"{text}: expect {best.time / found[0].time:.0%} of the time."
-    return f"{text}, and the choice is: {best.name}."
+def _for_optimizer(optimizer: str | None, kind: str) -> str:
+    if optimizer is None:
+        return f"That is for {kind}; name another with --optimizer, such as sgd or muon."
+    if optimizer.lower() == kind.lower():
+        return f"That is for {kind}."
+    return f"That is for {kind}, the nearest to {optimizer} that was measured."
+
+
+def _loss(best: Option) -> str:
+    if best.steps < 1.005:
+        return "In our benchmarks this line cost no loss."
+    return (
+        f"In our worst benchmark this line ended {best.gap:.3f} above the baseline's loss, or took "
+        f"{best.steps - 1:.0%} more steps to the same loss."
+    )
+
+
+def _round_trip(cluster: Cluster, step: float) -> str:
+    if 2 * cluster.latency <= step:
+        return ""
+    return (
+        f"Each step takes at least the round trip of {scaled(2 * cluster.latency, 's')}, whatever "
+        "delay= is. Larger batches or gradient accumulation make use of that time."
+    )
 
 
 def _table(found: list[Option]) -> str:
@@ -72,20 +103,21 @@ def _table(found: list[Option]) -> str:
     return "\n".join(f"{a:<{width}}{b:>10}{c:>24}{d:>7}" for a, b, c, d in rows)
 
 
-def _streaming_code(cluster: Cluster) -> str:
+def _streaming_code(cluster: Cluster, best: Option) -> str:
     """Return the code, with each statement on one line: programs pick the lines out."""
     if cluster.engine == "deepspeed":
-        return '"consensus": {"method": "controlled_streaming", "replica_size": "node"}'
+        own = f'"tolerance": {best.tolerance:g}, ' * (best.tolerance != 1)
+        return f'"consensus": {{"method": "controlled_streaming", {own}"replica_size": "node"}}'
     options = "model=model" + ', replica_size="node"' * (cluster.gpus > 1)
     if cluster.engine == "horovod":
         return (
             "import consensus_opt.integrations.horovod as hvd\n"
             "from consensus_opt import controlled_streaming\n"
-            f"optimizer = hvd.DistributedOptimizer(optimizer, method={RECIPE}, {options})"
+            f"optimizer = hvd.DistributedOptimizer(optimizer, method={best.name}, {options})"
         )
     return (
         "from consensus_opt import ConsensusOptimizer, controlled_streaming\n"
-        f"optimizer = ConsensusOptimizer(optimizer, {RECIPE}, {options})"
+        f"optimizer = ConsensusOptimizer(optimizer, {best.name}, {options})"
     )
 
 
@@ -106,11 +138,12 @@ def _setup(cluster: Cluster) -> str:
 
 
 def _source(cluster: Cluster, params: int, step: float) -> str:
+    workers = prices.measured_as(cluster.nodes)
     text = (
-        f"The step counts and bytes come from our worst benchmark ({cluster.measured_as} workers, "
+        f"The step counts and bytes come from our worst benchmark ({workers} workers, "
         "small models). docs/speed.md has the measurements, also of other libraries."
     )
-    if cluster.nodes > max(estimates.WORKERS):
+    if cluster.nodes > max(prices.WORKERS):
         text += f" For {cluster.nodes} they are a guess: no run had more."
     if cluster.link(params, step) > estimates.SLOWEST_LINK:
         text += " No run had a link as slow as yours."

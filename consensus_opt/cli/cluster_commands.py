@@ -11,17 +11,36 @@ _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
 
 
+def _known(_context: click.Context, _option: click.Parameter, name: str | None) -> str | None:
+    if name is not None:
+        advice.kind_of(name)  # before the ranks meet
+    return name
+
+
+_OPTIMIZER = click.option(
+    "--optimizer",
+    callback=_known,
+    help="Yours: adam, sgd, muon, or a name such as lion.  [default: adam]",
+)
+
+
 @click.command("plan")
 @click.option("--nodes", "--machines", type=click.IntRange(1, _MAX_NODES), help="Number of nodes.")
 @click.option("--gpus", type=click.IntRange(1, 1024), help="GPUs per node.  [default: 1]")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: torch]")
+@_OPTIMIZER
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
 @click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="One-way latency.")
 @click.option("--step-time", required=True, help="Of an optimizer step on one node: 250ms")
 @click.option("-n", "--workers", type=click.IntRange(2, _MAX_NODES), help="Plan local SGD instead.")
 def show_plan(
-    nodes: int | None, gpus: int | None, engine: str | None, workers: int | None, **texts: str
+    nodes: int | None,
+    gpus: int | None,
+    engine: str | None,
+    optimizer: str | None,
+    workers: int | None,
+    **texts: str,
 ) -> None:
     """Estimate the time to your present loss, and print the code; for at most 16,384 nodes."""
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
@@ -32,15 +51,15 @@ def show_plan(
         if size is None:
             raise click.UsageError("--nodes needs the size of your model: add --params 124M.")
         cluster = Cluster(nodes, gpus or 1, *link, engine or "torch")
-        click.echo(advice.advise(cluster, params, step))
-    elif workers and not (nodes or gpus or engine):
+        click.echo(advice.advise(cluster, params, step, optimizer))
+    elif workers and not (nodes or gpus or engine or optimizer):
         cluster = Cluster(workers, 1, *link)
         click.echo(planner.plan(cluster.all_reduce(4 * params), step))
         click.echo(f"\nTo count the loss too, replace --workers by --nodes {workers}.")
     else:
         raise click.UsageError(
             "Give either --nodes, as in --nodes 2 --gpus 8, or --workers without --nodes, "
-            "--gpus and --engine."
+            "--gpus, --engine and --optimizer."
         )
 
 
@@ -48,8 +67,15 @@ def show_plan(
 @click.option("--params", help="Trainable parameters, for the plan: 124M")
 @click.option("--step-time", help="Of an optimizer step on one node, for the plan: 250ms")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
+@_OPTIMIZER
 @click.option("--timeout", default="30s", show_default=True, help="To wait for the other ranks.")
-def show_check(params: str | None, step_time: str | None, engine: str | None, timeout: str) -> None:
+def show_check(
+    params: str | None,
+    step_time: str | None,
+    engine: str | None,
+    optimizer: str | None,
+    timeout: str,
+) -> None:
     """Check that a job's ranks connect, measure their link, and plan.
 
     Start it with the launcher and the options of your training:
@@ -67,20 +93,24 @@ def show_check(params: str | None, step_time: str | None, engine: str | None, ti
     model = (units.count(params), units.duration(step_time)) if params and step_time else None
     engine = engine or meeting.engine_of_launcher()
     if (found := check.examine(engine, units.duration(timeout))) is not None:
-        click.echo(f"{found.describe()}\n\n{_plan(found, engine, model)}")
+        click.echo(f"{found.describe()}\n\n{_plan(found, engine, model, optimizer)}")
 
 
-def _plan(found: check.Findings, engine: str, model: tuple[int, float] | None) -> str:
+def _plan(
+    found: check.Findings, engine: str, model: tuple[int, float] | None, optimizer: str | None
+) -> str:
     if found.link is None:
         return advice.one_node(engine)
     if not found.has_equal_blocks():
         return "There is no plan for this layout of ranks: see the warning."
     cluster = Cluster(len(found.nodes), len(found.nodes[0]), *found.link, engine)
     if model is not None:
-        return advice.advise(cluster, *model)
+        return advice.advise(cluster, *model, optimizer)
     return (
         "For a plan, put your model's figures into the last line:\n\n"
         f"    consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} "
         f"--engine {engine} \\\n        --bandwidth {8e-6 * cluster.bandwidth:.1f}Mbit "
         f"--latency {1e6 * cluster.latency:.1f}us \\\n        --params 124M --step-time 500ms"
+        + f" --optimizer {optimizer}"
+        * bool(optimizer)
     )

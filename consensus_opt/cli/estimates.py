@@ -1,7 +1,7 @@
 """The time to the baseline's loss on a cluster: steps to that loss, times the seconds of a step.
 
-The baseline is what the user runs today, an all-reduce of gradients in every step. The constants
-are measured against DDP (docs/speed.md), and a test compares them with the recorded runs.
+The baseline is what the user runs today, an all-reduce of gradients in every step. Constants and
+prices are measured against DDP (docs/speed.md), and tests compare them with the recorded runs.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from consensus_opt.cli.planner import all_reduce_seconds
+from consensus_opt.rounds.monitoring import prices
 
 BASELINES = {
     "torch": "DDP",
@@ -17,43 +18,20 @@ BASELINES = {
     "horovod": "Horovod's all-reduce",
     "mpi": "MPI's all-reduce",
 }
-RECIPE = "controlled_streaming()"
-ADAM, SGD = f"{RECIPE}, Adam", f"{RECIPE}, SGD"
-
-
-class Price(NamedTuple):
-    """What the recipe took on the worst of the measured tasks.
-
-    Attributes:
-        steps: The steps to the same loss as DDP, divided by DDP's.
-        share: The mean share of the model that a step sent in the background.
-        exchanges: The mean number of exchanges of the whole model that a step waited for.
-    """
-
-    steps: float
-    share: float
-    exchanges: float
-
-
-PRICES = {
-    ADAM: {2: Price(1.25, 0.32, 0), 8: Price(1.19, 0.57, 0)},
-    SGD: {2: Price(1.09, 0.14, 1.21), 8: Price(1.10, 0.09, 1.61)},
-}
-"""By optimizer and number of workers."""
-WORKERS, SLOWEST_LINK = (2, 8), 48
-"""What was measured; a link is the steps that an all-reduce takes between two nodes."""
+SLOWEST_LINK = 48
+"""Of those that were measured; a link is the steps that an all-reduce takes between two nodes."""
 BYTES = 1.06 / 8
 """Of a parameter in an exchange: its sign, and its share of a scale."""
 DELAY = 2
-"""The steps that a round in the background may take."""
+"""The steps that a round in the background may take, with up to half of the model."""
+SMALL = 0.25
+"""Shares vary in a run: a larger mean counts as a mix of this share and of the whole model."""
 OVERHEAD = 0.07
 """Fraction of a step that a round costs even if its communication is fully overlapped."""
 HIDDEN = 0.5
 """Fraction of a step during which the baseline's all-reduce overlaps with the backward pass."""
 LAST_BUCKET = 1 / 12
 """Fraction of that all-reduce that starts after the backward pass, and never overlaps."""
-WORTH_IT = 0.9
-"""A simpler option is preferred unless the fastest needs less than this fraction of its time."""
 
 
 @dataclass(frozen=True)
@@ -74,11 +52,6 @@ class Cluster:
         """Whether rounds go over NCCL; under Horovod and MPI they are staged in host memory."""
         return self.engine in ("torch", "deepspeed")
 
-    @property
-    def measured_as(self) -> int:
-        """The number of workers whose measurements count for this cluster."""
-        return min(WORKERS) if self.nodes <= min(WORKERS) else max(WORKERS)
-
     def all_reduce(self, size: float) -> float:
         """Return the seconds of a ring all-reduce of ``size`` bytes."""
         return all_reduce_seconds(self.nodes, size, self.bandwidth, self.latency)
@@ -94,16 +67,33 @@ class Cluster:
     def exchange(self, params: float) -> float:
         """Return the seconds from the launch of that exchange until it can be applied."""
         phases = 1 if self.nodes == 2 else 2  # to the owners of the shards, and back
-        crossings = 3 if self.engine == "horovod" else 1  # its coordinator adds a round trip
-        return self.transfer(params) + phases * crossings * self.latency
+        crossings = 3 if self.engine == "horovod" else 2  # a receiver first says that it is ready
+        return self.transfer(params) + (1 + phases * crossings) * self.latency  # 1 for the header
+
+    def step(self, params: int, step: float, price: prices.Price) -> float:
+        """Return the mean seconds of our steps, which compute for ``step``."""
+
+        def behind(share: float, steps: int) -> float:
+            sent = share * params
+            return max(step, 2 * self.latency, self.transfer(sent), self.exchange(sent) / steps)
+
+        whole = max(0.0, (price.share - SMALL) / (1 - SMALL))
+        hidden = (1 - whole) * behind(min(price.share, SMALL), DELAY) + whole * behind(1, 1)
+        awaited = step + self.exchange(price.bits * params)
+        return (1 - price.waits) * hidden + price.waits * awaited + OVERHEAD * step
 
 
 class Option(NamedTuple):
-    """A training option: seconds per step, and its steps to the baseline's loss, relative."""
+    """A training option: seconds per step, and its steps to the baseline's loss, relative.
+
+    One of this package also has its ``tolerance``, and the ``gap`` in loss after as many steps.
+    """
 
     name: str
     seconds: float
     steps: float
+    tolerance: float | None = None
+    gap: float = 0.0
 
     @property
     def time(self) -> float:
@@ -111,7 +101,7 @@ class Option(NamedTuple):
         return self.seconds * self.steps
 
 
-def estimate(cluster: Cluster, params: int, step: float) -> list[Option]:
+def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> list[Option]:
     """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node."""
     baseline = BASELINES[cluster.engine]
     widths = {baseline: 4}
@@ -121,16 +111,14 @@ def estimate(cluster: Cluster, params: int, step: float) -> list[Option]:
     for name, width in widths.items():
         sending = cluster.all_reduce(width * params)
         found.append(Option(name, step + max(LAST_BUCKET * sending, sending - HIDDEN * step), 1))
-    for name, prices in PRICES.items():
-        steps, share, exchanges = prices[cluster.measured_as]
-        behind = max(cluster.transfer(share * params), cluster.exchange(share * params) / DELAY)
-        seconds = max(step, behind) + exchanges * cluster.exchange(params) + OVERHEAD * step
-        found.append(Option(name, seconds, steps))
+    for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
+        name = f"controlled_streaming({f'tolerance={tolerance:g}' * (tolerance != 1)})"
+        seconds = cluster.step(params, step, price)
+        found.append(Option(name, seconds, price.steps, tolerance, price.gap))
     return found
 
 
-def choose(found: list[Option], recipe: str) -> Option:
-    """Return the simplest option that is nearly as fast as the fastest, for ``ADAM`` or ``SGD``."""
-    possible = [option for option in found if option.name == recipe or option.name not in PRICES]
-    fastest = min(option.time for option in possible)
-    return next(option for option in possible if fastest >= WORTH_IT * option.time)
+def choose(found: list[Option]) -> Option:
+    """Return the simplest option that is nearly as fast as the fastest."""
+    fastest = min(option.time for option in found)
+    return next(option for option in found if fastest >= prices.WORTH_IT * option.time)

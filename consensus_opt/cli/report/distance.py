@@ -62,7 +62,7 @@ def _against_target(controlled: Table, run: Run) -> Finding:
     if repeats_exchanges and last["round"] < run.rounds["round"][-1]:
         text += " Then control was off (see during=)."
     if len(held := held_back(run.rounds)):
-        return Finding("Distance", text, _raise_limit(held, len(controlled)))
+        return Finding("Distance", text, _raise_limit(held, len(controlled), run.method))
     if np.median(ratios) > _ABOVE >= ratios[-1]:
         text += f" Control caught up after step {controlled['step'][ratios > _ABOVE][-1]:,.0f}."
     is_idle = controlled["exchanges"].max() == 1 and ratios.max() <= 1
@@ -76,11 +76,13 @@ def _against_target(controlled: Table, run: Run) -> Finding:
     return Finding("Distance", text)
 
 
-def _raise_limit(held: Table, rounds: int) -> str:
+def _raise_limit(held: Table, rounds: int, method: str) -> str:
     ((limit, _),) = Counter(held["limit"]).most_common(1)
     limit = limit or f"max_exchanges={held['exchanges'].max():.0f}"
+    # The target of controlled_streaming() follows the learning rate, as its distance does.
+    other = ", or lower the learning rate" * (method != "controlled_streaming")
     return (
-        f"Raise the limit {limit}, or lower the learning rate. In {percent(len(held) / rounds)} "
+        f"Raise the limit {limit}{other}. In {percent(len(held) / rounds)} "
         f"of the controlled rounds, last at step {held['step'][-1]:,.0f}, it left the distance at "
         f"about {np.median(held['distance'] / held['target']):.1f} times its target."
     )

@@ -16,8 +16,9 @@ from numpy.typing import NDArray
 from consensus_opt.cli.report import distance
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run, steps_of
-from consensus_opt.cli.report.words import Finding, percent
+from consensus_opt.cli.report.words import Finding, listed, percent
 from consensus_opt.cli.units import scaled
+from consensus_opt.rounds.monitoring import prices
 from consensus_opt.rounds.monitoring.diagnostics import NOISE, SLOW
 
 _MUCH = 0.1
@@ -181,17 +182,10 @@ def _remedy(run: Run, share: float) -> str:
     idle, seconds = times(rounds)
     is_blocking = idle[rounds["is_awaited"] > 0].sum() > idle.sum() / 2
     if len(distance.held_back(rounds)):
-        return "A higher limit would add to that; a faster link or a lower learning rate would not."
+        others = "a faster link" + " or a lower learning rate" * (method != "controlled_streaming")
+        return f"A higher limit would add to that; {others} would not."
     if method == "controlled_streaming":
-        fewer = "lower share="
-        if (rounds["target"] > 0).any():
-            fewer = "raise target= (a multiple of the step size: see help(controlled_streaming))"
-        if is_blocking:
-            return f"Steps wait for their round. To send less, {fewer}. {_LOSS}"
-        return (
-            f"Rounds outlast the steps that hide them. If the link has a long round trip, raise "
-            f"delay=, up to 8. Otherwise send less: {fewer}. {_LOSS}"
-        )
+        return _for_streaming(run, share, is_blocking)
     if method in ("streaming", "dsgd_ac"):
         return f"Try controlled_streaming(), which sends one bit a value. {_LOSS}"
     longer = "min_period=" if method == "quadratic_sync" else "period="
@@ -204,6 +198,28 @@ def _remedy(run: Run, share: float) -> str:
         return f"Raise {longer}: a round takes longer than the steps between two rounds. {_LOSS}"
     hide = "overlap=True" if delay <= 1 else f"delay={delay}"
     return f"Pass {hide} to {method}(), so that rounds run while the next steps compute. {_LOSS}"
+
+
+def _for_streaming(run: Run, share: float, is_blocking: bool) -> str:
+    """Records name neither the optimizer nor the method's arguments, so this covers all of them."""
+    cause = "Steps wait for their round." if is_blocking else prices.OUTLASTS
+    if not (run.rounds["target"] > 0).any():
+        return f"{cause} To send less, lower share=. {_LOSS}"
+    if run.last_step - run.rounds["step"][0] + 1 < prices.ENOUGH_STEPS:
+        return f"{cause} The run is too short to tell more: its first steps send the most."
+    workers = int(np.nan_to_num(run.rounds["workers"][-1]))
+    found = {kind: prices.faster(kind, workers, 1, share) for kind in prices.PRICES}
+    gains = [
+        f"tolerance={each[0]:g} with {kind} ({each[1] - 1:.0%} more steps)"
+        for kind, each in found.items()
+        if each
+    ]
+    if not gains:
+        return f"{cause} By our benchmarks, a higher tolerance= would cost about the time it saves."
+    return (
+        f"{cause} To send less, raise tolerance=, or target= if you pass that. By our benchmarks, "
+        f"these reach the same loss sooner than the default: {listed(gains, 3)}. {_LOSS}"
+    )
 
 
 def _stragglers(run: Run, slow: Straggler | None) -> Finding:

@@ -14,6 +14,7 @@ from quantiphy import Quantity
 from consensus_opt.methods import Method, recipes
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+from consensus_opt.rounds.monitoring.waits import Waits
 from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
 
@@ -58,6 +59,8 @@ class RunLog:
         self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
         self._advice = self._optimizer = ""
         self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
+        self._waits = Waits()
+        self._has_advised = False
 
     def start(self, context: Context, state: State) -> None:
         """Print the start line, once."""
@@ -123,6 +126,7 @@ class RunLog:
             started=self._started,
         )
         self._recorded_at = self._last_step
+        self._waits.add(record, context)
         return record
 
     def figures(self) -> dict[str, float]:
@@ -146,6 +150,7 @@ class RunLog:
         if self._steps and time.monotonic() - self._printed_at >= _INTERVAL:
             self._printed_at = time.monotonic()
             self._print(logging.INFO, f"step {self._clock}: {self._summary()}")
+            self._has_advised = self._has_advised or self._advise()
 
     def finish(self) -> None:
         """Print the final summary; warn if there was no round, no push or no mean model."""
@@ -153,10 +158,17 @@ class RunLog:
             return
         self._finished_at = self._steps
         self._print(logging.INFO, f"ended at step {self._clock}: {self._summary()}")
+        self._advise()
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         if self._workers > 1 and not has_crashed:
             for text in self._final_warnings():
                 self._print(logging.WARNING, text)
+
+    def _advise(self) -> bool:
+        """Say which setting would be faster; return whether there is one."""
+        if text := self._waits.advice(self._optimizer):
+            self._print(logging.INFO, text)
+        return bool(text)
 
     def _summary(self) -> str:
         found = self.figures()

@@ -13,11 +13,15 @@ import torch
 from benchmarks.common import store
 from benchmarks.race import report
 from benchmarks.race.contenders import DDP, FP16, OURS
-from benchmarks.race.scores import Entrant
+from benchmarks.race.scores import Entrant, best_time, entrants, planned
+from benchmarks.race.seconds import LINKS, SECONDS
+from benchmarks.race.tasks import OPTIMIZERS
 from consensus_opt import controlled_streaming
-from consensus_opt.cli import estimates, main, units
+from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.estimates import ADAM, SGD, Cluster, Price, estimate
+from consensus_opt.cli.estimates import Cluster, estimate
+from consensus_opt.rounds.monitoring import prices
+from consensus_opt.rounds.monitoring.prices import Price
 
 PARAMS = 10**8
 
@@ -38,7 +42,7 @@ def code(text: str) -> str:
         (cluster(0.25), "Stay with DDP: nothing"),
         (cluster(0.8), "Stay with DDP, and send gradients in fp16"),
         (cluster(4), "Use controlled_streaming():"),
-        (cluster(48), "Use controlled_streaming():"),
+        (cluster(48), "Use controlled_streaming("),
         (cluster(4, engine="horovod"), "Use controlled_streaming():"),
         (cluster(4, engine="mpi"), "Use controlled_streaming():"),
         (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
@@ -55,7 +59,7 @@ def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -
 
 @pytest.mark.parametrize(
     ("nodes", "engine", "transfer", "latencies"),
-    [(2, "torch", 1, 1), (4, "torch", 1.5, 2), (2, "mpi", 1, 1), (2, "horovod", 1, 3)],
+    [(2, "torch", 1, 3), (4, "torch", 1.5, 5), (2, "mpi", 1, 3), (2, "horovod", 1, 4)],
 )
 def test_an_exchange_pays_latency_for_each_message_in_sequence(
     nodes: int, engine: str, transfer: float, latencies: int
@@ -64,13 +68,81 @@ def test_an_exchange_pays_latency_for_each_message_in_sequence(
     assert where.exchange(PARAMS) == pytest.approx(1.06 * transfer + 0.01 * latencies)
 
 
-def test_latency_is_free_in_the_background_and_paid_by_a_step_that_waits(
+def priced(monkeypatch: pytest.MonkeyPatch, by_tolerance: dict[float, Price]) -> None:
+    monkeypatch.setitem(prices.PRICES, "Adam", dict.fromkeys(prices.WORKERS, by_tolerance))
+
+
+def said(where: Cluster, optimizer: str | None = None) -> str:
+    return " ".join(advise(where, PARAMS, 1.0, optimizer).split())
+
+
+def test_latency_is_free_in_the_background_and_paid_once_by_a_step_that_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(estimates, "PRICES", {ADAM: {2: Price(1, 1, 0)}, SGD: {2: Price(1, 0, 2)}})
-    near, far = (estimate(replace(cluster(2), latency=each), PARAMS, 1.0) for each in (0.0, 0.5))
+    priced(monkeypatch, {1: Price(0, 1, 0, 1, 4), 2: Price(0, 1, 0, 1, 1), 3: Price(0, 1, 1, 0, 0)})
+    near, far = (estimate(replace(cluster(2), latency=each), PARAMS, 1.0) for each in (0.0, 0.1))
     added = [after.seconds - before.seconds for before, after in zip(near, far, strict=True)]
-    assert added[2:] == pytest.approx([0, 2 * 0.5])
+    assert added[2:] == pytest.approx([0.3, 0.3, 0])
+
+
+def test_no_step_is_shorter_than_the_round_trip() -> None:
+    where = replace(cluster(10), latency=2.0)
+    assert min(option.seconds for option in estimate(where, PARAMS, 1.0)) > 4
+    assert "at least the round trip of 4 s" in said(where)
+    assert "round trip" not in said(replace(where, latency=0.4))
+
+
+TRADE = {1: Price(0, 1, 0, 1, 1), 2: Price(0.08, 1.3, 0.25, 0, 0)}
+"""By default each step waits for link / 30 steps; with the tolerance none does."""
+
+
+def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -> None:
+    priced(monkeypatch, TRADE)
+    assert "Use controlled_streaming():" in said(cluster(10))
+    assert "cost no loss" in said(cluster(10))
+    assert "Use controlled_streaming(tolerance=2):" in said(cluster(48))
+    assert "ended 0.080 above the baseline's loss, or took 30% more steps" in said(cluster(48))
+
+
+def test_each_engine_gets_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
+    priced(monkeypatch, TRADE)
+    model = torch.nn.Linear(2, 1)
+    script = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+    exec(code(advise(cluster(48), PARAMS, 1.0)), script)
+    assert script["optimizer"].method == controlled_streaming(tolerance=2)
+    block = json.loads("{" + code(advise(cluster(48, engine="deepspeed"), PARAMS, 1.0)) + "}")
+    assert block["consensus"]["tolerance"] == 2
+    assert "method=controlled_streaming(tolerance=2)," in said(cluster(48, engine="horovod"))
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "note"),
+    [
+        ("SGD", "SGD", "That is for SGD."),
+        ("muon", "Muon", "That is for Muon."),
+        ("AdamW", "Adam", "for Adam, the nearest to AdamW that was measured"),
+        *(
+            (name, "Muon", f"nearest to {name}")
+            for name in ("Lion", "lamb", "RMSprop", "adafactor")
+        ),
+    ],
+)
+def test_an_optimizer_gets_the_prices_of_the_nearest_measured_one(
+    name: str, kind: str, note: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    line = f"plan --nodes 8 --params 124M --bandwidth 1Gbit --step-time 1s --optimizer {name}"
+    assert main(line.split()) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert note in shown
+    assert re.search(rf"streaming\(\) \S+ m?s {prices.PRICES[kind][8][1].steps:.0%}", shown)
+
+
+@pytest.mark.parametrize("command", ["check", "plan --nodes 1 --bandwidth 1Gbit --step-time 1s"])
+def test_an_unknown_optimizer_is_refused_at_once(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*command.split(), "--optimizer", "adma"]) == 2
+    assert "'adma', which is not known; write adam" in capsys.readouterr().err
 
 
 def test_workers_gives_one_answer(capsys: pytest.CaptureFixture[str]) -> None:
@@ -81,13 +153,10 @@ def test_workers_gives_one_answer(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_faster_step_is_refused_where_it_costs_more_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cheap, dear = {2: Price(1, 1, 0)}, {2: Price(3, 1, 0)}
-    monkeypatch.setattr(estimates, "PRICES", {ADAM: cheap, SGD: dear})
-    shown = " ".join(advise(cluster(2.5), PARAMS, 1.0).split())
-    assert "Use controlled_streaming()" in shown
-    assert "With SGD steps may wait, and the choice is: DDP, fp16 gradients." in shown
-    monkeypatch.setattr(estimates, "PRICES", {ADAM: dear, SGD: dear})
-    assert "fp16_compress_hook" in advise(cluster(2.5), PARAMS, 1.0)
+    priced(monkeypatch, {1: Price(0, 1, 1, 0, 0)})
+    assert "Use controlled_streaming()" in said(cluster(2.5))
+    priced(monkeypatch, {1: Price(0.5, 3, 1, 0, 0)})
+    assert "fp16_compress_hook" in said(cluster(2.5))
 
 
 @pytest.mark.parametrize("engine", ["torch", "mpi"])
@@ -105,7 +174,9 @@ def test_the_json_block_gives_the_method() -> None:
     assert block == {"consensus": {"method": "controlled_streaming", "replica_size": "node"}}
 
 
-@pytest.mark.parametrize("given", ["", "--gpus 8", "-n 16 --gpus 8", "-n 2 --nodes 2"])
+@pytest.mark.parametrize(
+    "given", ["", "--gpus 8", "-n 16 --gpus 8", "-n 2 --nodes 2", "-n 2 --optimizer sgd"]
+)
 def test_workers_and_nodes_do_not_mix(given: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(f"plan --bandwidth 1Gbit --step-time 1s {given}".split()) == 2
     assert "--nodes 2 --gpus 8" in capsys.readouterr().err
@@ -135,38 +206,31 @@ def test_estimated_steps_of_the_baselines_take_as_long_as_the_kept_ones(link: in
     assert estimated == pytest.approx(kept, rel=0.15)
 
 
-def price(entrant: Entrant) -> Price:
-    total = sum(steps for _, steps in entrant.levels())
-    share, exchanges = (
-        sum(level["share"] * steps for level, steps in entrant.levels() if level["wait"] == wait)
-        for wait in (False, True)
-    )
-    return Price(entrant.steps().value, share / total, exchanges / total)
-
-
-@pytest.mark.parametrize(
-    ("recipe", "tasks"), [(ADAM, ["language_model", "vit", "distilgpt2"]), (SGD, ["resnet"])]
-)
-@pytest.mark.parametrize("workers", estimates.WORKERS)
-def test_the_price_is_that_of_the_worst_kept_task(
-    recipe: str, tasks: list[str], workers: int
-) -> None:
-    entrants = [Entrant(store.read(report.KEPT), task, workers, OURS) for task in tasks]
-    worst = [*map(max, zip(*(price(each) for each in entrants if each.steps()), strict=True))]
-    assert [*estimates.PRICES[recipe].get(workers, ())] == pytest.approx(worst, abs=0.01)
+@pytest.mark.parametrize("kind", prices.PRICES)
+@pytest.mark.parametrize("workers", prices.WORKERS)
+def test_the_price_is_that_of_the_worst_kept_task(kind: str, workers: int) -> None:
+    runs, worst = store.read(report.KEPT), {}
+    tasks = [task for task, optimizer in OPTIMIZERS.items() if optimizer == kind]
+    for same in zip(*(entrants(runs, task, workers, OURS) for task in tasks), strict=True):
+        if all(each.steps() for each in same):
+            figures = zip(*(each.price() for each in same), strict=True)
+            worst[same[0].variant.get("tolerance", 1)] = pytest.approx(
+                tuple(map(max, figures)), abs=0.006
+            )
+    assert prices.PRICES[kind][workers] == worst
 
 
 @pytest.mark.parametrize(("nodes", "link"), [(2, 1), (2, 4), (2, 10), (2, 48), (8, 10), (8, 48)])
-@pytest.mark.parametrize(
-    ("recipe", "task"), [(ADAM, "language_model"), (ADAM, "vit"), (SGD, "resnet")]
-)
-def test_the_recipe_is_recommended_only_where_it_beat_both_baselines(
-    recipe: str, task: str, nodes: int, link: int
+@pytest.mark.parametrize("task", OPTIMIZERS)
+def test_the_printed_line_is_the_one_that_raced_and_no_baseline_beat_it(
+    task: str, nodes: int, link: int
 ) -> None:
     runs = store.read(report.KEPT)
-    ours, *others = (Entrant(runs, task, nodes, name).time(link) for name in (OURS, DDP, FP16))
-    chosen = estimates.choose(estimate(cluster(link, nodes), PARAMS, 1.0), recipe)
-    assert chosen.name != recipe or ours < min(others)
+    ours, *others = (best_time(runs, task, nodes, name, link) for name in (OURS, DDP, FP16))
+    where = replace(cluster(link * SECONDS, nodes), latency=LINKS[link] / 2)
+    if line := re.search(r"^Use (.*\)):", advise(where, PARAMS, SECONDS, OPTIMIZERS[task]), re.M):
+        assert eval(line[1]) == controlled_streaming(**planned(task, nodes, link))
+        assert ours is None or ours < min(others)
 
 
 @pytest.mark.parametrize("given", ["--nodes 1000000", "-n 16385", "--nodes 2 --gpus 1025"])
@@ -177,10 +241,7 @@ def test_a_cluster_beyond_the_limit_is_refused(
     assert re.search(r"not in the range \d<=x<=(16384|1024)", capsys.readouterr().err)
 
 
-def test_steps_beyond_the_measured_workers_are_called_a_guess(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(estimates, "PRICES", {ADAM: dict.fromkeys((2, 8), Price(1, 1, 0))})
+def test_steps_beyond_the_measured_workers_are_called_a_guess() -> None:
     assert "guess" not in advise(cluster(4, nodes=8), PARAMS, 1.0)
     assert "guess" in advise(cluster(4, nodes=9), PARAMS, 1.0)
     assert "as slow as yours" in " ".join(advise(cluster(49), PARAMS, 1.0).split())

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 import consensus_opt as co
+from consensus_opt.rounds.monitoring import prices
+from consensus_opt.rounds.monitoring.prices import Price
 from tests.unit.cli.report.records import SAMPLES, by_formula, said, simulated, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "error::RuntimeWarning")
@@ -47,7 +49,7 @@ def test_a_healthy_run_gets_no_advice(
 @pytest.mark.parametrize(
     ("method", "limit"),
     [
-        (co.controlled_streaming(max_bytes=600), "max_bytes=600"),
+        (co.controlled_streaming(max_bytes=600, tolerance=0.25), "max_bytes=600"),
         (co.controlled_streaming(max_exchanges=0), "max_exchanges=0"),
         (co.controlled_streaming(max_exchanges=0, max_bytes=10**9), "max_exchanges=0"),
         (co.consensus_control("ring", 1e-4, max_exchanges=2), "max_exchanges=2"),
@@ -57,7 +59,8 @@ def test_the_limit_that_holds_control_back_is_named(
     method: co.Method, limit: str, tmp_path: Path
 ) -> None:
     text = said(write(tmp_path / "rounds.jsonl", simulated(method, total_steps=40)))
-    assert f"Change: Raise the limit {limit}, or lower the learning rate." in text
+    other = "" if method.steering else ", or lower the learning rate"
+    assert f"Change: Raise the limit {limit}{other}." in text
 
 
 @pytest.mark.parametrize(("last_above", "is_said"), [(4, False), (13, True), (20, False)])
@@ -178,8 +181,8 @@ def test_under_gossip_a_straggler_further_away_takes_the_files_of_others(tmp_pat
         (0.25, {"is_awaited": False}, "hide them. Raise period="),
         (0.25, {"method": "streaming"}, "Try controlled_streaming()"),
         (0.25, {"method": "controlled_streaming"}, "To send less, lower share="),
-        (0.25, {"method": "controlled_streaming", "target": 1.0}, "To send less, raise target="),
-        (0.25, {"method": "controlled_streaming", "is_awaited": False}, "raise delay="),
+        (0.25, {"method": "controlled_streaming", "target": 1.0}, "too short to tell"),
+        (0.25, {"method": "controlled_streaming", "is_awaited": False}, "only longer steps help"),
         (0.25, {"limit": "max_bytes=9", "distance": 2.0, "target": 1.0}, "would add to that"),
         (0.0, {"wait_seconds": 0.3}, NOTHING),  # the host waits, and the GPU computes
     ],
@@ -188,6 +191,25 @@ def test_the_advice_for_a_slow_link_fits_the_method_and_the_wait(
     idle: float, fields: dict[str, Any], advice: str, tmp_path: Path
 ) -> None:
     assert advice in said(two_ranks(tmp_path, (idle, idle), **fields))
+
+
+@pytest.mark.parametrize(
+    ("idle", "advice"),
+    [
+        (0.06, "would cost about the time it saves"),
+        (0.3, "sooner than the default: tolerance=2 with Adam (10% more steps). Compare"),
+        (3, "(10% more steps) and tolerance=2 with SGD (100% more steps)."),
+    ],
+)
+def test_a_tolerance_is_advised_where_it_saves_more_time_than_it_costs(
+    idle: float, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    default = Price(0, 1, 0, 1, 1)
+    steps = {"Adam": 1.1, "SGD": 2}
+    table = {kind: {2: {1: default, 2: Price(0, each, 0.25, 0, 0)}} for kind, each in steps.items()}
+    monkeypatch.setattr(prices, "PRICES", table)
+    records = by_formula(range(1, 31), idle=idle, method="controlled_streaming", target=1.0)
+    assert advice in said(write(tmp_path / "rounds.jsonl", records))
 
 
 def test_older_records_say_what_they_lack() -> None:
