@@ -17,7 +17,7 @@ from consensus_opt.methods import tuning
 from consensus_opt.methods.steering import Reading, Steering, SteeringState
 
 Level = dict[str, Any]
-"""The `bits` that a step sends for a value of the model, on average, and whether it has to `wait`."""
+"""The `bits` that a step sends for a value, on average, and whether it has to `wait`."""
 IN_BACKGROUND = (1 / 16, 1 / 4, 1 / 2, 0.51, 1)
 """Above a half a round has one step in place of two, so the time of a step jumps there."""
 AWAITED = (0.3, 1, 2, 4)

@@ -13,7 +13,7 @@ from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.race.contenders import CONTENDERS, DDP, FP16, OURS, RIVALS, Options
 from benchmarks.race.losses import TUNING, WORKERS, best_settings
-from benchmarks.race.scores import Entrant, Figure, best_rival, best_time, entrants
+from benchmarks.race.scores import Entrant, Figure, best_rival, best_time, entrants, planned
 from benchmarks.race.seconds import LINKS
 from benchmarks.race.tasks import IMAGES
 
@@ -88,8 +88,9 @@ def _times(runs: Sequence[Run], races: Sequence[tuple[str, int]]) -> str:
         if any(times := [best_time(runs, *race, name, link) for name in names]):
             is_decided = best_rival(runs, *race, link) and times[names.index(OURS)]
             cells = _marked([*times, Figure(1.0)])[:-1] if is_decided else map(_cell, times)
-            rows.append([_title(*race), str(link), *cells])
-    return report.markdown(["task", "link", *names], rows)
+            tolerance = planned(*race, link).get("tolerance", "default")
+            rows.append([_title(*race), str(link), *cells, str(tolerance)])
+    return report.markdown(["task", "link", *names, "its tolerance"], rows)
 
 
 def _factors(runs: Sequence[Run], task: str, workers: int) -> str:
@@ -97,7 +98,8 @@ def _factors(runs: Sequence[Run], task: str, workers: int) -> str:
         [f"{name} {_listed(each.variant)}".strip(), *_quality(each), *_speed(each)]
         for name in CONTENDERS
         for place, each in enumerate(entrants(runs, task, workers, name))
-        if place == 0 or (each.trainings() and (workers == 2 or each.share_of_bytes()))
+        if place == 0
+        or (each.trainings() and (workers == 2 or name == OURS or each.share_of_bytes()))
     ]
     quality = [
         "seeds",

@@ -14,6 +14,10 @@ from typing import NamedTuple
 from benchmarks.common.store import Run, select
 from benchmarks.race.contenders import DDP, OURS, RIVALS, Options
 from benchmarks.race.losses import LENGTHS, SEEDS, stand_in, variants
+from benchmarks.race.seconds import LINKS, SECONDS
+from benchmarks.race.tasks import OPTIMIZERS
+from consensus_opt.cli import estimates
+from consensus_opt.rounds.monitoring.prices import Price
 
 MOST_STEPS = 1 / min(LENGTHS)
 
@@ -77,6 +81,20 @@ class Entrant:
             return [(self.variant, 1)]
         return [level for run in self.trainings().values() for level in run["levels"]]
 
+    def price(self) -> Price:
+        """Return what our trainings sent and cost, for the advice of the package."""
+        levels = self.levels()
+        steps, bits = (
+            [
+                sum(n * each["bits"] ** power for each, n in levels if each["wait"] == wait)
+                for wait in (False, True)
+            ]
+            for power in (0, 1)
+        )
+        share, awaited = (total / (n or 1) for total, n in zip(bits, steps, strict=True))
+        gap = max(0.0, fmean(self.gaps()))
+        return Price(gap, self.steps().value, share, steps[1] / sum(steps), awaited)
+
     def timings(self, variant: Options, **link: int) -> list[Run]:
         own = {"task": self.task, "workers": self.workers, "name": self.name, "variant": variant}
         return [run for run in select(self.runs, **own, **link) if "link" in run]
@@ -108,10 +126,22 @@ def entrants(runs: Sequence[Run], task: str, workers: int, name: str) -> list[En
     return [Entrant(runs, task, workers, name, variant) for variant in variants(task, name)]
 
 
+def planned(task: str, workers: int, link: int) -> Options:
+    """Return the arguments of the line that `consensus-opt plan` prints.
+
+    The size of the model cancels. Where `plan` says to stay with DDP, that line races all the same.
+    """
+    cluster = estimates.Cluster(workers, 1, 4 / (link * SECONDS), LINKS[link] / 2)
+    found = estimates.estimate(cluster, 1, SECONDS, OPTIMIZERS[task])
+    tolerance = estimates.choose([each for each in found if each.tolerance]).tolerance
+    return {"tolerance": tolerance} if tolerance != 1 else {}
+
+
 def best_time(runs: Sequence[Run], task: str, workers: int, name: str, link: int) -> Figure | None:
-    """Return the time of a rival's best variant behind this link; ours counts with its defaults."""
-    variants = entrants(runs, task, workers, name)[: 1 if name == OURS else None]
-    times = [each.time(link) for each in variants]
+    """Return the time of a rival's best variant behind this link, or that of our planned line."""
+    if name == OURS:
+        return Entrant(runs, task, workers, OURS, planned(task, workers, link)).time(link)
+    times = [each.time(link) for each in entrants(runs, task, workers, name)]
     return min(filter(None, times), default=None)
 
 

@@ -52,7 +52,7 @@ DECAYS = {
     "muon": ("beta2", 0.95, 0.995),
 }
 """The optimizer's setting that is tuned beside the rate: its name, its value, and the other one."""
-OPTIMIZERS = {"language_model": "adam", "resnet": "sgd", "vit": "adam", "muon": "muon"}
+OPTIMIZERS = {"language_model": "Adam", "resnet": "SGD", "vit": "Adam", "muon": "Muon"}
 """What `consensus-opt plan --optimizer` is told."""
 IMAGES = ("resnet", "vit")
 WITH_BATCH_NORM = ("resnet",)

@@ -10,17 +10,20 @@ from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from types import SimpleNamespace
 
 import pytest
 import torch
 from matplotlib.image import imread
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.optim import SGD, AdamW
 
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
 from benchmarks.network import loopback
+from benchmarks.quality.optimizers import Muon
 from benchmarks.race import __main__ as race
 from benchmarks.race import demo, diloco, levels, losses, report, scores, sparse_loco
 from benchmarks.race.contenders import (
@@ -33,7 +36,9 @@ from benchmarks.race.contenders import (
     SPARSE_LOCO,
     Training,
 )
+from benchmarks.race.muon import MuonWithAdamW
 from benchmarks.race.scores import Entrant, Figure
+from consensus_opt.simulation import Simulation
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 
@@ -205,15 +210,48 @@ def test_a_rival_counts_with_its_best_variant_and_what_is_missing_shows() -> Non
     assert "| ResNet, 2 workers | 4 | not run | 0.600 | not run |" in times
 
 
-def test_a_share_between_two_levels_is_divided_between_them() -> None:
-    rounds = [(0.01, 1, False), (0.3, 1, False), (0.5, 1, False), (1, 3, True), (1, 3, True)]
-    records = [SimpleNamespace(share=s, exchanges=n, is_awaited=wait) for s, n, wait in rounds]
+def test_a_step_between_two_levels_is_divided_between_them() -> None:
+    rounds = [(0.01, False), (0.3, False), (0.5, False), (0.65, True), (3, True), (4, True)]
+    records = [SimpleNamespace(bits=bits, is_awaited=wait) for bits, wait in rounds]
     found = [(*level.values(), steps) for level, steps in levels.count(records)]
-    assert found == [(1 / 16, False, 1), (1 / 4, False, 0.8), (1 / 2, False, 1.2), (3, True, 2)]
+    assert found[:3] == [(1 / 16, False, 1), (1 / 4, False, 0.8), (1 / 2, False, 1.2)]
+    assert found[3:] == [(0.3, True, 0.5), (1, True, 0.5), (2, True, 0.5), (4, True, 1.5)]
+
+
+@pytest.mark.parametrize(
+    ("inner", "bits", "wait"),
+    [(AdamW, 0.25, False), (AdamW, 1, True), (AdamW, 2, True), (SGD, 0.3, True), (SGD, 2, True)],
+)
+def test_a_pinned_level_sends_its_bits_in_one_exchange(
+    inner: type, bits: float, wait: bool
+) -> None:
+    records, method = [], levels.pinned(bits, wait)
+    optimizer = partial(inner, lr=1e-3)
+    workers = Simulation(TASK.model(), 2, method, optimizer, telemetry=records.append, loss=loss)
+    for x, y in replace(TASK, steps=16).batches(0, 2):
+        workers.step(x, y)
+    assert {(each.exchanges, each.is_awaited) for each in records[4:]} == {(1, wait)}
+    assert fmean(each.bits for each in records[4:]) == pytest.approx(bits, rel=0.15)
+
+
+def test_muon_has_the_hidden_matrices_and_adamw_the_rest() -> None:
+    model, twin = (deepcopy(each) for each in [TASK.model()] * 2)
+    matrices = [each for each in twin.layers.parameters() if each.dim() == 2]
+    rest = [each for each in twin.parameters() if each not in set(matrices)]
+    both = MuonWithAdamW(model.parameters(), 1.0)
+    for group in both.param_groups:  # as a scheduler does
+        group["lr"] *= 0.02
+    apart = Muon(matrices, 0.02), AdamW(rest, 0.01, (0.9, 0.95), weight_decay=0.1, fused=True)
+    for (x,), (y,) in replace(TASK, steps=2).batches(0, 1):
+        for each in model, twin:
+            loss(each(x), y).backward()
+        for optimizer in both, *apart:
+            optimizer.step()
+    close(weights(model), weights(twin))
 
 
 def test_the_step_of_a_controlled_training_is_the_mean_over_its_levels() -> None:
-    waited, hidden = {"share": 2, "wait": True}, {"share": 0.5, "wait": False}
+    waited, hidden = {"bits": 2, "wait": True}, {"bits": 0.5, "wait": False}
     own = {"task": "resnet", "name": OURS, "workers": 2, "variant": {}, "seed": 3, "length": 1}
     runs = [{**own, "levels": [[waited, 10], [hidden, 30]]}, timing(OURS, 2, **hidden)]
     assert Entrant(runs, "resnet", 2, OURS).step_time(4) is None
