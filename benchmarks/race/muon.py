@@ -1,4 +1,4 @@
-"""Muon for the GPT's hidden matrices and AdamW for the rest, as one optimizer for all contenders."""
+"""Muon for the GPT's hidden matrices and AdamW for the rest, as one optimizer."""
 
 from __future__ import annotations
 
