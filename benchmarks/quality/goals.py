@@ -88,4 +88,6 @@ def _races(runs: Sequence[Run]) -> list[str]:
     ]
     if not lost:
         return [*title, tables.MISSING, ""]
-    return [*title, f"{sum(lost)} of {len(lost)}", MISSED if any(lost) else MET]
+    untimed = len(RACES) * len(WORKERS) * len(LINKS) - len(lost)
+    measured = f"{sum(lost)} of {len(lost)}" + f"; {untimed} more are not timed" * bool(untimed)
+    return [*title, measured, MISSED if any(lost) else "open" if untimed else MET]

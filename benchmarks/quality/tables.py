@@ -79,7 +79,7 @@ def losses(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
 def _title(task: str, workers: int, method: str, real: bool) -> list[str]:
     arguments = method.removeprefix("controlled_streaming(")
     shown = f"`{method if arguments == method else arguments[:-1]}`"
-    name = task + " (held out)" * (task in HELD_OUT)
+    name = task + " (held out)" * (task in HELD_OUT and task != "lars")  # it has a rule now
     return [name, f"{workers}{', real ranks' * real}", "default" if method == LINE else shown]
 
 

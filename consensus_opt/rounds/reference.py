@@ -82,11 +82,12 @@ def controlled_streaming(
     """Yield after each step: x, the share sent, the exchanges waited for, the distance, its target.
 
     ``update(x, at, lr)`` steps all workers, as in ``streaming``, at each of the positive ``rates``.
-    ``target`` is in units of the largest local step: by default 0.33 for SGD and 2.2 for Adam.
+    ``target`` is in units of the largest local step, as that of ``controlled_streaming(target=)``.
     The level is the share that a step sends; above 1 it waits for ``ceil(level - 1)`` exchanges.
     Control sets ``level <- level (distance / target)^0.1``.
 
-    Left out: ``max_bytes``, Adam's translated settings, and weights that the script writes.
+    Left out: the default target with its bits by part, ``max_bytes``, translated settings, and
+    weights that the script writes.
     """
     level = 0.5 if target > 1 else 3.0
     turn = 1  # part 0 left before the first step, when the workers were identical

@@ -64,11 +64,11 @@ class Translation(Extension):
         if context.transport.size == 1:
             return
         if self._measures(context, state):
-            batch = context.transport.batch
-            note = partial(self._linearity.note_gradients, context.engine.optimizer, batch)
-            note(state.clock == 0)
+            where = context.engine.optimizer, context.transport.batch
+            note = partial(self._linearity.note_gradients, *where, state.clock == 1)
+            note()
             if not (step.has_gradients or step.is_compiled):
-                step.update = partial(_after_closure, partial(note, state.clock == 0), step.update)
+                step.update = partial(_after_closure, note, step.update)
         if (factors := _factors(context, state, step.is_compiled)) is not None:
             change = partial(_translated, context.transport.size, factors)
             step.update = partial(
@@ -96,6 +96,12 @@ def _is_adam(optimizer: Any) -> bool:
     return kind.__name__ in _ADAM_CLASSES.get(kind.__module__.partition(".")[0], ())
 
 
+def _has_trust_ratio(context: Context) -> bool:
+    """Tell LARS by its settings: with a raised rate, the norms of its weights explode."""
+    groups = context.engine.base_optimizer.param_groups
+    return any(str(key).startswith("trust_coef") for group in groups for key in group)
+
+
 def _factors(context: Context, state: State, is_compiled: bool) -> _Factors | None:
     """Return them, or None if the settings stay. A compiled step gets ones that rarely change."""
     steering = state.steering
@@ -110,6 +116,8 @@ def _factors(context: Context, state: State, is_compiled: bool) -> _Factors | No
     ):
         rate = 1 / parts.outer_rate(context, state)
         return None if rate == 1 else _Factors(rate, None)
+    elif _has_trust_ratio(context):
+        return None
     elif not is_compiled:
         shortfall = steering.motion.shortfall(context.transport.size)
         if parts.is_awaited(context, state):
@@ -202,6 +210,14 @@ def _report(context: Context, state: State) -> None:
                 ", and the mean may move less than DDP's model; controlled_streaming() without "
                 "target and share translates those of any optimizer"
             )
+    elif normalizes and _has_trust_ratio(context):
+        text = f"{name} keeps its settings"
+        context.diagnostics.warn_once(
+            "trust ratio",
+            f"{name} scales its updates by a trust ratio, and diverges if its rate is raised. So "
+            "the workers' mean moves less than DDP's model, and may end worse. Compare the loss in "
+            "a short run, or use SGD with momentum",
+        )
     elif not normalizes and context.method.topology is not None:
         text = f"{name} is linear in the gradients, {how}, and keeps its settings"
     elif not normalizes:

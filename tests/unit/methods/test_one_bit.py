@@ -211,7 +211,7 @@ class Rebinding(torch.optim.SGD):
 
     def step(self, closure: Any = None) -> Any:
         for p in self.param_groups[0]["params"]:
-            p.data = p.data - 0.01 * p.grad
+            p.data = p.data - self.param_groups[0]["lr"] * p.grad
 
 
 def test_steps_may_run_in_inference_mode_or_replace_the_data() -> None:
@@ -262,7 +262,7 @@ def test_fewer_bytes_are_sent_as_the_rate_decays() -> None:
     early = run.records[-1]
     run.optimizer.param_groups[0]["lr"] /= 30
     late = run.train(80).records[-1]
-    assert (early.is_awaited, early.exchanges > 1) == (True, True)
+    assert (early.is_awaited, early.exchanges) == (True, 1)
     assert (late.is_awaited, late.share < 0.5) == (False, True)
     assert [each.step for each in run.records] == sorted({each.step for each in run.records})
 
@@ -270,13 +270,13 @@ def test_fewer_bytes_are_sent_as_the_rate_decays() -> None:
 @pytest.mark.parametrize("max_bytes", [600, 1500])
 def test_a_cap_holds_in_each_step_and_is_named_when_it_binds(max_bytes: int) -> None:
     with pytest.warns(UserWarning, match=rf"above its target of .* max_bytes={max_bytes}"):
-        run = Run(controlled_streaming(max_bytes=max_bytes), 4, SGD).train(40)
+        run = Run(controlled_streaming(max_bytes=max_bytes, tolerance=0.1), 4, SGD).train(40)
     assert 0.6 * max_bytes < max(each.bytes_sent for each in run.records) / 4 <= max_bytes
 
 
 def test_a_small_constant_rate_is_raised_and_a_large_one_is_not() -> None:
     for lr, gain in (1e-4, 2.0), (0.1, 1.0):
-        run, rates = Run(controlled_streaming(), 4, partial(ADAM, lr=lr)), []
+        run, rates = Run(controlled_streaming(target=2.2), 4, partial(ADAM, lr=lr)), []
         run.optimizer.inner.register_step_pre_hook(
             lambda o, *_, r=rates: r.append(o.param_groups[0]["lr"])
         )

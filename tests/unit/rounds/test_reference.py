@@ -1,4 +1,4 @@
-"""``controlled_streaming()`` against ``rounds/reference.py``: the same bits after every step.
+"""``controlled_streaming(target=...)`` against ``rounds/reference.py``, bitwise after every step.
 
 A sign depends on last bits, so a tolerance would have to be as wide as the distance between the
 workers. The reference rounds where the package does, and the comparison is exact.
@@ -76,7 +76,7 @@ def test_many_rounds_follow_the_reference(
     records: list[RoundRecord] = []
     ours.optimizer = ConsensusOptimizer(
         ours.optimizer,
-        controlled_streaming(translate=False, **options),
+        controlled_streaming(target=target, translate=False, **options),
         transport=StackedTransport(n),
         telemetry=records.append,
     )

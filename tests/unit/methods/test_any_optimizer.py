@@ -1,0 +1,153 @@
+"""The default control: it measures the optimizer, divides the bits, and finds data that differ."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, optim
+
+from consensus_opt import controlled_streaming, local_sgd
+from consensus_opt.methods.allocation import Allocation
+from consensus_opt.transports.compressors import signs
+from tests.support.noise import ADAM, SGD, Run
+
+
+class Signs(optim.SGD):
+    """Normalizes, and has the settings of SGD."""
+
+    def step(self, closure: Any = None) -> Any:
+        if closure:
+            closure()
+        for p in self.param_groups[0]["params"]:
+            p.grad.sign_()
+        return super().step()
+
+
+def sgd_with_eps(parameters: Any, lr: float) -> optim.SGD:
+    return optim.SGD([{"params": parameters, "eps": 1e-8}], lr, 0.9, weight_decay=0.1)
+
+
+@pytest.mark.parametrize(
+    ("inner", "verdict"),
+    [
+        (type("Own", (optim.AdamW,), {}), "normalizes its updates"),
+        (optim.RMSprop, "normalizes its updates"),
+        (Signs, "normalizes its updates"),
+        (sgd_with_eps, "is linear in the gradients"),
+    ],
+)
+def test_an_optimizer_is_judged_by_what_it_does(
+    inner: Any, verdict: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level(logging.INFO, "consensus_opt"):
+        Run(controlled_streaming(), 4, partial(inner, lr=0.01)).train(3)
+    assert f"{verdict}, as measured" in caplog.text
+
+
+def test_the_gradients_of_a_closure_are_measured(caplog: pytest.LogCaptureFixture) -> None:
+    run = Run(controlled_streaming(), 4, partial(Signs, lr=0.01))
+    with caplog.at_level(logging.INFO, "consensus_opt"):
+        run.optimizer.step(
+            lambda: [setattr(p, "grad", torch.randn_like(p)) for p in run.x] and None
+        )
+    assert "normalizes its updates, as measured" in caplog.text
+
+
+@pytest.mark.parametrize(("is_noise", "gain"), [(True, 2.0), (False, 1.0)])
+def test_the_rate_rises_by_what_the_mean_falls_short(is_noise: bool, gain: float) -> None:
+    def agree(*x: Tensor) -> None:
+        for p in () if is_noise else x:
+            p.grad[:] = p.grad[0] + 1e-3 * p.grad
+
+    run = Run(controlled_streaming(), 4, partial(Signs, lr=1e-4)).train(30, agree)
+    rates: list[float] = []
+    run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
+    run.train(1, agree)
+    assert rates[0] == pytest.approx(gain * 1e-4, rel=0.1)
+
+
+@pytest.mark.parametrize("n", [2, 4])
+def test_damped_steps_of_sgd_move_the_mean_as_far_as_whole_ones(n: int) -> None:
+    methods = controlled_streaming(tolerance=0.3), local_sgd(999)
+    ours, whole = runs = [Run(each, n, SGD) for each in methods]
+    start = whole.values().mean(0)
+    way = [each.train(60).values().mean(0) - start for each in runs]
+    assert {(each.is_awaited, each.exchanges) for each in ours.records[1:]} == {(True, 1)}
+    assert (way[0] - way[1]).norm() < 0.15 * way[1].norm()
+
+
+def test_sgd_gets_its_bits_where_its_updates_are_large() -> None:
+    def scale(small: Tensor, _: Tensor) -> None:
+        small.grad.mul_(30)
+
+    run = Run(controlled_streaming(tolerance=0.5), 2, SGD, (512, 32256)).train(40, scale)
+    last = run.records[-1]
+    assert last.is_awaited
+    assert last.bytes_sent == pytest.approx(2 * last.bits * 128 * 34)
+    small, large = (p.std(0).square().mean().sqrt() for p in run.x)
+    assert small < 0.3 * 30 * large  # an even share would keep their ratio
+
+
+def test_an_allocation_keeps_its_mean_and_its_cap_and_starves_no_part() -> None:
+    energies, sizes = np.geomspace(1, 1e-9, 128), np.ones(128)
+    allocation, sent = Allocation(), []
+    for _ in range(200):
+        allocation = allocation.next(0.5, energies, sizes, cap=70)
+        sent.append(allocation.bits)
+    bits = np.array(sent)
+    assert bits.mean() == pytest.approx(0.5, rel=0.05)
+    assert bits.sum(1).max() <= 70
+    assert bits[:, 0].mean() > 3.5
+    assert bits.mean(0).min() > 0.05
+
+
+def test_each_further_bit_leaves_less() -> None:
+    values = torch.randn(64, 256, generator=torch.Generator().manual_seed(0))
+    errors = []
+    for bits in range(1, 5):
+        message = torch.empty(bits * 64, signs.BLOCK_BYTES, dtype=torch.uint8)
+        signs.encode(values, torch.full((64,), 256.0), 1.0, message)
+        errors.append(float((signs.decode(message, bits) - values).square().mean()))
+    assert errors[0] == pytest.approx(1 - 2 / np.pi, rel=0.05)
+    assert all(after < 0.45 * before for before, after in pairwise(errors))
+
+
+@pytest.mark.parametrize("inner", [ADAM, SGD])
+def test_data_that_differ_are_found_and_noise_is_not(inner: Any) -> None:
+    bias = 0.5 * torch.randn(4, 4000, generator=torch.Generator().manual_seed(1))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        Run(controlled_streaming(), 4, inner).train(80)
+    with pytest.warns(UserWarning, match=r"data differ.*Shuffle"):
+        Run(controlled_streaming(), 4, inner).train(60, lambda weight, _: weight.grad.add_(bias))
+
+
+def test_lars_keeps_its_rate_and_is_warned_of() -> None:
+    def lars(parameters: Any) -> Signs:
+        return Signs([{"params": parameters, "trust_coefficient": 0.001}], lr=1e-4)
+
+    run, rates = Run(controlled_streaming(), 4, lars), []
+    run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
+    with pytest.warns(UserWarning, match="trust ratio.*may end worse"):
+        run.train(20)
+    assert set(rates[1:]) == {1e-4}  # before it is measured, its settings say SGD
+
+
+def test_sparse_gradients_count_as_the_all_gather_that_ddp_makes() -> None:
+    def sparse(weight: Tensor) -> None:
+        weight.grad = (weight.grad * (torch.arange(4000) < 10)).to_sparse()
+
+    run = Run(controlled_streaming(), 4, partial(optim.SGD, lr=0.01), [4000]).train(2, sparse)
+    assert run.optimizer.summary()["ddp_bytes"] == 2 * 3 * 4 * 10 * (4 + 2 * 8)
+
+
+def test_tolerance_belongs_to_the_default_target() -> None:
+    with pytest.raises(ValueError, match=r"tolerance is 2.*target=.*tolerance=2\) alone"):
+        controlled_streaming(target=3, tolerance=2)
