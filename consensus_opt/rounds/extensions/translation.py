@@ -77,7 +77,8 @@ class Translation(Extension):
 
     def after_update(self, context: Context, state: State, step: Step) -> Changes:
         if self._measures(context, state):
-            state = state._replace(normalizes=self._linearity.normalizes())
+            found = self._linearity.normalizes()
+            state = state._replace(normalizes=False if _has_trust_ratio(context) else found)
         if context.transport.size > 1 and not (
             self._has_reported or self._measures(context, state)
         ):
@@ -97,7 +98,7 @@ def _is_adam(optimizer: Any) -> bool:
 
 
 def _has_trust_ratio(context: Context) -> bool:
-    """Tell LARS by its settings: with a raised rate, the norms of its weights explode."""
+    """Tell LARS, which is served as SGD: its updates are uneven, and a raised rate diverges."""
     groups = context.engine.base_optimizer.param_groups
     return any(str(key).startswith("trust_coef") for group in groups for key in group)
 
@@ -116,8 +117,6 @@ def _factors(context: Context, state: State, is_compiled: bool) -> _Factors | No
     ):
         rate = 1 / parts.outer_rate(context, state)
         return None if rate == 1 else _Factors(rate, None)
-    elif _has_trust_ratio(context):
-        return None
     elif not is_compiled:
         shortfall = steering.motion.shortfall(context.transport.size)
         if parts.is_awaited(context, state):
@@ -210,8 +209,8 @@ def _report(context: Context, state: State) -> None:
                 ", and the mean may move less than DDP's model; controlled_streaming() without "
                 "target and share translates those of any optimizer"
             )
-    elif normalizes and _has_trust_ratio(context):
-        text = f"{name} keeps its settings"
+    elif _has_trust_ratio(context):
+        text = f"{name} is served as SGD is, and its rate is never raised"
         context.diagnostics.warn_once(
             "trust ratio",
             f"{name} scales its updates by a trust ratio, and diverges if its rate is raised. So "

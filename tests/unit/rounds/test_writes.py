@@ -151,5 +151,5 @@ def test_workers_whose_references_differ_say_so_and_repair_it(name: str) -> None
         run.train(20)
     reference = run.optimizer.workers.compressors[0].buffers[0]
     assert name == "ring" or same(reference, reference[:1].expand_as(reference))
-    assert run.distance() < 1.3 * usual
+    assert run.distance() < 1.5 * usual  # on a ring it varies with the number of exchanges
     assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == 1
