@@ -3,7 +3,8 @@
 A sign depends on last bits, so no formula in float64 can follow it. But:
 
 - A twin that never evaluates, measures or resumes has the same bits after every call.
-- Rounds leave the workers' mean where it is, and parameters that never trained as they are.
+- Rounds leave the workers' mean where it is, but for an outer rate, and parameters that never
+  trained as they are.
 - A round sends the bytes of its share, within the limits of control.
 - Without gradients, the workers meet. They would not if their references had come apart.
 """
@@ -62,19 +63,26 @@ class OneBitRun(Run):
         assert values.isfinite().all()
         self.largest = max([self.largest, *values.abs().tolist()])
         for before, after in zip(seen[::2], seen[1::2], strict=True):
-            self._check_change(before, after)
+            self._check_change(before, after, self._may_be_damped(self.records[known:]))
         for record in self.records[known:]:
             self._check_record(record)
         for scheduler in self.schedulers[:1]:
             scheduler.step()
 
-    def _check_change(self, before: list[Tensor], after: list[Tensor]) -> None:
+    def _may_be_damped(self, records: list[RoundRecord]) -> bool:
+        """Tell whether an outer rate may have given the mean the rest of a damped step."""
+        steering = self.method.steering
+        can_damp = steering and steering.is_automatic and self.method.translate
+        return bool(can_damp) and not self.is_gossip and any(each.is_awaited for each in records)
+
+    def _check_change(self, before: list[Tensor], after: list[Tensor], is_damped: bool) -> None:
         for i, p in enumerate(self.parameters):
             if self.clock - self.added_at.get(i, -math.inf) <= 2:  # it comes from worker 0
                 continue
             if i not in self.trained and not self.workers.is_shared(p):
                 assert torch.equal(before[i], after[i]), f"parameter {i} is frozen"
-            if self.n <= 2 or self.is_gossip:  # of more workers the mean is sent in one bit too
+            # Of more workers, the mean is sent in one bit too.
+            if (self.n <= 2 or self.is_gossip) and not is_damped:
                 rounding = 16 * (eps(p.dtype) + eps(torch.float32)) * self.largest + least(p.dtype)
                 moved = (after[i] - before[i]).mean(0).abs()
                 assert (moved <= rounding).all(), f"the mean of parameter {i} has moved by {moved}"
@@ -88,7 +96,8 @@ class OneBitRun(Run):
             assert (record.exchanges, record.is_awaited) == (1, False)
         widths = [rows.shape[1] for rows in self.rows()]
         blocks = sum(math.ceil(width / BLOCK) for width in widths) + self.n  # with the padding
-        sent = record.exchanges * (record.share * blocks + 2 * self.n) * BLOCK_BYTES
+        bits = record.bits or record.exchanges * record.share
+        sent = (bits * blocks + 2 * self.n * record.exchanges) * BLOCK_BYTES
         reference = 4 * BLOCK * blocks  # its broadcast, unless the workers were identical
         allowed = self.n * (self.n - 1) * (sent + reference * self._may_rebuild(record))
         assert record.bytes_sent <= allowed
