@@ -87,7 +87,7 @@ def test_sgd_gets_its_bits_where_its_updates_are_large() -> None:
     def scale(small: Tensor, _: Tensor) -> None:
         small.grad.mul_(30)
 
-    run = Run(controlled_streaming(tolerance=0.5), 2, SGD, (512, 32256)).train(40, scale)
+    run = Run(controlled_streaming(tolerance=0.15), 2, SGD, (512, 32256)).train(40, scale)
     last = run.records[-1]
     assert last.is_awaited
     assert last.bytes_sent == pytest.approx(2 * last.bits * 128 * 34)

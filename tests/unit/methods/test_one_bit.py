@@ -217,7 +217,7 @@ class Rebinding(torch.optim.SGD):
 def test_steps_may_run_in_inference_mode_or_replace_the_data() -> None:
     plain = partial(torch.optim.SGD, lr=0.01)
     usual, rebound, inferring = (
-        Run(controlled_streaming(), 4, k) for k in (plain, Rebinding, plain)
+        Run(controlled_streaming(), 4, k) for k in (plain, partial(Rebinding, lr=0.01), plain)
     )
     with torch.inference_mode():
         inferring.train(12)
