@@ -140,6 +140,8 @@ class StreamingRun(Run):
         """It drops the round in flight: the next step has none, and the part keeps its turn."""
         super()._synchronize(argument)
         self.due += self.clock > 0 and self.due == self.clock + 1
+        if self.clock - self.written_at <= 2:  # so a later round tells the others of the write
+            self.written_at = self.clock
 
     def _save_and_load(self, how: str) -> None:
         """The round is sent again, from the loaded values; int8 has saved the mean that arrived."""
