@@ -212,7 +212,9 @@ class Steering(Control):
         if not (exchanges and self.is_automatic) or reading.is_gossip:
             return state._replace(allocation=Allocation())
         allocation = self._allocate(reading, state)
-        is_damped = may_damp and not reading.normalizes
+        # A run that was saved under another rule first goes on undamped, so its mean does not lag.
+        is_measured = state.motion.weight >= tuning.MEASURED * state.step_weight
+        is_damped = may_damp and is_measured and not reading.normalizes
         return state._replace(exchanges=1, allocation=allocation, is_damped=is_damped)
 
     def _allocate(self, reading: Reading, state: SteeringState) -> Allocation:

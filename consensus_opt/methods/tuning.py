@@ -30,6 +30,7 @@ MAX_BITS = 4  # set: the error of more is far below any target
 ALLOCATED_PARTS = 128  # set: their energies take 128 bytes of a header
 BITS_PER_LEVEL = 0.25  # tuned: with SGD, so few do as much as one bit in the background
 MIN_RATE = 1 / 8  # set: of the mean; no part is starved
+MEASURED = 0.9  # set: the stride has this weight about 45 steps after a change of the rule
 OUTER_RATE = 1.67  # tuned: with SGD; it gained nothing with optimizers that normalize
 
 # Pulls

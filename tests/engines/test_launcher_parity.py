@@ -55,8 +55,9 @@ def test_there_is_something_to_decide(stacked: dict[str, parity.Trained]) -> Non
     _, exchanges, shares, _, _ = stacked["controlled, AdamW"].decisions[0].T
     assert set(exchanges.tolist()) == {1}
     assert len(shares[shares < 1].unique()) > 3
-    _, exchanges, _, _, _ = stacked["controlled, SGD"].decisions[0].T
-    assert len(exchanges[exchanges > 1].unique()) > 1
+    _, exchanges, shares, _, _ = stacked["controlled, SGD"].decisions[0].T
+    assert set(exchanges.tolist()) == {1}
+    assert len(shares.unique()) > 1
     _, exchanges, _, _, targets = stacked["control"].decisions[0].T
     assert set(exchanges.tolist()) == {1, 2}, "two are the exact mean on a ring of four"
     assert targets.isfinite().tolist() == [True] * 6 + [False] * 2

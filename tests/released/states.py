@@ -44,7 +44,7 @@ class OneBit(NamedTuple):
 
     Attributes:
         near: Control may come to decide better. So the state has to open as it was saved, but the
-            workers' mean only has to end this near. With SGD, damped steps leave it behind.
+            workers' mean only has to end this near. Half or twice the target passes.
         width: Of the hidden layer; from 86 on, its weights take two blocks.
     """
 
@@ -57,8 +57,8 @@ class OneBit(NamedTuple):
 
 ONE_BIT = {
     "control_adam": OneBit(co.controlled_streaming(), True, 2, near=0.12),
-    "control_sgd": OneBit(co.controlled_streaming(), False, 2, near=0.02),
-    "control_three": OneBit(co.controlled_streaming(), False, 3, near=0.05),
+    "control_sgd": OneBit(co.controlled_streaming(), False, 2, near=0.005),
+    "control_three": OneBit(co.controlled_streaming(), False, 3, near=0.04),
     "control_ring": OneBit(co.controlled_streaming(topology="ring"), False, 3, near=0.005),
     "share": OneBit(co.controlled_streaming(share=0.25), True, 2),
     "share_awaited": OneBit(co.controlled_streaming(share=2), False, 2),
