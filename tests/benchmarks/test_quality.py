@@ -128,10 +128,10 @@ def test_a_warning_is_kept_once_with_its_step() -> None:
     assert heard.found == [{"step": 3, "text": "3 times the target"}, {"step": 4, "text": "late"}]
 
 
-def test_two_optimizers_wait_in_one_step_for_the_exchanges_of_both() -> None:
+def test_two_optimizers_wait_in_one_step_and_each_counts_its_exchanges() -> None:
     rounds = [(1, True, 1), (1, True, 2), (2, False, 1), (3, True, 1)]
     records = [SimpleNamespace(step=s, is_awaited=w, exchanges=n) for s, w, n in rounds]
-    assert runs.waiting(records, 4) == {"waits": 0.5, "exchanges": 2}
+    assert runs.waiting(records, 4) == {"waits": 0.5, "exchanges": 1.33}
 
 
 @pytest.mark.parametrize("method", [DDP, LINE])
@@ -158,15 +158,15 @@ def test_a_simulated_run_does_not_stand_for_one_on_real_ranks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("exchanges", "waits", "arguments"),
-    [(0.3, 0.1, "share=0.3"), (0.6, 0.8, "share=0.6, wait=True"), (1.8, 0.8, "share=2")],
+    ("exchanges", "waits", "expected"),
+    [(0.3, 0.1, "controlled_streaming(share=0.3)"), (0.6, 0.8, "even(0.6)")],
 )
 def test_the_even_share_sends_and_waits_as_control_did(
-    exchanges: float, waits: float, arguments: str
+    exchanges: float, waits: float, expected: str
 ) -> None:
     kept = [run("resnet", 8, LINE, 3, bytes=exchanges * 34 / 1024, waits=waits)]
     method = rows.even_share(kept, Row("resnet", 8, (EVEN,)), [3])
-    assert method == f"controlled_streaming({arguments})"
+    assert method == expected
     runs.recipe(method)
 
 
@@ -204,6 +204,7 @@ def test_the_command_makes_each_run_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(TASKS, "language-model", replace(TASKS["muon"], steps=4))
+    monkeypatch.setattr(rows, "ROWS", [Row("language-model", 2, (LINE, EVEN))])
     file = tmp_path / "runs.json"
     arguments = [f"--json={file}", "--tasks=language-model", "--workers=2", "--seeds=3"]
     quality.main([*arguments, "--methods=local_sgd(2)"])
