@@ -100,7 +100,10 @@ class Rounds:
             self.apply_flight(before_step=True)
         if method.mix_first:
             self._mark_moved()
+            loss = self.state.loss
             self._count_step()
+            if method.overlap and method.weighs_by == "loss" and is_due(self.context, self.state):
+                self.assign(loss=loss)  # the next round starts before another loss is reported
         for extension in self._extensions:
             extension.before_update(self.context, self.state, step)
         if method.measures_updates and self.context.has_rounds:

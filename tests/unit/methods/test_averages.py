@@ -85,9 +85,12 @@ def test_the_centre_of_easgd_follows_the_mean() -> None:
     np.testing.assert_allclose(parameter.detach().numpy(), x, atol=1e-12)
 
 
+@pytest.mark.parametrize("period", [1, 2])
 @pytest.mark.parametrize("options", [{}, {"overlap": True}, {"delay": 1}], ids=str)
-def test_without_gradients_a_leader_stays_and_the_others_settle_around_it(options: Any) -> None:
-    method = dppf(2, alpha=PULL, lam=Constant(PUSH), average=Leader(), **options)
+def test_without_gradients_a_leader_stays_and_the_others_settle_around_it(
+    options: Any, period: int
+) -> None:
+    method = dppf(period, alpha=PULL, lam=Constant(PUSH), average=Leader(), **options)
     parameter, optimizer = stacked(ROWS, method)
     for _ in range(200):
         optimizer.report_loss(LOSSES)
