@@ -91,8 +91,8 @@ def worker_folders(root: Path, tag: str) -> list[Path]:
 
 def add_prefixes(folder: Path) -> None:
     """Rename the other workers' files: ``ds_to_universal`` would take them for worker 0's."""
-    for file in list(folder.glob("replica_*/*mp_rank_*_states.pt")):
-        if not file.name.startswith(PREFIX):
+    for file in _of_other_workers(folder):
+        if file.match("*mp_rank_*_states.pt") and not file.name.startswith(PREFIX):
             with suppress(FileNotFoundError):
                 file.rename(file.with_name(PREFIX + file.name))
 
@@ -159,7 +159,7 @@ def clean(folder: Path) -> None:
     """Remove the hidden folders of a save, also of one that was interrupted."""
     recover(folder)
     old = draft(folder, "old")
-    for each in [*old.glob("*"), *old.glob("replica_*/*")]:
+    for each in [*_entries(old), *_of_other_workers(old)]:
         kept = folder / each.relative_to(old)
         if not _SAVED.fullmatch(each.name) and not kept.exists():
             with suppress(FileNotFoundError):
@@ -174,6 +174,19 @@ def write_text(file: Path, text: str) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     with replacing(file) as stream:
         stream.write(text.encode())
+
+
+def _entries(folder: Path) -> list[Path]:
+    """Return what a folder holds. ``glob`` would raise if another node moves it meanwhile."""
+    try:
+        return list(folder.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def _of_other_workers(folder: Path) -> list[Path]:
+    others = (each for each in _entries(folder) if each.match("replica_*"))
+    return [file for each in others for file in _entries(each)]
 
 
 def _read(file: Path) -> str | None:

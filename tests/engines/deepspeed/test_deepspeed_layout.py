@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
+from functools import partial
 from itertools import count, product
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -44,6 +47,36 @@ def test_a_tag_is_replaced_as_a_whole_wherever_the_job_ends(
     layout.clean(folder)
     assert list(tmp_path.iterdir()) == [folder]
     assert [(folder / name).read_text() for name in own] == ["the user's"] * 3
+
+
+@pytest.mark.parametrize("listings", range(2))
+@pytest.mark.parametrize("is_left_over", [False, True], ids=["a draft", "an interrupted save"])
+def test_another_node_on_the_same_disk_may_finish_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listings: int, is_left_over: bool
+) -> None:
+    folder, calls = tmp_path / "last", count()
+    new, old = (
+        (folder, layout.draft(folder, "old")) if is_left_over else (layout.draft(folder), folder)
+    )
+    save(old, 2, "old")
+    save(new, 2, "new")
+    (old / ".notes").write_text("the user's")
+
+    def finish() -> None:
+        layout.add_prefixes(new)
+        layout.clean(folder) if is_left_over else layout.replace_by_draft(folder)
+
+    def overtaken(function: Callable[..., Any], *arguments: Any) -> Any:
+        if next(calls) == listings + 2 * is_left_over:
+            finish()
+        return function(*arguments)
+
+    for name in "listdir", "scandir":
+        monkeypatch.setattr(os, name, partial(overtaken, getattr(os, name)))
+    finish()
+    assert list(tmp_path.iterdir()) == [folder]
+    files = folder / ".notes", folder / MODEL, folder / "replica_1" / f"{layout.PREFIX}{MODEL}"
+    assert [each.read_text() for each in files] == ["the user's", "new", "new"]
 
 
 def test_the_latest_tag_is_found_through_all_layouts_that_a_run_has_had(tmp_path: Path) -> None:
