@@ -38,6 +38,7 @@ def tables(runs: Sequence[Run]) -> dict[str, list[str]]:
         ],
         "The same for all contenders": [_factors(runs, *race) for race in races],
         "Settings after tuning": [_settings(runs)],
+        "The README's table": [headline(runs)],
     }
 
 
@@ -47,6 +48,8 @@ def headline(runs: Sequence[Run], link: int = 10) -> str:
     for race in _races(runs):
         ours = Entrant(runs, *race, OURS, planned(*race, link))
         own, fp16 = ours.time(link), best_time(runs, *race, FP16, link)
+        if own is None or fp16 is None:
+            continue
         over_fp16 = Figure(own.value / fp16.value, own.is_bound)
         gap = f"{fmean(ours.gaps()):+.3f}"
         title = _title(*race) + f", `{_listed(ours.variant)}`" * bool(ours.variant)
