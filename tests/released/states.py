@@ -55,7 +55,7 @@ class OneBit(NamedTuple):
     width: int = 4
 
 
-ONE_BIT = {
+_FIRST_ONE_BIT = {
     "control_adam": OneBit(co.controlled_streaming(), True, 2, near=0.12),
     "control_sgd": OneBit(co.controlled_streaming(), False, 2, near=0.005),
     "control_three": OneBit(co.controlled_streaming(), False, 3, near=0.04),
@@ -67,6 +67,11 @@ ONE_BIT = {
     "share_ring": OneBit(co.controlled_streaming(share=0.5, topology="ring"), True, 3),
     "one_bit_delayed": OneBit(co.streaming(compress="1bit", delay=2), True, 2),
     "dppf_streamed": OneBit(co.dppf(2, stream=True), False, 3),
+}
+ONE_BIT = _FIRST_ONE_BIT | {
+    "control_adam_three": OneBit(co.controlled_streaming(), True, 3, near=0.3),
+    "tolerance": OneBit(co.controlled_streaming(tolerance=0.5), False, 3, near=0.04, width=90),
+    "target": OneBit(co.controlled_streaming(target=0.33), False, 2),
 }
 CONTROL = co.consensus_control("star", co.GradientNorm(0.01), (0.0, 1.0), accelerated=False)
 METHODS = {
@@ -80,6 +85,7 @@ METHODS = {
     "outer_adam": co.diloco(3, partial(torch.optim.Adam, lr=0.03)),
     "centre": co.easgd(3),
     "losses": co.lsgd(4),
+    "pushed_from_leader": co.dppf(2, alpha=0.2, lam=0.02, average=co.Leader()),
     "gradient_norms": co.mgrawa(4),
     "period": co.quadratic_sync(0.12, min_period=2),
     "control_variates": co.local_sgd(3, state="control_variates"),
@@ -92,14 +98,19 @@ STREAMING = {  # with AdamW; a round is in flight whenever these are saved
 FORMS = ("checkpoint", "pickle", "before_wrapping")
 RELEASES = {
     "0.1.0": [
-        *product(METHODS, FORMS),
+        *product((name for name in METHODS if name != "pushed_from_leader"), FORMS),
         *product(("delayed_int8", "overlapped"), ["state_dict"]),
         ("sharded", "fsdp"),
     ],
     "0.2.0": [
         *product((*STREAMING, "delayed_int8", "drift", "control_memory"), (*FORMS, "state_dict"))
     ],
-    "4f4dd6c": [*product(ONE_BIT, (*FORMS, "state_dict"))],  # 0.3.0.dev0
+    "4f4dd6c": [*product(_FIRST_ONE_BIT, (*FORMS, "state_dict"))],  # 0.3.0.dev0
+    "0.3.0": [
+        *product(ONE_BIT, ("checkpoint", "pickle", "state_dict")),
+        *product(("streaming_int8", "pushed_from_leader"), (*FORMS, "state_dict")),
+        ("sharded", "fsdp"),
+    ],
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
 

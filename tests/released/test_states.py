@@ -95,9 +95,13 @@ def test_a_released_state_goes_on_to_the_released_numbers(
         torch.testing.assert_close(worker.reached, worker.released, rtol=0, atol=1e-7)
 
 
-@pytest.mark.parametrize("name", [name for name in states.ONE_BIT if name not in NEAR])
-def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], name: str) -> None:
-    for worker in resumed["4f4dd6c", name, "reset"]:
+@pytest.mark.parametrize(
+    "case",
+    [c[:2] for c in CASES if c[1] in states.ONE_BIT.keys() - NEAR and c[2] == "state_dict"],
+    ids="-".join,
+)
+def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: Any) -> None:
+    for worker in resumed[(*case, "reset")]:
         assert (worker.reached - worker.released)[:-2].abs().max() > 1e-4  # without the counts
 
 
@@ -109,8 +113,9 @@ def test_a_released_state_with_a_numpy_learning_rate_loads(folder: Path, release
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_released_records_unpickle(folder: Path) -> None:
-    records = pickle.loads((folder / "0.2.0" / "records-0.pickle").read_bytes())
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+def test_released_records_unpickle(folder: Path, release: str) -> None:
+    records = pickle.loads((folder / release / "records-0.pickle").read_bytes())
     assert [(type(r), r.step, r.round) for r in records] == [
         (RoundRecord, 2 * k, k) for k in (1, 2)
     ]
@@ -118,9 +123,10 @@ def test_released_records_unpickle(folder: Path) -> None:
 
 @pytest.mark.horovod
 def test_a_released_horovod_optimizer_goes_on_to_the_released_numbers(folder: Path) -> None:
-    ranks = launch("horovodrun-gloo", states.RANKS, __name__, [str(folder / "0.2.0")])
+    places = [folder / release for release in ("0.2.0", "0.3.0")]
+    ranks = launch("horovodrun-gloo", states.RANKS, __name__, list(map(str, places)))
     for rank, reached in enumerate(ranks):
-        released = torch.load(folder / "0.2.0" / "horovod" / f"reached-{rank}.pt")
+        released = [torch.load(place / "horovod" / f"reached-{rank}.pt") for place in places]
         torch.testing.assert_close(reached, released, rtol=0, atol=1e-7)
 
 
@@ -128,5 +134,5 @@ if __name__ == "__main__":
     import horovod.torch as hvd
 
     hvd.init()
-    report(hvd.rank(), states.resume(Path(sys.argv[1]), "horovod", "pickle"))
+    report(hvd.rank(), [states.resume(Path(each), "horovod", "pickle") for each in sys.argv[1:]])
     hvd.barrier()

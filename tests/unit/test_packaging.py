@@ -52,11 +52,13 @@ def test_wheel_and_sdist_hold_each_module_once(built: Path) -> None:
         assert "consensus_opt/py.typed" in names
 
 
-def test_pip_takes_the_wheel_for_newer_than_every_release(built: Path) -> None:
+def test_the_wheel_is_the_newest_release_or_a_later_development_version(built: Path) -> None:
     (wheel,) = built.glob("*.whl")
     archives = (ROOT / "tests" / "released").glob("*.*.*.tar.xz")  # not those named by a commit
     newest = max(Version(archive.name.removesuffix(".tar.xz")) for archive in archives)
-    assert Version(wheel.name.split("-")[1]) > newest
+    version = Version(wheel.name.split("-")[1])
+    assert version > newest if version.is_devrelease else version == newest
+    assert f"\n## {newest}\n" in (ROOT / "CHANGELOG.md").read_text()
 
 
 def test_hosted_jobs_call_what_everybody_calls() -> None:
