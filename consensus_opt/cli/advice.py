@@ -45,6 +45,11 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     if cluster.nodes == 1:
         return one_node(cluster.engine)
     kind = kind_of(optimizer or "adam")
+    if (optimizer or "").lower() == "lars":
+        return (
+            f"Stay with {BASELINES[cluster.engine]}: with LARS, controlled_streaming() ended far "
+            "below its accuracy.\nIf your model also trains with SGD, ask with --optimizer sgd."
+        )
     found = estimates.estimate(cluster, params, step, kind)
     best = estimates.choose(found)
     seconds = cluster.all_reduce(4 * params)
@@ -73,15 +78,15 @@ def _for_optimizer(optimizer: str | None, kind: str) -> str:
         return f"That is for {kind}; name another with --optimizer, such as sgd or muon."
     if optimizer.lower() == kind.lower():
         return f"That is for {kind}."
-    return f"That is for {kind}, the nearest to {optimizer} that was measured."
+    return f"That is for {kind}, the nearest to {optimizer} that was timed."
 
 
 def _loss(best: Option) -> str:
     if best.steps < 1.005:
         return "In our benchmarks this line cost no loss."
     return (
-        f"In our worst benchmark this line ended {best.gap:.3f} above the baseline's loss, or took "
-        f"{best.steps - 1:.0%} more steps to the same loss."
+        f"In the benchmarks of docs/speed.md this line ended up to {best.gap:.3f} above the "
+        f"baseline's loss; train about {best.steps - 1:.0%} more steps to make up for that."
     )
 
 
@@ -138,9 +143,9 @@ def _setup(cluster: Cluster) -> str:
 def _source(cluster: Cluster, params: int, step: float) -> str:
     workers = prices.measured_as(cluster.nodes)
     text = (
-        f"The step counts and bytes come from our worst benchmark ({workers} workers, "
-        "small models), and the costs of a step from a simulated GPU. docs/speed.md has the "
-        "measurements, also of other libraries."
+        f"The step counts and bytes come from the worst task in docs/speed.md ({workers} workers, "
+        "small models), which also compares other libraries. The costs of a step come from a "
+        "simulated GPU."
     )
     if cluster.nodes > max(prices.WORKERS):
         text += f" For {cluster.nodes} they are a guess: no run had more."

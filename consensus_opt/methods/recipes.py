@@ -74,8 +74,9 @@ def controlled_streaming(
             distance above the target.
         max_exchanges: The most that a step waits for, in exchanges of one bit; 0 never waits.
         topology: Gossip over this fixed graph instead of averaging over all workers.
-        delay: Number of steps that a round may stay in flight while later rounds start; raise it
-            for a long round trip. A round with more than ``1 / delay`` of the model gets fewer.
+        delay: Number of steps that a round may stay in flight while later rounds start. It evens
+            out late rounds, and hides no latency. A round with more than ``1 / delay`` of the model
+            is applied sooner.
         translate: Rescale the optimizer's settings, so that the workers' mean moves as DDP's model
             does. With ``target`` or ``share``, only those of Adam and AdamW.
         share: Turn control off, and send this fraction of the model in each step. Above 1 it is the

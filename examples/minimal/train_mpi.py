@@ -1,6 +1,6 @@
-"""The smallest script under MPI; each rank is a worker, and gossips with its neighbours on a ring.
+"""The smallest script under MPI; each rank is a worker.
 
-$ mpirun -n 4 python train_mpi.py
+$ mpirun -n 2 python train_mpi.py
 """
 
 import torch
@@ -10,7 +10,7 @@ from consensus_opt import ConsensusOptimizer, controlled_streaming
 
 model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-optimizer = ConsensusOptimizer(optimizer, controlled_streaming(topology="ring"), model=model)
+optimizer = ConsensusOptimizer(optimizer, controlled_streaming(), model=model)
 for x in torch.randn(100, 32, 64):
     optimizer.zero_grad()
     (model(x) - x).square().mean().backward()

@@ -18,8 +18,10 @@ from benchmarks.nodes import __main__ as nodes
 from benchmarks.papers import report as papers
 from benchmarks.quality import packing
 from benchmarks.quality.tables import losses
+from benchmarks.race.scores import CLEAR
 from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import estimates, main, units
+from consensus_opt.rounds.monitoring import prices
 from tests.docs import training_script
 
 ROOT = Path(__file__).parents[2]
@@ -207,9 +209,11 @@ def test_the_table_of_simulated_steps_is_that_of_the_results() -> None:
     assert measured in (ROOT / "docs" / "large-models.md").read_text()
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/choosing.md"])
-def test_the_advice_for_three_models_is_that_of_plan(name: str) -> None:
-    page = (ROOT / name).read_text()
+def test_the_advice_for_three_models_is_that_of_plan() -> None:
+    page = (ROOT / "README.md").read_text()
+    sgd, adam = (prices.PRICES[kind][8] for kind in ("SGD", "Adam"))
+    extra = [f"{100 * (each.steps - 1):.0f} %" for each in (sgd[1], adam[1], adam[2])]
+    assert re.findall(r"\d+ %", *re.findall("extra steps: .*", page)) == extra
     rows = re.findall(r"^\| [\w-]+: (\S+), (\w+), (\d+) ms \| (.+) \|$", page, re.M)
     assert len(rows) == 3
     for params, kind, step, cells in rows:
@@ -220,6 +224,7 @@ def test_the_advice_for_three_models_is_that_of_plan(name: str) -> None:
             best = estimates.choose(found)
             fp32, fp16 = (f"{each.time / best.time:.1f}" for each in found[:2])
             line = "yes" if best.tolerance == 1 else f"yes, `tolerance={best.tolerance}`"
+            line = line if found[1].time > CLEAR * best.time else "toss-up"
             stay = "no: DDP" if best is found[0] else "no: DDP's fp16 hook"
             expected.append(f"{line}: **{fp32}** ({fp16})" if best.tolerance else stay)
         assert cells == " | ".join(expected)

@@ -109,7 +109,11 @@ def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -
     assert "Use controlled_streaming():" in said(cluster(10))
     assert "cost no loss" in said(cluster(10))
     assert "Use controlled_streaming(tolerance=2):" in said(cluster(48))
-    assert "ended 0.080 above the baseline's loss, or took 30% more steps" in said(cluster(48))
+    assert "0.080 above the baseline's loss; train about 30% more steps" in said(cluster(48))
+
+
+def test_lars_stays_with_the_baseline() -> None:
+    assert advise(cluster(48), PARAMS, 1.0, "LARS").startswith("Stay with DDP: with LARS")
 
 
 def test_each_engine_gets_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +132,7 @@ def test_each_engine_gets_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None
     [
         ("SGD", "SGD", "That is for SGD."),
         ("muon", "Muon", "That is for Muon."),
-        ("AdamW", "Adam", "for Adam, the nearest to AdamW that was measured"),
+        ("AdamW", "Adam", "for Adam, the nearest to AdamW that was timed"),
         *(
             (name, "Muon", f"nearest to {name}")
             for name in ("Lion", "lamb", "RMSprop", "adafactor")
