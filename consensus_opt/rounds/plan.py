@@ -212,7 +212,8 @@ def _spread(
     centres = rows.mean(0, keepdims=True) if matrices is None else rows
     for mixing in matrices or ():
         centres = mixing.weights @ centres
-    context.diagnostics.check_radius(context.method.force, math.sqrt((centres**2).sum(1).mean()))
+    norm = math.sqrt((centres**2).sum(1).mean())
+    context.diagnostics.check_radius(context.method.force, planned.push, norm)
     squared = torch.from_numpy(((centres - rows) ** 2).sum(1))
     pushes = torch.where(squared > rounding, planned.push / squared.sqrt(), 0.0)
     if weights is not None and planned.push > 0 and isinstance(context.method.average, Leader):

@@ -21,8 +21,8 @@ PATIENCE = 10
 """Consecutive slow rounds, or rebuilt references, before the warning."""
 NOISE = 0.005
 """Seconds of jitter that are ignored."""
-_MAX_RADIUS = 0.2
-"""Share of the parameters' norm beyond which a radius ruins many networks."""
+_GOOD_RADIUS, _MAX_RADIUS = 1 / 5, 1 / 3
+"""As shares of the parameters' norm. In docs/papers.md, 0.2 is among the best and 0.4 is worse."""
 _PLATEAU = 5
 """Rounds at the peak learning rate after which it counts as constant."""
 
@@ -116,10 +116,13 @@ class Diagnostics:
         if own.clock == 0 and {header.sample for header in headers.values()} - {own.sample}:
             self.warn_once("steps", _WRAPPER_BYPASSED)
 
-    def check_radius(self, force: Force, norm: float) -> None:
-        """Compare the radius that a push leads to with the norm of x_C."""
+    def check_radius(self, force: Force, push_now: float, norm: float) -> None:
+        """Compare the radius that a given push leads to with the norm of x_C.
+
+        Both may still grow, so the final radius counts only where it exceeds the whole norm.
+        """
         pull, push = force.pull.bounds[1], force.push.bounds[1]
-        if push / pull > _MAX_RADIUS * norm:
+        if force.radius is None and max(push_now / _MAX_RADIUS, push) / pull > norm:
             self.warn_once("large radius", _large_radius(pull, push, norm))
 
     def count_rebuild(self) -> None:
@@ -208,7 +211,7 @@ def _constant_schedule(name: str, schedule: Any, advice: str) -> str:
 def _large_radius(pull: float, push: float, norm: float) -> str:
     return (
         f"workers are pushed to a radius of lam / alpha = {push:g} / {pull:g} = {push / pull:g} "
-        f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a fifth of it, "
-        "the mean of many networks is a poor model. Leave lam out, and the radius fits yours; "
-        f"or choose a lam below {_MAX_RADIUS * norm * pull:.2g}"
+        f"around their mean, and the parameters have a norm of {norm:.3g}: beyond a third of it, "
+        "the mean of many networks is a poor model. Leave lam out, and the radius follows the "
+        f"norm; or choose a lam of about {_GOOD_RADIUS * norm * pull:.2g}, for a fifth of it"
     )

@@ -67,7 +67,7 @@ def _steered(context: Context, state: State, plan: Plan) -> State:
             reading, steering, plan.part.total, decay, method.translate
         )
     if method.pushes:
-        context.diagnostics.check_radius(method.force, reading.norm)
+        context.diagnostics.check_radius(method.force, plan.push, reading.norm)
         radius = reading.radius if reading.radius > reading.rounding else 0.0
         steering = steering._replace(radius=radius)
     if method.force.radius is not None and method.measures_updates:

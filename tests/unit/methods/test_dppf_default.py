@@ -80,3 +80,18 @@ def test_a_small_network_that_an_absolute_radius_ruins_is_unharmed() -> None:
     assert accuracy(dppf(), MLP, 5) > averaged - 0.04
     with pytest.warns(UserWarning, match=r"pushed to a radius of lam / alpha = 0\.5 / 0\.1 = 5 "):
         assert accuracy(dppf(alpha=0.1, lam=0.5), MLP, 5) < averaged - 0.04
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize(("share", "steps"), [(0.3, None), (0.5, range(55, 68)), (1.2, range(4))])
+def test_a_radius_warns_beyond_a_third_of_the_norm_and_at_once_if_it_will_exceed_it(
+    share: float, steps: range | None, stream: bool, recwarn: pytest.WarningsRecorder
+) -> None:
+    """The cosine reaches two thirds of its final value at step 61."""
+    weights = nn.Parameter(torch.full((N, 100), 0.1))  # their norm is 1
+    method = dppf(1, alpha=0.1, lam=0.1 * share, stream=stream)
+    inner = torch.optim.SGD([weights], lr=0.1)
+    optimizer = ConsensusOptimizer(inner, method, transport=StackedTransport(N), total_steps=100)
+    while optimizer.clock < 100 and not (found := [w for w in recwarn if "radius" in str(w)]):
+        optimizer.step()
+    assert optimizer.clock in steps if steps else not found
