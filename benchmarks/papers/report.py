@@ -11,7 +11,7 @@ from typing import Any
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.papers.comparisons import COMPARISONS, DDP, DRAWN
-from benchmarks.papers.tuning import TUNING_SEED
+from benchmarks.papers.tuning import SHARES, TUNING_SEED
 
 _COLUMNS = {
     "train": ("training accuracy, %", ".1f"),
@@ -23,12 +23,11 @@ _COLUMNS = {
     "decay": ("weight decay", "g"),
     "share": ("radius ÷ DDP's norm", "g"),
     "rank": ("rank", "g"),
-    "images": ("images", ",.0f"),
     "epochs": ("epochs", "g"),
 }
 _SHOWN = {
     "rate": ("train", "distance", "bytes", "lr"),
-    "regularization": ("train", "distance", "norm", "bytes", "decay", "images"),
+    "regularization": ("train", "distance", "norm", "bytes", "decay"),
     None: ("train", "distance", "bytes", "rank", "lr", "epochs"),
 }
 """The columns of a comparison, by what it tunes."""
@@ -36,15 +35,22 @@ _OF_TRIES = ("decay", "share", "distance", "norm", "train", "validation")
 
 
 def tables(runs: Sequence[Run]) -> list[str]:
-    """Return a table for each comparison and for its tries of the radius, as far as they exist."""
-    found = []
+    """Return the tables of each comparison, of its tries and of the radii, as far as they exist."""
+    found, radii = [], []
     for name, task in COMPARISONS.items():
         own = _at_final_size(select(runs, comparison=name))
         if reported := [run for run in own if run["seed"] != TUNING_SEED]:
             found.append(_table(name, reported))
         if task.tunes == "regularization" and (tries := select(own, seed=TUNING_SEED)):
             found.append(_tries(name, tries))
-    return found
+            radii.append([task.title, *_by_radius(select(tries, decay=task.decay))])
+    headings = "validation accuracy, %", DDP, *(f"radius {share}" for share in sorted(SHARES))
+    return found + [report.markdown(headings, radii)] * bool(radii)
+
+
+def _by_radius(tries: Sequence[Run]) -> list[str]:
+    found = {run.get("share"): f"{run['validation']:.1f}" for run in tries}
+    return [found.get(share, "") for share in (None, *sorted(SHARES))]
 
 
 def _at_final_size(runs: Sequence[Run]) -> list[Run]:

@@ -23,7 +23,7 @@ TUNING_SEED = 0
 _EPOCHS_OF_A_RATE = 1 / 3
 _DECAYS = (1, 4, 2, 8, 16, 0.5)
 """What DDP tries, as multiples of the comparison's weight decay."""
-_SHARES = (0.2, 0.1, 0.4, 0.05)
+SHARES = (0.2, 0.1, 0.4, 0.05)
 """The radii that DPPF tries, as shares of the norm of DDP's final weights at the same decay."""
 _VALIDATION = itemgetter("validation")
 
@@ -90,7 +90,7 @@ def dppf_tries(make: Make, name: str) -> list[Run]:
         radius = round(share * ddp["norm"], 3)
         return run | {"decay": ddp["decay"], "share": share, "radius": radius}
 
-    first = make([beside(plain, share) for share in _SHARES])
+    first = make([beside(plain, share) for share in SHARES])
     share = max(first, key=_VALIDATION)["share"]
     others.sort(key=itemgetter("decay"))
     place = max(1, others.index(max(others, key=_VALIDATION)))

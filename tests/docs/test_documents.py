@@ -163,7 +163,9 @@ def test_measured_rows_are_those_of_the_results() -> None:
 def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     tables = papers.tables(store.read(ROOT / "benchmarks" / "results" / "papers.json"))
     page = (ROOT / "docs" / "papers.md").read_text()
-    assert [table in page for table in tables] == [True] * 3
+    left_out = r"\| (ResNet|ViT|.*: tries) \|"  # the models that underfit, and the tries
+    shown = [table for table in tables if not re.match(left_out, table)]
+    assert sorted(re.findall(r"^(?:\|.*\n)+", page, re.M)) == sorted(f"{t}\n" for t in shown)
 
 
 @pytest.mark.parametrize("table", [losses, packing.table], ids=["losses", "packing"])

@@ -15,7 +15,7 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.recipes import shell
-from benchmarks.papers.comparisons import DDP
+from benchmarks.papers.comparisons import AS_IN_PAPER, DDP
 from benchmarks.papers.training import SEEDS
 from benchmarks.race import report as race
 from benchmarks.race.contenders import DILOCO, OURS, POWER_SGD, SPARSE_LOCO
@@ -88,7 +88,9 @@ def test_the_accuracies_of_dppf_are_those_of_the_kept_runs() -> None:
 
     resnet = mean("dppf_resnet", DDP) - mean("dppf_resnet", "DPPF, at DDP's rate")
     vit = mean("dppf_vit", DDP) - mean("dppf_vit", "DPPF")
-    assert f"{resnet:.1f} (ResNet) and {vit:.1f} (ViT) points [below DDP]" in README
+    assert f"it lost {resnet:.1f} and {vit:.1f} points" in README
+    resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
+    assert f"{resnet:.1f} (ResNet) and {vit:.1f} (ViT) points over DDP" in README
 
 
 def test_the_sizes_are_those_of_the_race() -> None:
