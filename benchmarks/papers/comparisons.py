@@ -30,7 +30,6 @@ FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control i
 DRAWN = ("ring", FIRST_PHASE, SECOND_PHASE)
 """The methods whose consensus distance the picture shows."""
 AS_IN_PAPER, TUNED_DDP, TUNED_DPPF = "DPPF, the paper's strengths", "DDP, tuned", "DPPF, tuned"
-BY_RULE = "DPPF, a fifth of the norm"
 PERIOD = 4
 ALPHA, LAMBDA, QSR = 0.1, 0.5, 0.31
 """DPPF's paper for CIFAR-10: pull, push, and QSR's coefficient divided by the peak rate."""
@@ -146,7 +145,7 @@ _FITTED_RESNET = Comparison(
         AS_IN_PAPER: lambda _: dppf(PERIOD, alpha=ALPHA, lam=LAMBDA),
         "the same, streamed": lambda _: dppf(PERIOD, alpha=ALPHA, lam=LAMBDA, stream=True),
         "dppf()": lambda _: dppf(PERIOD),
-        BY_RULE: lambda _: dppf(PERIOD, radius=10, pull=Constant(ALPHA)),
+        "DPPF, a fifth of the norm": lambda _: dppf(PERIOD, radius=10, pull=Constant(ALPHA)),
         TUNED_DDP: None,
         TUNED_DPPF: lambda run: dppf(PERIOD, alpha=ALPHA, lam=ALPHA * run["radius"]),
     },
