@@ -29,14 +29,14 @@ def told(method: Method, total_steps: int | None = None) -> list[str]:
 
 @pytest.mark.parametrize("topology", [None, "ring"])
 def test_a_radius_that_is_large_for_the_network_is_told_once(topology: str | None) -> None:
-    (text,) = told(dppf(alpha=0.1, lam=0.21, topology=topology), total_steps=12)
-    assert "lam / alpha = 0.21 / 0.1 = 2.1" in text
+    (text,) = told(dppf(alpha=0.1, lam=0.34, topology=topology), total_steps=12)
+    assert "lam / alpha = 0.34 / 0.1 = 3.4" in text
     assert "norm of 10" in text
     assert "Leave lam out" in text
 
 
 @pytest.mark.parametrize(
-    "method", [dppf(alpha=0.1, lam=0.19), dppf(), dppf(radius=50.0), local_sgd(4)], ids=str
+    "method", [dppf(alpha=0.1, lam=0.32), dppf(), dppf(radius=50.0), local_sgd(4)], ids=str
 )
 def test_other_radii_are_not_told_of(method: Method) -> None:
     assert told(method, total_steps=12) == []
