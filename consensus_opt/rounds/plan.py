@@ -189,7 +189,8 @@ def _weights(context: Context, state: State, changes: Changes) -> Matrix:
     accumulated = _pop_accumulator(context, state, average.by, changes)
     own = transport.of_worker(total(accumulated, context.shards))
     sums, steps = transport.gather(own).numpy().T
-    if not steps.any() and average.by == "loss":
+    precedes_training = context.method.mix_first and state.clock == 1  # and so a closure's loss
+    if not steps.any() and average.by == "loss" and not precedes_training:
         raise ValueError(
             f"{average} needs the training loss of each worker, and none was reported since "
             "the last round; write optimizer.report_loss(loss) before optimizer.step(), or "

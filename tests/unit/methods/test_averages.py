@@ -418,3 +418,13 @@ def test_what_does_not_fit_together_is_refused() -> None:
         optimizer.report_loss(torch.zeros(4, 2))
     with pytest.raises(TypeError, match=r"int64.*softmax\(-1\)\)\.argmax"):
         optimizer.ensemble(torch.zeros(N, 2, dtype=torch.int64))
+
+
+def test_a_round_that_precedes_the_first_closure_needs_no_loss() -> None:
+    parameter, optimizer = stacked(ROWS, lsgd(1, overlap=True))
+    for _ in range(3):
+        optimizer.step(lambda: LOSSES)
+    leader = parameter.detach()[LOSSES.argmin()].clone()
+    for _ in range(200):
+        optimizer.step(lambda: LOSSES)
+    torch.testing.assert_close(parameter.detach(), leader.expand_as(parameter))
