@@ -17,12 +17,10 @@ from benchmarks.race.losses import LENGTHS, SEEDS, stand_in, variants
 from benchmarks.race.seconds import LINKS, SECONDS
 from benchmarks.race.tasks import OPTIMIZERS
 from consensus_opt.cli import estimates
-from consensus_opt.rounds.monitoring.prices import Price
+from consensus_opt.rounds.monitoring.prices import CLEAR, Price
 
 MOST_STEPS = 1 / min(LENGTHS)
 AHEAD, LEVEL, BEHIND = "ahead", "level", "behind"
-CLEAR = 1.25
-"""Times that differ by less than this factor are within the noise."""
 
 
 class Figure(NamedTuple):

@@ -156,8 +156,8 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
         raise RuntimeError(
             "DistributedDataParallel has a communication hook already, and takes only one: that "
             "hook keeps averaging gradients in every step, over the ranks that it was given. "
-            "Leave register_comm_hook() out (to send less, pass compress='bf16' to the method), "
-            "and give all optimizers of a model the same replica_size"
+            "Leave register_comm_hook() out: the method decides what is sent between workers. "
+            "Give all optimizers of a model the same replica_size"
         ) from error
     _RANKS[ddp], ddp.broadcast_buffers = ranks, False
     if group is None:  # otherwise DDP asks all ranks in each step which parameters were used

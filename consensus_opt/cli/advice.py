@@ -58,7 +58,8 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     notes = [_for_optimizer(optimizer, kind)]
     if best.tolerance is not None:
         code = _streaming_code(cluster, best)
-        notes = [f"{notes[0]} {_loss(best)}", _round_trip(cluster, step), _setup(cluster)]
+        notes = [_toss_up(found, best), f"{notes[0]} {_loss(best)}"]
+        notes += _round_trip(cluster, step), _setup(cluster)
     notes.append(_source(cluster, params, step))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
@@ -71,6 +72,16 @@ def _verdict(baseline: Option, best: Option) -> str:
         return f"{stay}: nothing that was measured saves a tenth of its time."
     action = f"Use {best.name}" if best.tolerance else f"{stay}, and send gradients in fp16"
     return f"{action}: the same loss in about {best.time / baseline.time:.0%} of the time."
+
+
+def _toss_up(found: list[Option], best: Option) -> str:
+    plain = estimates.choose([option for option in found if option.tolerance is None])
+    if plain.time > prices.CLEAR * best.time:
+        return ""
+    return (
+        "It is a toss-up: this line's lead is within the noise of our measurements. First try "
+        f'"{plain.name}", which costs no loss.'
+    )
 
 
 def _for_optimizer(optimizer: str | None, kind: str) -> str:

@@ -58,7 +58,7 @@ class Replicas:
         if has_hook:
             warnings.warn(
                 "DDP's communication hook is not used with replica_size, because it would average "
-                "over all ranks; to compress rounds, pass compress='bf16' to the method",
+                "over all ranks; the method decides what is sent between workers",
                 stacklevel=2,
             )
         return {**given, "process_group": self.group}

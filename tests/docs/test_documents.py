@@ -18,9 +18,8 @@ from benchmarks.nodes import __main__ as nodes
 from benchmarks.papers import report as papers
 from benchmarks.quality import packing
 from benchmarks.quality.tables import losses
-from benchmarks.race.scores import CLEAR
 from benchmarks.step_cost import __main__ as step_cost
-from consensus_opt.cli import estimates, main, units
+from consensus_opt.cli import advice, estimates, main, units
 from consensus_opt.rounds.monitoring import prices
 from tests.docs import training_script
 
@@ -226,7 +225,8 @@ def test_the_advice_for_three_models_is_that_of_plan() -> None:
             best = estimates.choose(found)
             fp32, fp16 = (f"{each.time / best.time:.1f}" for each in found[:2])
             line = "yes" if best.tolerance == 1 else f"yes, `tolerance={best.tolerance}`"
-            line = line if found[1].time > CLEAR * best.time else "toss-up"
+            said = advice.advise(cluster, units.count(params), int(step) / 1000, kind)
+            line = "toss-up" if "toss-up" in said else line
             stay = "no: DDP" if best is found[0] else "no: DDP's fp16 hook"
             expected.append(f"{line}: **{fp32}** ({fp16})" if best.tolerance else stay)
         assert cells == " | ".join(expected)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 import shutil
@@ -19,8 +20,9 @@ from benchmarks.papers.comparisons import AS_IN_PAPER, DDP
 from benchmarks.papers.training import SEEDS
 from benchmarks.race import report as race
 from benchmarks.race.contenders import DILOCO, OURS, POWER_SGD, SPARSE_LOCO
-from benchmarks.race.scores import CLEAR, best_time
+from benchmarks.race.scores import best_time
 from benchmarks.race.tasks import TASKS
+from consensus_opt.rounds.monitoring.prices import CLEAR
 
 README = (ROOT / "README.md").read_text()
 
@@ -66,6 +68,12 @@ def test_the_gain_is_the_range_of_the_table() -> None:
     gains = [float(row.split("|")[2]) for row in rows]
     for page in README, (ROOT / "docs" / "speed.md").read_text():
         assert f"{min(gains):.0f} to {max(gains):.0f} times as fast as DDP" in page
+
+
+def test_the_largest_gap_in_loss_is_that_of_the_table() -> None:
+    rows = race.headline(store.read(race.KEPT)).splitlines()[2:]
+    gap = max(float(row.split("|")[4].split()[0]) for row in rows)
+    assert f"at most {math.ceil(10 * gap) / 10} above DDP's" in README
 
 
 def test_only_sparse_loco_is_about_as_fast_at_link_10() -> None:

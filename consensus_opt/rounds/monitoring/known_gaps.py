@@ -62,7 +62,7 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
         yield (
             "sensitive",
             f"{name} with {workers} workers may end somewhat worse than DDP, as it did in our "
-            "benchmark. To close most of that gap for a third more bytes, give "
+            "benchmark. To narrow that gap for a third more bytes, give "
             f"{context.engine.spell('tolerance', _CLOSER)} to it and to any optimizer beside it",
         )
     if workers >= _MANY_WORKERS:

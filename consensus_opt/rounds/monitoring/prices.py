@@ -50,6 +50,8 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
 WORKERS = (2, 8)
 WORTH_IT = 0.9
 """Another setting is advised only if it needs less than this fraction of the time."""
+CLEAR = 1.25
+"""A lead by less than this factor is within the noise of the measurements."""
 ENOUGH_STEPS = 100
 """A shorter run gets no advice on its tolerance: its first steps send the most."""
 OUTLASTS = (
