@@ -29,7 +29,6 @@ _FIRST = (
     ("fitted_resnet", SEEDS, _GAIN),
     ("resnet20", SEEDS[:1], None),
     ("fitted_vit", SEEDS, _GAIN),
-    ("phases", SEEDS[:1], None),
     ("resnet18", SEEDS[:1], None),
     ("resnet20", SEEDS[:2], None),
 )

@@ -95,14 +95,6 @@ _CONTROL = Comparison(
     batch=32,
     sizes=[(45_000, 15)],
 )
-_PHASES = replace(
-    _CONTROL,
-    title="ResNet, 32 workers, one learning rate",
-    methods={name: _CONTROL.methods[name] for name in (DDP, *DRAWN)},
-    tunes=None,
-    rate=0.4,  # what tuning gives DDP
-    seeds=(1, 2),
-)
 
 _SHORT = {
     DDP: None,
@@ -198,7 +190,6 @@ _RESNET18 = replace(
 
 COMPARISONS = {
     "control": _CONTROL,
-    "phases": _PHASES,
     "fitted_resnet": _FITTED_RESNET,
     "fitted_vit": _FITTED_VIT,
     "dppf_resnet": _UNDERFIT_RESNET,

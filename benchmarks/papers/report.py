@@ -87,13 +87,8 @@ def _cells(runs: Sequence[Run], keys: Sequence[str]) -> list[str]:
 
 
 def draw(runs: Sequence[Run], path: Path) -> None:
-    """Draw the consensus distance on the ring, without control and with it in either phase.
-
-    The runs at one learning rate are drawn if all three are there, or else the tuned ones.
-    """
-    curves = [run for run in runs if run["curve"]]
-    drawn = select(curves, comparison="phases")
-    drawn = drawn if len(drawn) == len(DRAWN) else select(curves, comparison="control")
+    """Draw the consensus distance on the ring, without control and with it in either phase."""
+    drawn = [run for run in runs if run["curve"]]
     report.figure(path, [partial(_panel, drawn)], columns=1)
 
 

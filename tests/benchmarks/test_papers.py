@@ -121,7 +121,7 @@ def test_each_method_trains_and_control_acts_in_its_phase(name: str, tmp_path: P
 @pytest.mark.parametrize(
     ("name", "method"),
     [
-        ("phases", FIRST_PHASE),
+        ("control", FIRST_PHASE),
         ("fitted_vit", "the same, streamed"),
         ("fitted_resnet", "QSR"),
         ("fitted_resnet", "dppf()"),
@@ -236,11 +236,11 @@ def test_power_sgd_gets_at_least_the_bytes_of_our_line(study: Callable[..., list
     assert sent(run["rank"] - 1) < 0.06 <= sent(run["rank"])
 
 
-def test_the_kept_runs_with_tuned_rates_are_those_that_the_study_would_make(
+def test_the_kept_runs_are_those_that_the_study_would_make(
     study: Callable[..., list[Run]], tmp_path: Path
 ) -> None:
     store.write(tmp_path / "papers.json", kept := store.read(KEPT))
-    assert study(lambda _: {}, "--comparisons", "control", "dppf_resnet", "dppf_vit") == kept
+    assert study(lambda _: {}) == kept
 
 
 def test_missing_images_are_named_before_any_run(

@@ -88,7 +88,7 @@ def test_only_sparse_loco_is_about_as_fast_at_link_10() -> None:
     assert min(map(median_ratio, (POWER_SGD, DILOCO))) > CLEAR
 
 
-def test_the_accuracies_of_dppf_are_those_of_the_kept_runs() -> None:
+def test_the_accuracies_on_cifar_are_those_of_the_kept_runs() -> None:
     runs = [run for run in store.read(race.KEPT.with_name("papers.json")) if run["seed"] in SEEDS]
 
     def mean(comparison: str, method: str) -> float:
@@ -99,6 +99,8 @@ def test_the_accuracies_of_dppf_are_those_of_the_kept_runs() -> None:
     assert f"it lost {resnet:.1f} and {vit:.1f} points" in README
     resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
     assert f"{resnet:.1f} (ResNet) and {vit:.1f} (ViT) points over DDP" in README
+    long, short = (mean(each, DDP) - mean(each, OURS) for each in ("resnet20", "resnet18"))
+    assert f"lost {long:.1f} points, a ResNet-18 in five epochs {short:.1f}," in README
 
 
 def test_the_sizes_are_those_of_the_race() -> None:

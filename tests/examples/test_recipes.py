@@ -132,5 +132,6 @@ def test_the_benchmark_finds_its_commands_and_reads_their_output() -> None:
     assert recipes.row("a", Run((), 0, output, 30), 4) == "| a | 40.0, 60.5 | 1.5 s | 30 s |"
 
 
-def test_the_json_on_the_page_is_that_of_the_examples() -> None:
-    assert (ROOT / "examples" / "vit_dppf.json").read_text() in recipes.PAGE.read_text()
+@pytest.mark.parametrize("name", ["vit_dppf.json", "vit_dppf_long.json"])
+def test_the_json_on_the_page_is_that_of_the_examples(name: str) -> None:
+    assert (ROOT / "examples" / name).read_text() in recipes.PAGE.read_text()

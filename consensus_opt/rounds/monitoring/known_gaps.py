@@ -26,11 +26,11 @@ def check(context: Context) -> None:
 
 
 def with_sgd(context: Context) -> str:
-    """Return an addition to the start line. It is no warning: the gap is near that of two seeds."""
+    """Return an addition to the start line. It is no warning: most gaps are those of two seeds."""
     if context.method.steering is None or context.method.steering.tolerance != 1:
         return ""
     return (
-        ". Our short benchmarks ended about a point below DDP's accuracy; "
+        ". Most of our benchmarks ended 1 to 2 points below DDP's accuracy, some 5 or more; "
         f"{context.engine.spell('tolerance', 0.5)} came closer, for twice the bytes"
     )
 
