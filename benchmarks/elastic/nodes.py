@@ -129,6 +129,15 @@ class Site:
         return "\n".join(f"--- node {m}\n{self.log(m)[-5000:]}" for m in living)
 
 
+def kill_together(*processes: Any) -> None:
+    """Kill running processes as a power cut does: none lives to fail because another has died."""
+    for process in processes:
+        os.kill(process.pid, signal.SIGSTOP)
+    for process in processes:
+        process.kill()
+        process.join()
+
+
 def enter(namespace: str) -> None:
     """Move this process into a network namespace of `benchmarks.network.cluster`."""
     with open(f"/run/netns/{namespace}") as file:

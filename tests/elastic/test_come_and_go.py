@@ -18,7 +18,7 @@ from torch.optim import SGD
 
 import consensus_opt as co
 from benchmarks.common.launchers import ROOT
-from benchmarks.elastic.nodes import Node, Site
+from benchmarks.elastic.nodes import Node, Site, kill_together
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
 from tests.elastic.training import SILENCE, Training, break_links, checksum, until_told
@@ -104,9 +104,7 @@ def test_the_ranks_of_a_node_are_one_worker(site: Site) -> None:
 
     site.start_store(2, SILENCE)
     wait_for(site, 2, *start(), *start())
-    for process in site.processes[2:]:
-        process.kill()
-        process.join()
+    kill_together(*site.processes[2:])
     end_silence(site, site.processes[2].pid)
     wait_for(site, 2, *start())
     check_states(site)
