@@ -99,7 +99,7 @@ _CONTROL = Comparison(
 _SHORT = {
     DDP: None,
     "local SGD": lambda _: local_sgd(PERIOD),
-    "QSR": lambda run: quadratic_sync(run["lr"] * PERIOD**0.5, PERIOD),
+    "QSR, coefficient 2 x the rate": lambda run: quadratic_sync(2 * run["lr"], PERIOD),
     "DPPF": lambda _: dppf(PERIOD),
     "DPPF, streamed": lambda _: dppf(PERIOD, stream=True),
 }
@@ -107,7 +107,7 @@ _AT_DDPS_RATE = {f"{name}, at DDP's rate": _SHORT[name] for name in ("local SGD"
 """For the ResNet, where tuning gives them a lower rate than DDP."""
 _UNDERFIT_RESNET = replace(
     _CONTROL,
-    title="ResNet",
+    title="ResNet that underfits",
     methods=_SHORT | _AT_DDPS_RATE,
     tuned_as={"DPPF, streamed": "DPPF", **dict.fromkeys(_AT_DDPS_RATE, DDP)},
     rate=0.2,
@@ -119,7 +119,7 @@ _UNDERFIT_RESNET = replace(
 )
 _UNDERFIT_VIT = replace(
     _UNDERFIT_RESNET,
-    title="ViT",
+    title="ViT that underfits",
     methods=_SHORT,
     model=partial(models.ViT, 3, 16, 10, width=80, patch=4),
     optimizer=_ADAMW,
@@ -137,7 +137,7 @@ _FITTED_RESNET = Comparison(
         AS_IN_PAPER: lambda _: dppf(PERIOD, alpha=ALPHA, lam=LAMBDA),
         "the same, streamed": lambda _: dppf(PERIOD, alpha=ALPHA, lam=LAMBDA, stream=True),
         "dppf()": lambda _: dppf(PERIOD),
-        "DPPF, a fifth of the norm": lambda _: dppf(PERIOD, radius=10, pull=Constant(ALPHA)),
+        "DPPF, up to a fifth of the norm": lambda _: dppf(PERIOD, radius=10, pull=Constant(ALPHA)),
         TUNED_DDP: None,
         TUNED_DPPF: lambda run: dppf(PERIOD, alpha=ALPHA, lam=ALPHA * run["radius"]),
     },

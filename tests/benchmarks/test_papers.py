@@ -189,7 +189,8 @@ def test_ddp_and_power_sgd_on_one_model_train_as_on_real_ranks() -> None:
 def test_tuning_encloses_each_best_rate_and_a_stopped_study_resumes(
     study: Callable[..., list[Run]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    best = {DDP: 0.1, "local SGD": 0.2, "QSR": 0.4, "DPPF": 0.8, "DPPF, streamed": 0.8}
+    best = {DDP: 0.1, "local SGD": 0.2, "DPPF": 0.8, "DPPF, streamed": 0.8}
+    best |= {"QSR, coefficient 2 x the rate": 0.4}
     best |= {"local SGD, at DDP's rate": 0.1, "DPPF, at DDP's rate": 0.1}
 
     def law(run: Run) -> Run:

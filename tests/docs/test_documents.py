@@ -8,6 +8,7 @@ import runpy
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
+from statistics import fmean, stdev
 
 import pytest
 import yaml
@@ -16,6 +17,7 @@ from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
 from benchmarks.nodes import __main__ as nodes
 from benchmarks.papers import report as papers
+from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import packing
 from benchmarks.quality.tables import losses
 from benchmarks.step_cost import __main__ as step_cost
@@ -159,10 +161,27 @@ def test_measured_rows_are_those_of_the_results() -> None:
     assert [row for row in rows if row not in measured.splitlines()] == []
 
 
+@pytest.mark.parametrize(
+    ("method", "baseline"), [(TUNED_DPPF, TUNED_DDP), (AS_IN_PAPER, "the pull alone")]
+)
+@pytest.mark.parametrize("model", ["resnet", "vit"])
+def test_the_gains_of_dppf_in_the_text_are_those_of_the_results(
+    model: str, method: str, baseline: str
+) -> None:
+    runs = store.read(ROOT / "benchmarks" / "results" / "papers.json")
+
+    def accuracy(name: str, seed: int) -> float:
+        return store.select(runs, comparison=f"fitted_{model}", method=name, seed=seed)[0]["test"]
+
+    gains = [accuracy(method, seed) - accuracy(baseline, seed) for seed in (1, 2, 3)]
+    text = re.sub(r"^\|.*", "", (ROOT / "docs" / "papers.md").read_text(), flags=re.M)
+    assert f"{fmean(gains):.1f} ± {stdev(gains):.1f} " in text
+
+
 def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     tables = papers.tables(store.read(ROOT / "benchmarks" / "results" / "papers.json"))
     page = (ROOT / "docs" / "papers.md").read_text()
-    left_out = r"\| (ResNet|ViT|.*: tries) \|"  # the models that underfit, and the tries
+    left_out = r"\| [^|]*(underfits|: tries) \|"
     shown = [table for table in tables if not re.match(left_out, table)]
     assert sorted(re.findall(r"^(?:\|.*\n)+", page, re.M)) == sorted(f"{t}\n" for t in shown)
 

@@ -96,7 +96,7 @@ def test_the_accuracies_on_cifar_are_those_of_the_kept_runs() -> None:
 
     resnet = mean("dppf_resnet", DDP) - mean("dppf_resnet", "DPPF, at DDP's rate")
     vit = mean("dppf_vit", DDP) - mean("dppf_vit", "DPPF")
-    assert f"it lost {resnet:.1f} and {vit:.1f} points" in README
+    assert f"our default lost {resnet:.1f} and {vit:.1f} points" in README
     resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
     assert f"{resnet:.1f} (ResNet) and {vit:.1f} (ViT) points over DDP" in README
     long, short = (mean(each, DDP) - mean(each, OURS) for each in ("resnet20", "resnet18"))
