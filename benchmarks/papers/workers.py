@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -65,6 +66,12 @@ class DataParallel(Workers):
         return 1.0
 
 
+@cache
+def _group_of_one() -> dist.ProcessGroupGloo:
+    """Never freed: gloo aborts if a callback of the hook, on gloo's thread, holds it last."""
+    return dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
+
+
 class PowerSGD(DataParallel):
     """DDP with torch's hook for PowerSGD.
 
@@ -76,8 +83,7 @@ class PowerSGD(DataParallel):
 
     def __init__(self, model: nn.Module, ranks: int, optimizer: MakeOptimizer, rank: int) -> None:
         super().__init__(model, ranks, optimizer)
-        alone = dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
-        self._hook = PowerSGDState(alone, rank, 2, orthogonalization_epsilon=1e-8)
+        self._hook = PowerSGDState(_group_of_one(), rank, 2, orthogonalization_epsilon=1e-8)
 
     def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         mean, loss = super().gradients(rows, x, y)
