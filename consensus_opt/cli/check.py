@@ -134,7 +134,8 @@ def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device:
     rings = [*zip(*nodes, strict=False)]
     own = [(ring, ring.index(transport.rank)) for ring in rings if transport.rank in ring]
 
-    def seconds(size: int, repetitions: int, device: str = device) -> list[float]:
+    def transfer(size: int, repetitions: int, device: str = device) -> torch.Tensor:
+        """Return each start and end by its node's clock, shape ``(ranks, repetitions, 2)``."""
         data, buffer = torch.zeros((2, size), dtype=torch.uint8, device=device)
         sends = [(ring[(i + 1) % len(ring)], data) for ring, i in own]
         receives = [(ring[i - 1], buffer) for ring, i in own]
@@ -144,15 +145,21 @@ def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device:
             start = time.perf_counter()
             transport.post(sends, receives).wait()
             buffer[-1].item()  # waits for a GPU
-            times.append(time.perf_counter() - start)
-        return gather_numbers(transport, times).amax(0).tolist()
+            times += [start, time.perf_counter()]
+        return gather_numbers(transport, times).view(-1, repetitions, 2)
+
+    def seconds(size: int, repetitions: int, device: str = device) -> float:
+        return transfer(size, repetitions, device).diff().amax(0).min().item()
 
     # Headers are sent from the host, which may use another network than NCCL.
-    latency = max(min(seconds(1, 10, each)) for each in sorted({device, "cpu"}))
+    latency = max(seconds(1, 10, each) for each in sorted({device, "cpu"}))
     size = _SMALLEST
-    while size < _LARGEST and seconds(size, 1)[0] < _ENOUGH + 2 * latency:
+    while size < _LARGEST and seconds(size, 1) < _ENOUGH + 2 * latency:
         size *= 2
-    return Link(len(rings) * size / min(seconds(size, 5)), latency)
+    # A rank that starts early has its node's link to itself: time from the first to the last.
+    starts, ends = transfer(size, 5).unbind(-1)
+    busy = torch.stack([ends[[*node]].amax(0) - starts[[*node]].amin(0) for node in nodes])
+    return Link(len(rings) * size / busy.amax(0).min().item(), latency)
 
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:

@@ -17,6 +17,19 @@ from tests.benchmarks.test_network import as_root  # noqa: F401
 
 PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
 CHECK = [sys.executable, "-m", "consensus_opt", "check", PATIENT]
+LATE = f"""
+import sys, time
+from consensus_opt.cli import check, main
+
+def late(transport, values, gather=check.gather_numbers):
+    gathered = gather(transport, values)
+    time.sleep(0.3 * (transport.rank % 2))
+    return gathered
+
+check.gather_numbers = late
+sys.exit(main(["check", "{PATIENT}"]))
+"""
+"""`check` on busy nodes: the second rank of each leaves every barrier late."""
 
 
 def by_hand(lines: Sequence[Sequence[str]], size: int, **variables: str) -> list[launchers.Run]:
@@ -49,11 +62,12 @@ def test_each_launcher_starts_it(launcher: str, arguments: str, backend: str) ->
 
 
 @pytest.mark.usefixtures("as_root")
-def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
+@pytest.mark.parametrize("check", [CHECK, [sys.executable, "-c", LATE]], ids=["together", "late"])
+def test_it_finds_the_machines_and_the_rate_of_their_link(check: list[str]) -> None:
     """Two ranks share each link, so one of them alone sees half of it."""
     rate = units.bandwidth("20Mbit")
     with network.cluster(2, rate) as machines:
-        lines = [["ip", "netns", "exec", machines[rank // 2], *CHECK] for rank in range(4)]
+        lines = [["ip", "netns", "exec", machines[rank // 2], *check] for rank in range(4)]
         runs = by_hand(lines, 4, MASTER_ADDR="10.0.0.1", GLOO_SOCKET_IFNAME="eth0")
     shown = "".join(run.checked().output for run in runs)
     assert re.findall(r"ranks (\[.*\])", shown) == ["[0, 1]", "[2, 3]"]
