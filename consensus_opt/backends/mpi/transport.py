@@ -148,8 +148,10 @@ class MPITransport(BackendTransport):
         try:
             yield
         except (MPI.Exception, TimeoutError) as error:
-            _ABANDONED.extend(requests)
             late = [p for p, r in zip(peers, requests, strict=True) if not _is_done(r)]
+            if not late and isinstance(error, TimeoutError):
+                return  # all messages have arrived since the last poll
+            _ABANDONED.extend(requests)
             raise failure(self, late[0] if late else None, self._liveness, error) from error
 
     def give_up(self, reason: str) -> NoReturn:

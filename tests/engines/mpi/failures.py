@@ -12,11 +12,14 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
+import pytest
 import torch
 
-from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd, local_sgd
+from consensus_opt import ConsensusOptimizer, PeerError, RankMismatchError, gossip_sgd, local_sgd
 from consensus_opt.backends import failure_detection
+from consensus_opt.backends.mpi.runtime import EXITS
 from consensus_opt.integrations.mpi import MPITransport
 from consensus_opt.topology import topology
 from tests.engines.mpi.rank import RANK, SIZE, WORLD, sgd
@@ -165,6 +168,19 @@ def rank_0_works_on_alone() -> None:
     received = WORLD.recv()
     assert not any(WORLD.iprobe() for _ in range(100))
     print("rank 0 got", received)
+
+
+@FAILURES.add
+def rank_0_polls_late() -> None:
+    """Rank 0 loses the CPU after a poll. Meanwhile rank 1 sends its message, and then gives up."""
+    transport = MPITransport(timeout=60)
+    row, received = torch.full((8,), RANK + 1.0), torch.zeros(8)
+    time.sleep(0.2 * RANK)
+    with patch.object(EXITS, "check", lambda _: time.sleep(1 - RANK)):
+        transport.post([(1 - RANK, row)], [(1 - RANK, received)]).wait()
+    with pytest.raises(RankMismatchError, match="on purpose"):
+        transport.give_up("on purpose") if RANK == 1 else transport.mean(row)
+    report(RANK, received.mean().item())
 
 
 def ranks_part() -> dict[str, Any]:

@@ -272,7 +272,7 @@ def failed() -> dict[str, Any]:
     def run(name: str) -> Any:
         return launch_loosely("mpirun", 4 if name in of_four else 2, FAILURES, [name], timeout=180)
 
-    return side_by_side(run, [*of_four, *ENDS, "raise_on_rank_1"])
+    return side_by_side(run, [*of_four, *ENDS, "raise_on_rank_1", "rank_0_polls_late"])
 
 
 def test_an_orderly_exit_lets_all_ranks_finish_and_keeps_its_status(failed: dict[str, Any]) -> None:
@@ -331,6 +331,11 @@ def test_a_rank_that_exits_without_a_word_is_named_by_all_others(failed: dict[st
         ranks, text = job.reports[rank]["step"]
         assert ranks == (1,), text
         assert f"rank 1 does not answer rank {rank}: " in text
+
+
+def test_a_call_whose_messages_have_arrived_does_not_fail(failed: dict[str, Any]) -> None:
+    job = failed["rank_0_polls_late"].result()
+    assert job.reports == [2.0, 1.0], job.output
 
 
 def test_R003_R132_ranks_that_part_are_named_with_what_to_do(without_rank_1: list[Any]) -> None:
