@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import torch
@@ -123,36 +123,33 @@ class MPITransport(BackendTransport):
         return _Messages(self, [self._comm.Iallgather(send, receive)], [None])
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
-        """Wait for requests up to the timeout; MPI makes progress only while it is polled."""
-        start = time.monotonic()
-        pause = _PAUSES[0]
-        with self._peer_errors(requests, peers), self.waiting():
-            while not MPI.Request.Testall(requests):
-                waited = time.monotonic() - start
-                if waited < _SPIN_SECONDS:
-                    _yield_cpu()
-                    continue
-                if waited > self.timeout:
-                    raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")
-                EXITS.check(self.job_ranks)
-                if self._owns and self._statuses.any():
-                    raise TimeoutError("another rank gave up")
-                time.sleep(pause)
-                pause = min(2 * pause, _PAUSES[1])
-
-    @contextmanager
-    def _peer_errors(
-        self, requests: list[MPI.Request], peers: Sequence[int | None]
-    ) -> Iterator[None]:
-        """Turn a failure into a ``PeerError`` that names the unresponsive ranks."""
+        """Wait for requests, or raise a ``PeerError`` that names the unresponsive ranks."""
         try:
-            yield
+            with self.waiting():
+                self._poll(requests)
         except (MPI.Exception, TimeoutError) as error:
             late = [p for p, r in zip(peers, requests, strict=True) if not _is_done(r)]
             if not late and isinstance(error, TimeoutError):
                 return  # all messages have arrived since the last poll
             _ABANDONED.extend(requests)
             raise failure(self, late[0] if late else None, self._liveness, error) from error
+
+    def _poll(self, requests: list[MPI.Request]) -> None:
+        """Wait for requests up to the timeout; MPI makes progress only while it is polled."""
+        start = time.monotonic()
+        pause = _PAUSES[0]
+        while not MPI.Request.Testall(requests):
+            waited = time.monotonic() - start
+            if waited < _SPIN_SECONDS:
+                _yield_cpu()
+                continue
+            if waited > self.timeout:
+                raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")
+            EXITS.check(self.job_ranks)
+            if self._owns and self._statuses.any():
+                raise TimeoutError("another rank gave up")
+            time.sleep(pause)
+            pause = min(2 * pause, _PAUSES[1])
 
     def give_up(self, reason: str) -> NoReturn:
         """Raise, after notifying the ranks that wait for this one."""

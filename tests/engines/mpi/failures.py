@@ -175,11 +175,16 @@ def rank_0_polls_late() -> None:
     """Rank 0 loses the CPU after a poll. Meanwhile rank 1 sends its message, and then gives up."""
     transport = MPITransport(timeout=60)
     row, received = torch.full((8,), RANK + 1.0), torch.zeros(8)
-    time.sleep(0.2 * RANK)
-    with patch.object(EXITS, "check", lambda _: time.sleep(1 - RANK)):
-        transport.post([(1 - RANK, row)], [(1 - RANK, received)]).wait()
-    with pytest.raises(RankMismatchError, match="on purpose"):
-        transport.give_up("on purpose") if RANK == 1 else transport.mean(row)
+    if RANK == 0:
+        with patch.object(EXITS, "check", lambda _: time.sleep(1)):
+            transport.post([(1, row)], [(1, received)]).wait()
+        with pytest.raises(RankMismatchError, match="on purpose"):
+            transport.mean(row)
+    else:
+        time.sleep(0.2)
+        transport.post([(0, row)], [(0, received)]).wait()
+        with pytest.raises(RankMismatchError, match="on purpose"):
+            transport.give_up("on purpose")
     report(RANK, received.mean().item())
 
 
