@@ -9,9 +9,9 @@ from typing import NamedTuple, NoReturn
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt.backends.gradients import group_into_workers
 from consensus_opt.backends.launcher import LaunchInfo, local_rank, place, warn_of_idle_tasks
 from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.transports import SoloTransport, Transport
 
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"

@@ -12,18 +12,16 @@ from __future__ import annotations
 
 from itertools import count
 from threading import Lock
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gradient_buckets import Bucket, fill
-from consensus_opt.backends.node import NodeTransport, inside_workers
-from consensus_opt.backends.replica_size import ReplicaSize, divide
-from consensus_opt.transports import HierarchicalTransport, Transport
+from consensus_opt.deprecation import moved
+from consensus_opt.transports import Transport
 
 _HOOKS: Any = WeakIdKeyDictionary()
 """The handle of our hook on each parameter: a newer optimizer takes the parameter over."""
@@ -33,47 +31,13 @@ _IN_HOOK = Lock()
 """Autograd runs the hooks of each device in a thread of its own."""
 
 
-def group_into_workers(world: Transport, replica_size: ReplicaSize, local_rank: int) -> Transport:
-    """Split Horovod's or MPI's transport over all ranks into workers; collective."""
-    if replica_size is None or world.size == 1:
-        return world
-    assert isinstance(world, BackendTransport)
-    workers = divide(world, replica_size, local_rank)
-    if len(workers) == world.size:
-        return world
-    across = world.split([*zip(*workers, strict=True)])
-    inside, gradients = inside_workers(world, workers, 2)
-    across.beside_nccl = isinstance(inside, NodeTransport)
-    return ReplicaTransport(inside, across, gradients)
+class Users:
+    """The averagers that send over one transport."""
 
-
-class ReplicaTransport(HierarchicalTransport):
-    """A hierarchical transport that also averages the gradients of the optimizers that use it.
-
-    Attributes:
-        gradients: A transport of their own, because a background round may be using ``inside``.
-        averagers: Those that use it.
-        numbers: For them.
-    """
-
-    def __init__(self, inside: Transport, across: Transport, gradients: Transport) -> None:
-        super().__init__(inside, across)
+    def __init__(self, gradients: Transport) -> None:
         self.gradients = gradients
         self.averagers: WeakSet[GradientAverager] = WeakSet()
         self.numbers = count()
-
-    def attach(self, optimizer: Any) -> None:
-        if "_gradient_averager" not in vars(optimizer):
-            optimizer._gradient_averager = GradientAverager(optimizer, self)
-        optimizer._gradient_averager.use(self)
-
-    def give_up(self, reason: str) -> NoReturn:
-        self.gradients.abandon()
-        super().give_up(reason)
-
-    def abandon(self) -> None:
-        self.gradients.abandon()
-        super().abandon()
 
 
 class Change(NamedTuple):
@@ -94,9 +58,9 @@ class GradientAverager:
     bucket in order, gather who has what, and all-reduce the rest.
     """
 
-    _transport: ReplicaTransport | None = None
+    _transport: Users | None = None
 
-    def __init__(self, optimizer: Any, transport: ReplicaTransport) -> None:
+    def __init__(self, optimizer: Any, transport: Users) -> None:
         self._optimizer = optimizer
         self._hooked: set[Tensor] = set()
         self._averaged: set[Tensor] = set()  # parameters whose gradient has not changed since
@@ -110,7 +74,7 @@ class GradientAverager:
         if optimizer._is_stepping:  # an unpickled optimizer connects in its first step
             self.synchronize()
 
-    def use(self, transport: ReplicaTransport) -> None:
+    def use(self, transport: Users) -> None:
         """Average over this transport from now on."""
         if transport is not self._transport:
             self._transport = transport
@@ -256,3 +220,10 @@ def _after_backward() -> None:
 def _can_train(parameter: Tensor) -> bool:
     is_differentiable = parameter.is_floating_point() or parameter.is_complex()
     return is_differentiable and parameter.is_leaf and not parameter.is_inference()
+
+
+__getattr__ = moved(
+    __name__,
+    ReplicaTransport="consensus_opt.backends.replicas.ReplicaTransport",
+    group_into_workers="consensus_opt.backends.replicas.group_into_workers",
+)

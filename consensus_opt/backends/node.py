@@ -19,6 +19,7 @@ from torch import Tensor
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
+from consensus_opt.backends.stores import serve_store
 from consensus_opt.backends.torch_distributed import TorchTransport, Works
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background
@@ -45,7 +46,7 @@ def inside_workers(
     ranks = next(each for each in workers if world.rank in each)
     rank = ranks.index(world.rank)
     timeout = timedelta(seconds=world.timeout)
-    store = _serve(timeout) if rank == 0 else None
+    store = serve_store(_LOOPBACK, 0, timeout) if rank == 0 else None
     port = int(gather_numbers(world, [store.port if store else 0])[ranks[0]])
     store = store or _DIST.TCPStore(_LOOPBACK, port, timeout=timeout)
     job_ranks = [world.job_ranks[each] for each in ranks]
@@ -120,13 +121,6 @@ class NodeTransport(TorchTransport):
         if self.waits_on_device and self._group is not None and os.getpid() == self._pid:
             process_groups.disconnect(self._group)
         super().close_at_exit()
-
-
-def _serve(timeout: timedelta) -> Any:
-    """Host a store; torch alone would listen on all interfaces."""
-    listener = socket.create_server((_LOOPBACK, 0))
-    options = {"is_master": True, "wait_for_workers": False, "timeout": timeout}
-    return _DIST.TCPStore(*listener.getsockname(), master_listen_fd=listener.detach(), **options)
 
 
 def _machine() -> str:

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.gradients import group_into_workers
 from consensus_opt.backends.horovod import HorovodTransport, hvd, initialization
 from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import SoloTransport, Transport
 

@@ -23,8 +23,8 @@ from torch.utils.checkpoint import checkpoint as recompute
 
 from consensus_opt import ConsensusOptimizer, PeerError, local_sgd
 from consensus_opt.backends import failure_detection, process_groups
-from consensus_opt.backends.gradients import ReplicaTransport
 from consensus_opt.backends.node import inside_workers
+from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import SoloTransport
 from consensus_opt.transports.pipeline import Pipeline

@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, gossip_sgd, local_sgd
 from consensus_opt.backends import node
-from consensus_opt.backends.gradients import group_into_workers
+from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group
 from consensus_opt.integrations.mpi import MPITransport

@@ -1,0 +1,51 @@
+"""``replica_size`` under Horovod and MPI: the transport of a worker that has several ranks."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.gradients import GradientAverager, Users
+from consensus_opt.backends.node import NodeTransport, inside_workers
+from consensus_opt.backends.replica_size import ReplicaSize, divide
+from consensus_opt.transports import HierarchicalTransport, Transport
+
+
+def group_into_workers(world: Transport, replica_size: ReplicaSize, local_rank: int) -> Transport:
+    """Split Horovod's or MPI's transport over all ranks into workers; collective."""
+    if replica_size is None or world.size == 1:
+        return world
+    assert isinstance(world, BackendTransport)
+    workers = divide(world, replica_size, local_rank)
+    if len(workers) == world.size:
+        return world
+    across = world.split([*zip(*workers, strict=True)])
+    inside, gradients = inside_workers(world, workers, 2)
+    across.beside_nccl = isinstance(inside, NodeTransport)
+    return ReplicaTransport(inside, across, gradients)
+
+
+class ReplicaTransport(HierarchicalTransport):
+    """A hierarchical transport that also averages the gradients of the optimizers that use it.
+
+    Attributes:
+        gradients: A transport of their own, because a background round may be using ``inside``.
+    """
+
+    def __init__(self, inside: Transport, across: Transport, gradients: Transport) -> None:
+        super().__init__(inside, across)
+        self.gradients = gradients
+        self._users = Users(gradients)
+
+    def attach(self, optimizer: Any) -> None:
+        if "_gradient_averager" not in vars(optimizer):
+            optimizer._gradient_averager = GradientAverager(optimizer, self._users)
+        optimizer._gradient_averager.use(self._users)
+
+    def give_up(self, reason: str) -> NoReturn:
+        self.gradients.abandon()
+        super().give_up(reason)
+
+    def abandon(self) -> None:
+        self.gradients.abandon()
+        super().abandon()

@@ -1,0 +1,20 @@
+"""Hosts a TCPStore on one address. Left to itself, torch listens on all interfaces."""
+
+from __future__ import annotations
+
+import socket
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+
+_DIST: Any = dist
+
+
+def serve_store(host: str, port: int, timeout: timedelta) -> Any:
+    """Host a store that listens only on this address; port 0 chooses a free one."""
+    family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    listener = socket.create_server(address, family=family)
+    host, port = listener.getsockname()[:2]
+    options = {"is_master": True, "wait_for_workers": False, "timeout": timeout}
+    return _DIST.TCPStore(host, port, master_listen_fd=listener.detach(), **options)
