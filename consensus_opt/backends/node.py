@@ -7,10 +7,8 @@ These groups meet on the loopback interface, and exist beside torch's default gr
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Sequence
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,17 +16,15 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.backends import process_groups
-from consensus_opt.backends.base import BackendTransport, HostStaging
-from consensus_opt.backends.stores import serve_store
-from consensus_opt.backends.torch_distributed import TorchTransport, Works
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.gloo import GlooTransport
+from consensus_opt.backends.stores import LOOPBACK, machine, serve_store
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
-from consensus_opt.transports.transport import Then
 
 _DIST: Any = dist
-_LOOPBACK = "127.0.0.1"
 _BUCKET_BYTES = 25 << 20
 """As in DistributedDataParallel."""
 
@@ -40,21 +36,21 @@ def inside_workers(
 
     If a worker spans machines, they use the job's own backend, which knows the way between these.
     """
-    machines = gather_texts(world, _machine())
+    machines = gather_texts(world, machine())
     if not dist.is_available() or any(len({machines[r] for r in each}) > 1 for each in workers):
         return [world.split(workers) for _ in range(count)]
     ranks = next(each for each in workers if world.rank in each)
     rank = ranks.index(world.rank)
     timeout = timedelta(seconds=world.timeout)
-    store = serve_store(_LOOPBACK, 0, timeout) if rank == 0 else None
+    store = serve_store(LOOPBACK, 0, timeout) if rank == 0 else None
     port = int(gather_numbers(world, [store.port if store else 0])[ranks[0]])
-    store = store or _DIST.TCPStore(_LOOPBACK, port, timeout=timeout)
+    store = store or _DIST.TCPStore(LOOPBACK, port, timeout=timeout)
     job_ranks = [world.job_ranks[each] for each in ranks]
     stores = (_DIST.PrefixStore(str(number), store) for number in range(count))
     return [NodeTransport(each, rank, job_ranks, world.timeout) for each in stores]
 
 
-class NodeTransport(TorchTransport):
+class NodeTransport(GlooTransport):
     """Collectives over gloo, and over NCCL for tensors on a GPU; creating one is collective.
 
     NCCL connects at the first such tensor. A background round stages its tensors in host memory
@@ -67,17 +63,9 @@ class NodeTransport(TorchTransport):
         timeout: Seconds to wait for a peer.
     """
 
-    backend = "gloo"
-    takes_threads = True
-
     def __init__(self, store: Any, rank: int, job_ranks: list[int], timeout: float) -> None:
-        BackendTransport.__init__(self, timeout, _BUCKET_BYTES)
-        self.rank = rank
-        self.size = len(job_ranks)
-        self.job_ranks = job_ranks
-        self._place = store, rank, self.size
+        super().__init__(store, rank, job_ranks, timeout, LOOPBACK, _BUCKET_BYTES)
         self._gpu: torch.device | None = None
-        self._adopt(process_groups.detached(self._place, timeout, _LOOPBACK), store, keeper=0)
 
     def _needs_host(self, tensor: Tensor) -> bool:
         if not tensor.is_cuda or is_in_background() or not dist.is_nccl_available():
@@ -95,24 +83,6 @@ class NodeTransport(TorchTransport):
             self.waits_on_device = True
             self._finalizer.detach()  # closing may block on other ranks
 
-    def start_sum(self, flat: Tensor) -> Pending:
-        host = HostStaging([flat], [flat], self._needs_host)
-        return Then(super().start_sum(host[flat]), host.copy_back)
-
-    def all_gather(self, flat: Tensor) -> None:
-        host = HostStaging([flat], [flat], self._needs_host)
-        super().all_gather(host[flat])
-        host.copy_back()
-
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        host = HostStaging([flat], [flat], self._needs_host)
-        with self.naming():
-            works = Works(
-                self, [(self._group.broadcast(host[flat].view(torch.uint8), source), None)]
-            )
-        works.wait()
-        host.copy_back()
-
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         raise NotImplementedError("the ranks of a worker do not gossip; use the outer transport")
 
@@ -121,12 +91,3 @@ class NodeTransport(TorchTransport):
         if self.waits_on_device and self._group is not None and os.getpid() == self._pid:
             process_groups.disconnect(self._group)
         super().close_at_exit()
-
-
-def _machine() -> str:
-    """Identify the loopback interface: containers may share a host name, or the kernel."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
-        return boot + str(Path("/proc/self/ns/net").readlink())
-    except OSError:
-        return socket.gethostname()

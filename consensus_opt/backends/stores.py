@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import socket
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 
 _DIST: Any = dist
+LOOPBACK = "127.0.0.1"
 
 
 def serve_store(host: str, port: int, timeout: timedelta) -> Any:
@@ -18,3 +20,12 @@ def serve_store(host: str, port: int, timeout: timedelta) -> Any:
     host, port = listener.getsockname()[:2]
     options = {"is_master": True, "wait_for_workers": False, "timeout": timeout}
     return _DIST.TCPStore(host, port, master_listen_fd=listener.detach(), **options)
+
+
+def machine() -> str:
+    """Identify the loopback interface: containers may share a host name, or the kernel."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+        return boot + str(Path("/proc/self/ns/net").readlink())
+    except OSError:
+        return socket.gethostname()

@@ -119,7 +119,7 @@ def test_mistakes_with_replica_size_are_named() -> None:
 
 @on_ranks(FOUR)
 def test_workers_that_span_machines_average_over_horovod() -> None:
-    with mock.patch.object(node, "_machine", return_value=str(hvd.rank())):
+    with mock.patch.object(node, "machine", return_value=str(hvd.rank())):
         replicas.follows_a_plain_loop(in_pairs, hvd.rank(), inside=hvd.HorovodTransport)
 
 

@@ -223,7 +223,7 @@ def ranks_mapped_by_node() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("OMPI_COMM_WORLD_LOCAL_RANK", str(RANK // 2))
         replicas.follows_a_plain_loop(by_node, RANK, [(0, 2), (1, 3)])
-        patch.setattr(node, "_machine", lambda: str(RANK))
+        patch.setattr(node, "machine", lambda: str(RANK))
         replicas.follows_a_plain_loop(by_node, RANK, [(0, 2), (1, 3)], MPITransport)
         patch.setenv("OMPI_COMM_WORLD_LOCAL_RANK", str(RANK % 3))
         assert "different numbers of ranks, [1, 3]" in error_of(

@@ -1,0 +1,82 @@
+"""A gloo group of our own, which exists beside torch's default group, or without one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends import process_groups
+from consensus_opt.backends.base import BackendTransport, HostStaging
+from consensus_opt.backends.torch_distributed import TorchTransport, Works
+from consensus_opt.transports import Pending
+from consensus_opt.transports.point_to_point import Message
+from consensus_opt.transports.transport import Then
+
+
+class GlooTransport(TorchTransport):
+    """Stages tensors of a GPU in host memory; creating one is collective.
+
+    Args:
+        store: Hosted by the first rank, and used for nothing else.
+        rank: This rank's place in ``job_ranks``.
+        job_ranks: The ranks in the whole job.
+        timeout: Seconds to wait for a peer.
+        host: The address on which this rank listens.
+        bucket_bytes: Size of a message.
+    """
+
+    backend = "gloo"
+    takes_threads = True
+
+    def __init__(
+        self,
+        store: Any,
+        rank: int,
+        job_ranks: list[int],
+        timeout: float,
+        host: str,
+        bucket_bytes: int,
+    ) -> None:
+        BackendTransport.__init__(self, timeout, bucket_bytes)
+        self.rank = rank
+        self.size = len(job_ranks)
+        self.job_ranks = job_ranks
+        self._place = store, rank, self.size
+        self._adopt(process_groups.detached(self._place, timeout, host), store, keeper=0)
+
+    def start_sum(self, flat: Tensor) -> Pending:
+        host = HostStaging([flat], [flat], self._needs_host)
+        return Then(super().start_sum(host[flat]), host.copy_back)
+
+    def all_gather(self, flat: Tensor) -> None:
+        host = HostStaging([flat], [flat], self._needs_host)
+        super().all_gather(host[flat])
+        host.copy_back()
+
+    def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self.wait_for_round()
+        host = HostStaging([flat], [flat], self._needs_host)
+        with self.naming():
+            works = Works(
+                self, [(self._group.broadcast(host[flat].view(torch.uint8), source), None)]
+            )
+        works.wait()
+        host.copy_back()
+
+    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        """Call the group itself: torch's functions look its ranks up in the default group."""
+        host = HostStaging.of_messages(sends, receives, self._needs_host)
+        started = Works(self, [])
+        for peer, target in receives:
+            with self.naming(peer):
+                started.works.append((self._group.recv([host[target]], peer, 0), peer))
+        for peer, data in sends:
+            with self.naming(peer):
+                started.works.append((self._group.send([host[data]], peer, 0), peer))
+        return Then(started, host.copy_back)
+
+    def _needs_host(self, tensor: Tensor) -> bool:
+        return not tensor.is_cpu
