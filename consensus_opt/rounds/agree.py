@@ -221,7 +221,7 @@ class Checks:
         if call is Call.START or not parameters.is_ordered:
             owner.context = alignment.with_common_order(owner.context, set(parameters.named))
         if self._must_find_replicated:
-            owner.configure(replicated=alignment.find_replicated_parameters(owner.context))
+            owner.context = alignment.with_replicated_parameters(owner.context)
             self._knows_replicated = owner.state.clock > 0
         return owner.context.participants(at.moved).x
 

@@ -39,6 +39,13 @@ def with_common_order(context: Context, names: set[str]) -> Context:
     return replace(context, order={name: i for i, name in enumerate(order)})
 
 
+def with_replicated_parameters(context: Context) -> Context:
+    """Return the context with what the shards of a replica have in common."""
+    context = replace(context, replicated=find_replicated_parameters(context))
+    overlap = gather_numbers(context.shards, [context.has_replicated()])
+    return replace(context, shards_overlap=bool(overlap.any()))
+
+
 def find_replicated_parameters(context: Context) -> list[str]:
     """Return the names of the parameters that are identical on all shards of a replica.
 

@@ -77,6 +77,7 @@ class Context:
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
         is_elastic: Whether workers come and go; a single one then has rounds too.
+        shards_overlap: Whether any shard of the replica ``has_replicated``.
     """
 
     engine: Engine
@@ -92,6 +93,7 @@ class Context:
     order: Mapping[str, int] = field(default_factory=dict)
     replicated: Sequence[str] = ()
     is_elastic: bool = False
+    shards_overlap: bool = False
     _cache: _Cache = field(default_factory=_Cache, init=False)
 
     @cached_property
@@ -206,6 +208,11 @@ class Context:
             return {i for i, tensor in enumerate(tensors) if not _is_sharded(tensor)}
         replicated = {id(shared.get(name)) for name in self.replicated}
         return {i for i, tensor in enumerate(tensors) if id(tensor) in replicated}
+
+    def has_replicated(self) -> bool:
+        """Tell whether this shard holds a tensor that the others hold too."""
+        marks = list(map(_is_sharded, self.inventory.shared().values()))
+        return not all(marks) if any(each is not None for each in marks) else bool(self.replicated)
 
     def refresh(self, before_step: bool = False) -> None:
         """Invalidate the engine's and torch's caches after the parameters were written."""

@@ -213,10 +213,19 @@ class Flight:
         parameters.store()
 
     def gather_in_node(self) -> None:
-        """Complete the result on all ranks of this node, once; they call it after ``wait``."""
+        """Give all ranks of this node the whole result and one gate; they call it after ``wait``.
+
+        The result is gathered once. The script may write after that, so the gate is shared again.
+        """
+        context = self.context
+        has_gate = self.write_back.adds_differences and not self.plan.part.is_awaited
+        if has_gate and context.shards_overlap:
+            self.write_back.share_gate([context.shards])
         if not self._is_gathered:
             self._is_gathered = True
-            self.write_back.gather_in_node(self.context.transport)
+            self.write_back.gather_in_node(context.transport)
+        elif has_gate:
+            self.write_back.share_gate(context.transport.levels()[:-1])
 
     def _finish(self) -> None:
         """Finish a background round on the training thread: all-gather, decode, update buffers."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
+from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
 
 _RECOVERABLE = (RankMismatchError, EndOfDataError, NotFiniteError, TypeError, ValueError)
@@ -30,7 +31,7 @@ class Guard:
 
     @contextmanager
     def hold(self) -> Iterator[None]:
-        """Hold around a collective call; messages in flight complete first.
+        """Hold around a collective call, without autocast; messages in flight complete first.
 
         Raises:
             RuntimeError: If another collective call is running.
@@ -48,10 +49,11 @@ class Guard:
             raise self._broken
         self._busy = True
         try:
-            if self._transport.drain is not None:
-                self._transport.drain()
-                self._transport.drain = None
-            yield
+            with without_autocast():
+                if self._transport.drain is not None:
+                    self._transport.drain()
+                    self._transport.drain = None
+                yield
         except _RECOVERABLE:
             raise
         except BaseException as error:

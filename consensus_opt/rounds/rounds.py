@@ -40,6 +40,7 @@ from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import check_transport
+from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 
@@ -79,6 +80,7 @@ class Rounds:
 
     # ------------------------------------------------------------------ a step
 
+    @without_autocast()
     def before_update(self, step: Step) -> None:
         """Apply a background round that is due; with ``mix_first``, run this step's round."""
         method = self.context.method
@@ -111,6 +113,7 @@ class Rounds:
             self._before_update = None if meter is None else (meter, meter.sample())
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
     def after_update(self, step: Step) -> None:
         """Run this step's round if one is due; with ``overlap``, launch that of the next step."""
         context = self.context
@@ -197,9 +200,11 @@ class Rounds:
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Return a block outside of a step whose changes of the parameters are not the script's."""
-        self._find_writes()
+        with without_autocast():
+            self._find_writes()
         yield
-        self._note_values()
+        with without_autocast():
+            self._note_values()
 
     def _measure_gradients(self) -> None:
         if (squared := statistics.gradients_of_step(self.context)) is not None:

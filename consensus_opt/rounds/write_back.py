@@ -6,7 +6,7 @@ have different rounding errors, and cannot be merged: resumed runs have to be bi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import AnyCompressor
 from consensus_opt.transports.compressors.plain import Part
+from consensus_opt.transports.gates import common_gate
 from consensus_opt.transports.transport import Pending, Transport
 
 
@@ -91,6 +92,10 @@ class WriteBack:
         """All-gather the results of which each rank of a node has received only a shard."""
         for _, result in self.flat:
             transport.put_together(result)
+
+    def share_gate(self, levels: Sequence[Transport]) -> None:
+        """Close the gate if any rank of these transports has closed its own; collective."""
+        self.gate = common_gate(levels, self.gate, self.parameters.device)
 
     def accept_writes(self) -> None:
         """Treat the parameters as unchanged: ``averaged()`` has restored their values."""

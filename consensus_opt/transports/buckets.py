@@ -83,6 +83,19 @@ class Buckets:
         are_same = len(tensors) == len(self.tensors) and all(map(is_, tensors, self.tensors))
         return are_same and addresses(tensors) == self._pointers
 
+    def has_layout_of(self, other: Buckets) -> bool:
+        """Tell whether both make the same messages of the same tensors, wherever these lie."""
+        if other is self:
+            return True
+        own, theirs = (
+            [
+                (id(tensor), row.dtype, row.device)
+                for tensor, row in zip(x.tensors, x.rows, strict=True)
+            ]
+            for x in (self, other)
+        )
+        return own == theirs and self.cuts == other.cuts
+
     def like(self, tensors: Iterable[Tensor]) -> Buckets:
         """Return buckets with the same layout and owners, for tensors of the shapes of ``rows``."""
         made = Buckets(tensors, self.batch, self._bucket_bytes, self.uncounted)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -10,6 +11,20 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 _SEARCHED_BYTES = 32 << 20
+_AUTOCAST_DEVICES = "cpu", "cuda", "mps", "xpu"
+
+
+@contextmanager
+def without_autocast() -> Iterator[None]:
+    """Suspend the script's autocast, in which products overflow and ``cat`` rejects some dtypes."""
+    devices = [each for each in _AUTOCAST_DEVICES if torch.is_autocast_enabled(each)]
+    for device in devices:  # a nested torch.autocast would take ten times as long
+        torch.set_autocast_enabled(device, False)
+    try:
+        yield
+    finally:
+        for device in devices:
+            torch.set_autocast_enabled(device, True)
 
 
 def local(tensor: Tensor) -> Tensor:

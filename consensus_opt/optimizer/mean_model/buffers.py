@@ -14,7 +14,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.handshake import common
 from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
-from consensus_opt.transports.tensors import has_mean, layout, local
+from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast
 from consensus_opt.transports.transport import Transport
 
 _POWER_ITERATIONS = 15
@@ -89,6 +89,7 @@ def _is_unit(buffer: Tensor) -> bool:
     return any(((squares.sum(axis) - 1).abs() < tolerance).all() for axis in axes)
 
 
+@without_autocast()
 def fit_spectral_norms(models: Sequence[nn.Module]) -> None:
     """Fit the singular vectors of torch's two ``spectral_norm`` to the weights in place."""
     for module in (each for model in models for each in model.modules()):

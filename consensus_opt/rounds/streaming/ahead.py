@@ -41,7 +41,9 @@ def note_layout(context: Context, state: State, x: Buckets) -> None:
 def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
     """Tell whether the next round has the agreed layout, and a thread can wait for its check."""
     agreed = context.transport.agreed
-    if agreed is None or agreed.x is not x or list(agreed.compressors) != list(state.compressors):
+    if agreed is None or list(agreed.compressors) != list(state.compressors):
+        return False
+    if not agreed.x.has_layout_of(x):
         return False
     has_thread = all(
         t.starts_in_thread and (t.takes_threads or t.waits_on_device)

@@ -26,7 +26,7 @@ from consensus_opt.transports.compressors import model_compressor
 from consensus_opt.transports.compressors.model import Probe
 from consensus_opt.transports.compressors.sample import Sample, weighted
 from consensus_opt.transports.compressors.self_check import sample_for
-from consensus_opt.transports.tensors import start_copy_to_host
+from consensus_opt.transports.tensors import start_copy_to_device, start_copy_to_host
 
 _POSITION, _UPDATE = 64, 32
 """The values of the two sketches."""
@@ -109,7 +109,7 @@ class Meter:
         weights += [0.0] * padding
         signs = np.random.RandomState(0).choice([-1, 1], len(weights))  # a stream that is frozen
         self._energies = energies.Packer(weights)
-        self._weights = torch.from_numpy((signs * weights).astype(np.float32)).to(x.device)
+        self._weights = start_copy_to_device((signs * weights).astype(np.float32), x.device)
         self._sample = (sample_for if may_fuse else Sample)(x, self.runs, self._weights)
         self.runs.append((0, 0, padding))
         self._zero = self._weights.new_zeros(*x.batch, 1)

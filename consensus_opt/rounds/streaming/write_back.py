@@ -45,6 +45,16 @@ class AddDifference(WriteBack):
     def tensors(self) -> list[Tensor]:
         return self._values.buffers + self._differences.buffers
 
+    def gather_in_node(self, transport: Transport) -> None:
+        """Let a closed gate clear this rank's shard: all ranks then add the same differences."""
+        if not self.flat:  # the round's thread has gathered them
+            self.share_gate(transport.levels()[:-1])
+        elif self.gate is not None:
+            for values, differences in self.flat:
+                transport.share(values, differences)[2].mul_(self.gate.to(values.device))
+            self.gate = None
+        super().gather_in_node(transport)
+
     def _update(self, parameters: Buckets) -> None:
         if self.gate is not None:
             for buffer in self._differences.buffers:
@@ -75,7 +85,7 @@ class AddDecoded(WriteBack):
         return self._tensors
 
     def gather_in_node(self, transport: Transport) -> None:
-        self._compressor.gather_in_node()
+        self.gate = self._compressor.gather_with_gate(transport, self.parameters, self.gate)
 
     def _update(self, parameters: Buckets) -> None:
         self._compressor.apply(parameters, self._strength, self.gate)

@@ -16,6 +16,7 @@ from torch import Tensor
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Participants
 from consensus_opt.rounds.probes import Probes
+from consensus_opt.transports.tensors import start_copy_to_device
 
 
 class Writes(NamedTuple):
@@ -87,4 +88,4 @@ def _weights(views: Sequence[Tensor], device: torch.device) -> Tensor:
     sizes = torch.tensor([view.numel() for view in views], dtype=torch.float32, device="cpu")
     is_small = sizes < tuning.SMALL_TENSOR * sizes.sum()
     decay = torch.where(is_small, tuning.SMALL_WRITE_DECAY, tuning.WRITE_DECAY)
-    return torch.stack([sizes, decay.to(sizes)]).to(device)
+    return start_copy_to_device(torch.stack([sizes, decay.to(sizes)]).numpy(), device)

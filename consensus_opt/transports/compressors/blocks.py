@@ -86,7 +86,7 @@ class Blocks:
         short |= dict.fromkeys(range(self._used, self.count), 0)
         lengths = torch.full((self.count,), BLOCK, dtype=torch.float32, device="cpu")
         lengths[list(short)] = lengths.new_tensor(list(short.values()))
-        self.lengths = lengths.to(x.device)
+        self.lengths = start_copy_to_device(lengths.numpy(), x.device)
         self._is_on_one_device = all(row.device == x.device for row in x.rows)
         self.is_addressable = is_addressable(x)
         self._sampled: tuple[Runs, NDArray[Any], Tensor] | None = None
@@ -103,7 +103,7 @@ class Blocks:
         if self._sampled is None or self._sampled[0] is not runs:
             each = [np.arange(length) + self.starts[i] * BLOCK + at for i, at, length in runs]
             places = np.concatenate(each)
-            self._sampled = runs, places // BLOCK, torch.from_numpy(places).to(self.x.device)
+            self._sampled = runs, places // BLOCK, start_copy_to_device(places, self.x.device)
         return self._sampled[1:]
 
     def sample(self, values: Tensor, runs: Runs) -> Tensor:

@@ -13,6 +13,7 @@ from torch import Tensor
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors.plain import Part
+from consensus_opt.transports.gates import common_gate
 from consensus_opt.transports.transport import Pending, Transport
 
 Runs = Sequence[tuple[int, int, int]]
@@ -48,8 +49,8 @@ def part_edges(blocks: int, group: int, parts: int) -> tuple[int, ...]:
 class ModelCompressor(ABC):
     """Encodes any parts of the model from the parameters' own memory, and decodes into it.
 
-    A round calls ``encode``, ``exchange`` in the background, ``gather_in_node`` and ``apply``. Only
-    ``apply`` changes the state, so a round in flight can be dropped or repeated.
+    A round calls ``encode``, ``exchange`` in the background, ``gather_with_gate`` and ``apply``.
+    Only ``apply`` changes the state, so a round in flight can be dropped or repeated.
 
     Attributes:
         block_values: The number of values in a block, the unit of its messages.
@@ -92,9 +93,18 @@ class ModelCompressor(ABC):
     def exchange(self) -> Iterator[Pending]:
         """Start the new messages, and yield those that this round applies."""
 
-    @abstractmethod
-    def gather_in_node(self) -> None:
+    def gather_in_node(self) -> None:  # noqa: B027 - a compressor may send no shards
         """Complete those messages on all ranks of a worker."""
+
+    def gather_with_gate(
+        self, transport: Transport, x: Buckets, gate: Tensor | None
+    ) -> Tensor | None:
+        """Run ``gather_in_node``, and return the common gate of the worker's ranks.
+
+        A subclass can save a message by sending the gates with its shards.
+        """
+        self.gather_in_node()
+        return common_gate(transport.levels()[:-1], gate, x.device)
 
     @abstractmethod
     def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:

@@ -167,9 +167,12 @@ class OneBit(ModelCompressor):
             yield from transfer.start()
         yield from (transfer.last for transfer in self._due())
 
-    def gather_in_node(self) -> None:
+    def gather_with_gate(
+        self, transport: Transport, x: Buckets, gate: Tensor | None
+    ) -> Tensor | None:
         for transfer in self._due():
-            transfer.gather_in_node()
+            gate = transfer.gather_in_node(gate)
+        return gate
 
     def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
         for transfer in self._due() if self._state else ():

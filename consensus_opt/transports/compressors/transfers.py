@@ -18,6 +18,7 @@ from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.compressors.operations import Factors, Operations
 from consensus_opt.transports.compressors.plain import Part, all_to_all, post
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
+from consensus_opt.transports.gates import all_open
 from consensus_opt.transports.transport import Done, Pending, Transport
 
 _ALIGNMENT = 16
@@ -72,14 +73,13 @@ class Transfer(ABC):
             self._is_started = True
             yield from self._send(*self._shards.own)
 
-    def gather_in_node(self) -> None:
-        """Complete the message and what has arrived on all ranks of this worker.
+    def gather_in_node(self, gate: Tensor | None) -> Tensor | None:
+        """Complete the message and what has arrived on all ranks of this worker; return their gate.
 
         Ranks that differ in the last bit make different messages. All have to apply the one that
         was sent, or the workers' references would drift apart.
         """
-        if self.operations.rows:
-            self._shards.all_gather()
+        return self._shards.all_gather(gate) if self.operations.rows else gate
 
     def _factors(self, share: float, strength: float) -> Factors:
         """Return those for an all-reduce whose result times ``share`` is the mean."""
@@ -208,6 +208,8 @@ class ShardedMean(Transfer):
 class _ShardsOfNode:
     """One aligned buffer with each rank's shards of some flat tensors, for a single all-gather.
 
+    Each rank's gate follows its shards.
+
     Attributes:
         own: This rank's shards: a copy of the first tensor's, and space for the others. If a worker
             is one rank, the tensors themselves.
@@ -223,15 +225,26 @@ class _ShardsOfNode:
         by_rank = list(zip(*(each.tensor_split(ranks) for each in tensors), strict=True))
         self._shards = [shard for shards in by_rank for shard in shards]
         width = -(-max(each.numel() for each in by_rank[0]) // _ALIGNMENT) * _ALIGNMENT
-        self._buffer = tensors[0].new_empty(len(self._shards) * width)
-        sizes = [n for shard in self._shards for n in (shard.numel(), width - shard.numel())]
+        self._buffer = tensors[0].new_empty(ranks * (len(tensors) * width + _ALIGNMENT))
+        sizes: list[int] = []
+        for shards in by_rank:
+            sizes += [n for shard in shards for n in (shard.numel(), width - shard.numel())]
+            sizes[-1] += _ALIGNMENT
         self._places = self._buffer.split_with_sizes(sizes)[::2]
+        self._gates = self._buffer.view(torch.bool).view(ranks, -1)[:, -1]
+        self._own_gate = self._gates[inside[0].rank]
         first = inside[0].rank * len(tensors)
         self.own = self._places[first : first + len(tensors)]
         self.own[0].copy_(self._shards[first])
 
-    def all_gather(self) -> None:
-        """Fill the tensors with the shards of all ranks."""
-        if self._shards:
-            self._transport.put_together(self._buffer)
-            torch._foreach_copy_(self._shards, self._places)
+    def all_gather(self, gate: Tensor | None) -> Tensor | None:
+        """Fill the tensors with the shards of all ranks, and return the ranks' common gate."""
+        if not self._shards:
+            return gate
+        if gate is None:
+            self._own_gate.fill_(True)
+        else:
+            self._own_gate.copy_(gate)
+        self._transport.put_together(self._buffer)
+        torch._foreach_copy_(self._shards, self._places)
+        return all_open(self._gates)

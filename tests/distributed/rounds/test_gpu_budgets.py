@@ -11,9 +11,12 @@ from typing import Any
 
 import pytest
 import torch.distributed as dist
+from torch import Tensor
 
 from consensus_opt import ConsensusOptimizer, streaming
 from consensus_opt.elastic.transport import MemberTransport
+from consensus_opt.transports.pipeline import is_in_background
+from consensus_opt.transports.transport import Done
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.simulated_cluster import (
@@ -31,6 +34,14 @@ STEP, BUCKETS = 0.1, 9
 """Seconds of ResNet-50's passes, of which a round needs 82%; the buckets of its larger half."""
 
 
+def as_with_nccl(gpu: SimulatedGPU, flat: Tensor) -> Done:
+    """Stand in for the all-reduce of a node's gates: ``test_node.py`` shows that NCCL runs it."""
+    assert flat.nbytes == 16
+    assert not is_in_background()
+    gpu.run(0.0, writes=[flat])
+    return Done()
+
+
 def main(backend: str) -> None:
     wrap: Any = ConsensusOptimizer
     if backend == "horovod":
@@ -44,7 +55,10 @@ def main(backend: str) -> None:
         options = {"model": model, "replica_size": replica_size, "broadcast": False}
         options["timeout"] = 60
         optimizer = wrap(inner, method=streaming(), **options)
-        time_host_messages(gpu, optimizer.transport.levels()[-1], LATENCY / 10, NETWORK / 2)
+        *inside, across = optimizer.transport.levels()
+        time_host_messages(gpu, across, LATENCY / 10, NETWORK / 2)
+        for node in inside:
+            node.start_sum = partial(as_with_nccl, gpu)
         found[replica_size] = train(gpu, partial(gpu.run, STEP, model), [optimizer])
     report(optimizer.transport.rank, {size: vars(steps) for size, steps in found.items()})
     optimizer.mean_of(0.0)  # no rank leaves before the others are done

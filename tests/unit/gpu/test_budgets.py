@@ -78,6 +78,13 @@ class Job(Cluster):
             work = self.nccl(self.theirs, all_reduce / 12)
         work.wait()
 
+    def sam(self) -> None:
+        """The usual SAM optimizer gives each parameter new memory in each step."""
+        self.ddp()
+        for parameter in self.parameters:
+            parameter.data = parameter.data.clone()
+            vars(parameter).pop("memory", None)  # by which the simulation knows the old one
+
     def fsdp(self) -> None:
         """Parameters are gathered before anything is computed."""
         self.nccl(self.theirs, 1e-4, self.parameters).wait()
@@ -137,6 +144,8 @@ def four_nodes(_: int) -> dict[str, Steps]:
     for share in 0.25, 2:
         optimizer = job.wrap([(2000, 2048), *SMALL], controlled_streaming(share=share))
         found[f"one bit, share {share}"] = train(job.gpu, job.ddp, [optimizer], warm_up=4)
+    optimizer = job.wrap([(2000, 2048), *SMALL], controlled_streaming(share=0.25))
+    found["new memory"] = train(job.gpu, job.sam, [optimizer], warm_up=4)
     job.gpu.has_kernels = False
     optimizer = job.wrap([(2000, 2048), *SMALL], controlled_streaming(share=0.25))
     found["one bit, no kernels"] = train(job.gpu, job.ddp, [optimizer], warm_up=4)
@@ -241,6 +250,11 @@ def test_gloo_is_staged_off_the_compute_stream(runs: dict[str, Steps]) -> None:
     assert runs["gloo"].most("host wait", "training") == 0
     assert runs["gloo"].most("blocking message", "training") == 0
     assert runs["gloo"].most("blocking copy") == 0
+
+
+def test_parameters_that_move_in_each_step_make_no_step_wait(runs: dict[str, Steps]) -> None:
+    assert runs["new memory"].most("host wait", "training") == 0
+    assert runs["new memory"].most("blocking message", "training") == 0
 
 
 def test_settings_on_the_gpu_are_read_once_in_a_step(runs: dict[str, Steps]) -> None:

@@ -130,6 +130,26 @@ def test_a_write_that_changes_nothing_changes_no_bit() -> None:
     assert same(run.train(9).values(), Run(controlled_streaming()).train(18).values())
 
 
+@pytest.mark.parametrize("name", ["recommended", "waiting", "int8"])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_only_the_inner_optimizer_sees_an_enclosing_autocast(name: str, dtype: Any) -> None:
+    """The first tensor has more values than fp16 can count."""
+    ends, seen = [], set()
+    for is_enabled in False, True:
+        run = Run(*METHODS[name], sizes=(70_000, 5000))
+        run.optimizer.inner.register_step_pre_hook(
+            lambda *_, on=is_enabled: seen.add(on == torch.is_autocast_enabled("cpu"))
+        )
+        with torch.autocast("cpu", dtype, enabled=is_enabled):
+            run.train(4).x[1].data[:, ::10] = 0
+            with run.train(3).optimizer.averaged():
+                seen.add(is_enabled == torch.is_autocast_enabled("cpu"))
+                mean = run.values().clone()
+        ends.append((mean, run.values()))
+    assert same(*ends)
+    assert seen == {True}
+
+
 def test_a_small_write_is_found_in_half_precision() -> None:
     run = Run(controlled_streaming(), 3, partial(SGD, lr=0.1), dtype=torch.bfloat16).train(7)
     run.x[0].data[:, :8] = 0
