@@ -60,7 +60,7 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
         code = _streaming_code(cluster, best)
         notes = [_toss_up(found, best), f"{notes[0]} {_loss(best)}"]
         notes += _round_trip(cluster, step), _setup(cluster)
-    notes.append(_source(cluster, params, step))
+    notes += long_link(cluster, params, step), _source(cluster, params, step)
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
@@ -109,6 +109,23 @@ def _round_trip(cluster: Cluster, step: float) -> str:
         f"{scaled(least, 's')}, whatever delay= is. Larger batches or gradient accumulation make "
         "use of that time."
     )
+
+
+def long_link(cluster: Cluster, params: int, step: float) -> str:
+    """Say what TCP may cost on a link that ``check`` has not measured."""
+    if cluster.flow is not None or cluster.latency < estimates.LONG:
+        return ""
+    notes = []
+    if cluster.rate(cluster.gpus) < cluster.bandwidth:
+        flow = scaled(8 * cluster.rate(1), "bit/s")
+        notes += [f"With Linux's default buffers, one TCP flow carries only {flow} on this link."]
+    if not cluster.slow_start and cluster.ramp(params) > (1 - prices.WORTH_IT) * step:
+        notes += [
+            "The estimates assume net.ipv4.tcp_slow_start_after_idle=0; with Linux's default, "
+            "TCP starts slowly in each round."
+        ]
+    measure = "consensus-opt check measures that, and prints the settings that help."
+    return fill(" ".join([*notes, measure]), 80, break_on_hyphens=False) if notes else ""
 
 
 def _table(found: list[Option]) -> str:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -17,14 +16,13 @@ from torch.torch_version import TorchVersion
 from consensus_opt import __version__
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.launcher import place
+from consensus_opt.cli import tcp
+from consensus_opt.cli.link import PAUSE, Link, measure
 from consensus_opt.cli.meeting import Rendezvous
-from consensus_opt.cli.units import scaled
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
-_SMALLEST, _LARGEST = 1 << 14, 1 << 26
-"""Bytes of a rank's message."""
-_ENOUGH = 0.4
-"""Seconds that a transfer has to take for latency and the initial burst to be negligible."""
+_MEASURING = 120.0
+"""Seconds that the measurements may take beside the timeout, which holds for each message."""
 
 
 class Rank(NamedTuple):
@@ -38,13 +36,7 @@ class Rank(NamedTuple):
     ordered_nccl: bool
     nccl: str = ""
     cuda: str = ""
-
-
-class Link(NamedTuple):
-    """The slowest link between nodes: bytes/s in each direction, and latency in seconds."""
-
-    bandwidth: float
-    latency: float
+    settings: tcp.Settings | None = None
 
 
 class Findings(NamedTuple):
@@ -55,17 +47,19 @@ class Findings(NamedTuple):
     link: Link | None
 
     def describe(self) -> str:
-        """Return a line for each node, for the link and for each fault."""
+        """Return a line for each node, for the link and for each fault; then what to set."""
         lines = [f"All {sum(map(len, self.nodes))} ranks met, over {self.backend}."]
         for ranks in self.nodes:
             gpus = len({each.gpu for each in ranks} - {""})
             numbers = [each.rank for each in ranks]
             lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
+        advice = ""
         if self.link is not None:
-            speed = scaled(8 * self.link.bandwidth, "bit/s")
-            latency = self.link.latency
-            lines += [f"Between nodes: {speed} each way, latency {scaled(latency, 's')}."]
-        return "\n".join([*lines, *(f"Warning: {fault}" for fault in self._faults())])
+            lines += [self.link.describe()]
+            settings = [each.settings or {} for ranks in self.nodes for each in ranks]
+            advice = tcp.advice(self.link, settings, over_nccl=self.backend == "nccl")
+        lines += [f"Warning: {fault}" for fault in self._faults()]
+        return "\n\n".join(filter(None, ["\n".join(lines), advice]))
 
     def has_equal_blocks(self) -> bool:
         """Tell whether the nodes have equally many consecutive ranks."""
@@ -105,8 +99,11 @@ def _nccl_fault(rank: Rank) -> str:
     return ""
 
 
-def examine(engine: str, timeout: float) -> Findings | None:
-    """Connect the ranks and measure the link; return the findings on rank 0. Collective."""
+def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | None:
+    """Connect the ranks and measure the link; return the findings on rank 0. Collective.
+
+    ``pause`` is the seconds for which the link is silent between two rounds.
+    """
     here = place()
     if here is None or here.size == 1:
         raise ValueError(
@@ -121,45 +118,12 @@ def examine(engine: str, timeout: float) -> Findings | None:
         gpus = {each.gpu for ranks in nodes for each in ranks} - {""}
         device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
         transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
-    with rendezvous.stage("measure the link", rendezvous.advice):
+    with rendezvous.stage("measure the link", rendezvous.advice, _MEASURING):
         numbers = [[each.rank for each in ranks] for ranks in nodes]
-        link = measure(transport, numbers, device) if len(nodes) > 1 else None
+        link = measure(transport, numbers, device, pause) if len(nodes) > 1 else None
         gather_numbers(transport, [0])  # a barrier
         rendezvous.close()
     return Findings(rendezvous.backend, nodes, link) if here.rank == 0 else None
-
-
-def measure(transport: BackendTransport, nodes: Sequence[Sequence[int]], device: str) -> Link:
-    """Let each rank send to its counterpart on the next node, all at once. Collective."""
-    rings = [*zip(*nodes, strict=False)]
-    own = [(ring, ring.index(transport.rank)) for ring in rings if transport.rank in ring]
-
-    def transfer(size: int, repetitions: int, device: str = device) -> torch.Tensor:
-        """Return each start and end by its node's clock, shape ``(ranks, repetitions, 2)``."""
-        data, buffer = torch.zeros((2, size), dtype=torch.uint8, device=device)
-        sends = [(ring[(i + 1) % len(ring)], data) for ring, i in own]
-        receives = [(ring[i - 1], buffer) for ring, i in own]
-        times = []
-        for _ in range(repetitions):
-            gather_numbers(transport, [0])  # a barrier
-            start = time.perf_counter()
-            transport.post(sends, receives).wait()
-            buffer[-1].item()  # waits for a GPU
-            times += [start, time.perf_counter()]
-        return gather_numbers(transport, times).view(-1, repetitions, 2)
-
-    def seconds(size: int, repetitions: int, device: str = device) -> float:
-        return transfer(size, repetitions, device).diff().amax(0).min().item()
-
-    # Headers are sent from the host, which may use another network than NCCL.
-    latency = max(seconds(1, 10, each) for each in sorted({device, "cpu"}))
-    size = _SMALLEST
-    while size < _LARGEST and seconds(size, 1) < _ENOUGH + 2 * latency:
-        size *= 2
-    # A rank that starts early has its node's link to itself: time from the first to the last.
-    starts, ends = transfer(size, 5).unbind(-1)
-    busy = torch.stack([ends[[*node]].amax(0) - starts[[*node]].amin(0) for node in nodes])
-    return Link(len(rings) * size / busy.amax(0).min().item(), latency)
 
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:
@@ -172,6 +136,7 @@ def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"
     host = socket.gethostname()
     own = Rank(transport.rank, host, _node_id(), str(gpu), versions, ordered, nccl, cuda)
+    own = own._replace(settings=tcp.settings())
     nodes: dict[str, list[Rank]] = {}
     for text in gather_texts(transport, json.dumps(own)):
         each = Rank(*json.loads(text))

@@ -6,6 +6,7 @@ import click
 
 from consensus_opt.cli import advice, check, meeting, planner, units
 from consensus_opt.cli.estimates import BASELINES, Cluster
+from consensus_opt.cli.link import PAUSE
 
 _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
@@ -32,6 +33,8 @@ _OPTIMIZER = click.option(
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
 @click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="One-way latency.")
+@click.option("--flow", help="Bandwidth of one TCP flow: 5Gbit  [default: 3 MB in a round trip]")
+@click.option("--slow-start", help="What a message loses after a pause: 700ms  [default: nothing]")
 @click.option("--step-time", required=True, help="Of an optimizer step on one node: 250ms")
 @click.option("-n", "--workers", type=click.IntRange(2, _MAX_NODES), help="Plan local SGD instead.")
 def show_plan(
@@ -40,21 +43,29 @@ def show_plan(
     engine: str | None,
     optimizer: str | None,
     workers: int | None,
+    flow: str | None,
+    slow_start: str | None,
     **texts: str,
 ) -> None:
     """Estimate the time to your present loss, and print the code; for at most 16,384 nodes."""
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
+    tcp = (
+        None if flow is None else units.bandwidth(flow),
+        0.0 if slow_start is None else units.duration(slow_start),
+    )
     size = texts.get("params")
     params = units.count("25.6M" if size is None else size)
     step = units.duration(texts["step_time"])
     if nodes and not workers:
         if size is None:
             raise click.UsageError("--nodes needs the size of your model: add --params 124M.")
-        cluster = Cluster(nodes, gpus or 1, *link, engine or "torch")
+        cluster = Cluster(nodes, gpus or 1, *link, engine or "torch", *tcp)
         click.echo(advice.advise(cluster, params, step, optimizer))
     elif workers and not (nodes or gpus or engine or optimizer):
-        cluster = Cluster(workers, 1, *link)
-        click.echo(planner.plan(cluster.all_reduce(4 * params), step))
+        cluster = Cluster(workers, 1, *link, "torch", *tcp)
+        click.echo(planner.plan(cluster.all_reduce(4 * params) + cluster.slow_start, step))
+        if note := advice.long_link(cluster, params, step):
+            click.echo(f"\n{note}")
         click.echo(f"\nTo count the loss too, replace --workers by --nodes {workers}.")
     else:
         raise click.UsageError(
@@ -92,7 +103,8 @@ def show_check(
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
     model = (units.count(params), units.duration(step_time)) if params and step_time else None
     engine = engine or meeting.engine_of_launcher()
-    if (found := check.examine(engine, units.duration(timeout))) is not None:
+    pause = model[1] if model else PAUSE
+    if (found := check.examine(engine, units.duration(timeout), pause)) is not None:
         click.echo(f"{found.describe()}\n\n{_plan(found, engine, model, optimizer)}")
 
 
@@ -103,14 +115,17 @@ def _plan(
         return advice.one_node(engine)
     if not found.has_equal_blocks():
         return "There is no plan for this layout of ranks: see the warning."
-    cluster = Cluster(len(found.nodes), len(found.nodes[0]), *found.link, engine)
+    link, shape = found.link, (len(found.nodes), len(found.nodes[0]))
+    cluster = Cluster(*shape, link.bandwidth, link.latency, engine, link.flow, link.slow_start)
     if model is not None:
         return advice.advise(cluster, *model, optimizer)
-    return (
-        "For a plan, put your model's figures into the last line:\n\n"
-        f"    consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} "
-        f"--engine {engine} \\\n        --bandwidth {8e-6 * cluster.bandwidth:.1f}Mbit "
-        f"--latency {1e6 * cluster.latency:.1f}us \\\n        --params 124M --step-time 500ms"
-        + f" --optimizer {optimizer}"
-        * bool(optimizer)
-    )
+    lines = [
+        f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}",
+        f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --flow {8e-6 * link.flow:.1f}Mbit "
+        f"--latency {1e6 * link.latency:.1f}us"
+        + f" --slow-start {1e3 * link.slow_start:.1f}ms"
+        * bool(link.slow_start),
+        "--params 124M --step-time 500ms" + f" --optimizer {optimizer}" * bool(optimizer),
+    ]
+    command = " \\\n        ".join(lines)
+    return f"For a plan, put your model's figures into the last line:\n\n    {command}"

@@ -6,6 +6,7 @@ the steps with those on the simulated GPU (docs/large-models.md) and between CPU
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -32,6 +33,11 @@ HOST = 0.005
 """Seconds in which the host sends a round's header, reads the answers and applies the round."""
 HOROVOD_CYCLE, HOROVOD_CROSSINGS = 0.001, 3
 """An operation waits for a cycle: its seconds, and its latencies for each node (a ring)."""
+WINDOW, FIRST_WINDOW = 3e6, 14_480
+"""Bytes that a TCP flow sends in a round trip: at most, with Linux's default buffer of 4 MB; and
+at first, after a long pause."""
+LONG = 0.0005
+"""The latency from which a link is taken for TCP; a shorter one may be RDMA, without a window."""
 HIDDEN = 0.5
 """Fraction of a step during which the baseline's all-reduce overlaps with the backward pass."""
 LAST_BUCKET = 1 / 12
@@ -43,6 +49,10 @@ class Cluster:
     """Nodes with ``gpus`` ranks each; a node's bandwidth in bytes/s, its latency in seconds.
 
     Under every engine a node is one worker. What happens inside it is part of a step on one node.
+
+    Attributes:
+        flow: The bytes/s of one TCP flow; by default what Linux's buffers allow at this latency.
+        slow_start: The seconds that a message which fills the link loses after a step of silence.
     """
 
     nodes: int
@@ -50,6 +60,8 @@ class Cluster:
     bandwidth: float
     latency: float
     engine: str = "torch"
+    flow: float | None = None
+    slow_start: float = 0.0
 
     @property
     def uses_nccl(self) -> bool:
@@ -72,9 +84,24 @@ class Cluster:
         """The seconds of a message between hosts, beside its bytes: it takes a round trip."""
         return self.cycle + 2 * self.latency
 
+    @property
+    def flows(self) -> int:
+        """The TCP flows of a node in an exchange: one from each rank to each other node."""
+        return self.gpus * (self.nodes - 1)
+
+    def rate(self, flows: int) -> float:
+        """Return the bytes/s that so many flows of a node carry together."""
+        by_window = WINDOW / (2 * self.latency) if self.latency >= LONG else math.inf
+        return min(self.bandwidth, flows * (self.flow or by_window))
+
+    def ramp(self, params: float) -> float:
+        """Return the most seconds that slow start adds to an exchange: the window doubles."""
+        size = BYTES * params / self.gpus / (1 if self.nodes == 2 else self.nodes)
+        return 2 * self.latency * math.log2(1 + size / FIRST_WINDOW)
+
     def all_reduce(self, size: float) -> float:
-        """Return the seconds of a ring all-reduce of ``size`` bytes."""
-        return all_reduce_seconds(self.nodes, size, self.bandwidth, self.latency)
+        """Return the seconds of a ring all-reduce of ``size`` bytes, with a flow for each rank."""
+        return all_reduce_seconds(self.nodes, size, self.rate(self.gpus), self.latency)
 
     def link(self, params: int, step: float) -> float:
         """Return the steps that an all-reduce of fp32 gradients takes between two nodes."""
@@ -82,7 +109,7 @@ class Cluster:
 
     def transfer(self, params: float) -> float:
         """Return the seconds for which an exchange of so many parameters occupies the link."""
-        return all_reduce_seconds(self.nodes, BYTES * params, self.bandwidth, 0.0)
+        return all_reduce_seconds(self.nodes, BYTES * params, self.rate(self.flows), 0.0)
 
     def exchange(self, params: float) -> float:
         """Return the seconds from the launch of that exchange until the host has applied it."""
@@ -92,6 +119,14 @@ class Cluster:
             return max(header, self.transfer(params) + phases * self.latency)
         return header + self.transfer(params) + phases * self.host_message
 
+    def after_pause(self, params: float) -> float:
+        """Return the seconds of an exchange that begins after a step of silence."""
+        return self.exchange(params) + min(self.slow_start, self.ramp(params))
+
+    def overlapped(self, params: float, step: float) -> float:
+        """Return the seconds of a step beside an exchange; a late one leaves the next no pause."""
+        return (max(step, self.after_pause(params)) + max(step, self.exchange(params))) / 2
+
     def step(self, params: int, step: float, price: prices.Price) -> float:
         """Return the mean seconds of our steps, which compute for ``step``.
 
@@ -100,8 +135,8 @@ class Cluster:
         """
         whole = max(0.0, (price.share - SMALL) / (1 - SMALL))
         shares = {min(price.share, SMALL): 1 - whole, 1: whole}
-        behind = sum(n * max(step, self.exchange(share * params)) for share, n in shares.items())
-        awaited = step + self.exchange(price.bits * params)
+        behind = sum(n * self.overlapped(share * params, step) for share, n in shares.items())
+        awaited = step + self.after_pause(price.bits * params)
         kernels = (SEARCHED + PACKED * price.load) * params / MEMORY_SPEED
         return (1 - price.waits) * behind + price.waits * awaited + kernels
 

@@ -21,8 +21,9 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.launcher import LaunchInfo, local_rank
+from consensus_opt.backends.launcher import LaunchInfo, local_rank, local_size
 from consensus_opt.backends.rendezvous import init_process_group
+from consensus_opt.backends.stores import serve_store
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
 
@@ -74,8 +75,11 @@ class Rendezvous:
         return transport
 
     @contextmanager
-    def stage(self, task: str, advice: str) -> Iterator[None]:
-        """End the process with status 1 and this advice if the block fails or takes too long."""
+    def stage(self, task: str, advice: str, busy: float = 0.0) -> Iterator[None]:
+        """End the process with status 1 and this advice if the block fails or takes too long.
+
+        The block may work for ``busy`` seconds beside the timeout.
+        """
 
         def fail(cause: object) -> NoReturn:
             who = f"rank {self._here.rank} on {socket.gethostname()}"
@@ -85,10 +89,10 @@ class Rendezvous:
             os._exit(1)
 
         late = f"no answer within {self._timeout:g} s (--timeout)"
-        timer = threading.Timer(self._timeout + _GRACE, fail, [late])
+        timer = threading.Timer(self._timeout + busy + _GRACE, fail, [late])
         timer.start()
         # The timer cannot run while a backend holds the GIL.
-        faulthandler.dump_traceback_later(self._timeout + 4 * _GRACE, exit=True)
+        faulthandler.dump_traceback_later(self._timeout + busy + 4 * _GRACE, exit=True)
         try:
             yield
         except ImportError as error:
@@ -112,11 +116,18 @@ class Rendezvous:
         serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
         advice = (
             "Start the command on every node, with the same address and port.\n"
-            f"Rank 0 has to run on {host}, with port {port} free and open to the others."
+            f"Rank 0 has to run on {host}, with port {port} free and open to the others.\n"
+            "If nodes resolve that name differently, give its IP address in MASTER_ADDR."
         )
         with self.stage(f"meet the others at {host}:{port}", advice):
             deadline = time.monotonic() + self._timeout
-            self._store = _TORCH.TCPStore(host, int(port), None, serves, limit, multi_tenant=True)
+            address = interfaces.to_listen_on(host, local_size() == self._here.size)
+            if serves and address:
+                self._store = serve_store(address, int(port), limit, is_shared=True)
+            else:
+                self._store = _TORCH.TCPStore(
+                    host, int(port), None, serves, limit, multi_tenant=True
+                )
             self._store.set(f"check/{rank}", interfaces.own_address_toward(host))
             absent = [*range(self._here.size)]
             while absent := [m for m in absent if not self._store.check([f"check/{m}"])]:

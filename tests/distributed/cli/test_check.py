@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+import socket
+import subprocess
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -19,17 +22,28 @@ PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
 CHECK = [sys.executable, "-m", "consensus_opt", "check", PATIENT]
 LATE = f"""
 import sys, time
-from consensus_opt.cli import check, main
+from consensus_opt.cli import link, main
 
-def late(transport, values, gather=check.gather_numbers):
+def late(transport, values, gather=link.gather_numbers):
     gathered = gather(transport, values)
     time.sleep(0.3 * (transport.rank % 2))
     return gathered
 
-check.gather_numbers = late
+link.gather_numbers = late
 sys.exit(main(["check", "{PATIENT}"]))
 """
 """`check` on busy nodes: the second rank of each leaves every barrier late."""
+LISTENING = """
+import psutil
+from consensus_opt.backends.launcher import place
+from consensus_opt.cli.meeting import Rendezvous
+
+rendezvous = Rendezvous(place(), "torch", 150)
+transport = rendezvous.connect()
+sockets = psutil.Process().net_connections()
+print("listens on", {each.laddr.ip for each in sockets if each.status == "LISTEN"})
+rendezvous.close()
+"""
 
 
 def by_hand(lines: Sequence[Sequence[str]], size: int, **variables: str) -> list[launchers.Run]:
@@ -73,6 +87,57 @@ def test_it_finds_the_machines_and_the_rate_of_their_link(check: list[str]) -> N
     assert re.findall(r"ranks (\[.*\])", shown) == ["[0, 1]", "[2, 3]"]
     (measured,) = re.findall(r"Between nodes: (.*) each way", shown)
     assert 0.5 < units.bandwidth(measured) / rate < 1.05
+    assert "That is the sum of 2 flows" in shown
+    assert "tcp_wmem" not in shown
+
+
+@pytest.mark.usefixtures("as_root")
+@pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="long links need /dev/net/tun")
+def test_on_a_long_link_it_finds_slow_start_and_a_small_buffer() -> None:
+    untuned = (
+        "ip route replace 10.0.0.0/24 dev eth0 congctl reno && cd /proc/sys/net/ipv4 && "
+        "echo 1 > tcp_slow_start_after_idle && echo 4096 16384 524288 > tcp_wmem && "
+        "echo 4096 131072 6291456 > tcp_rmem"
+    )
+    with network.cluster(2, units.bandwidth("200Mbit"), round_trip=0.1) as machines:
+        inside = [["ip", "netns", "exec", each] for each in machines]
+        for each in inside:
+            subprocess.run([*each, "sh", "-c", untuned], check=True, timeout=30)
+        lines = [[*each, *CHECK] for each in inside]
+        runs = by_hand(lines, 2, MASTER_ADDR="10.0.0.1", GLOO_SOCKET_IFNAME="eth0")
+    shown = runs[0].checked().output
+    assert re.findall(r"sysctl -w net.ipv4.(.*)", shown) == [
+        "tcp_slow_start_after_idle=0",
+        'tcp_wmem="4096 16384 4194304"',
+    ]
+    (latency,) = re.findall(r"--latency (\S+)", shown)
+    assert round(0.1 / units.duration(latency)) == 2, "a latency is one way"
+    (command,) = re.findall(r"consensus-opt (plan .*--slow-start .*500ms)", shown, re.S)
+    assert main(command.replace("\\", "").split()) == 0
+
+
+def test_the_store_listens_only_where_the_ranks_look_for_it() -> None:
+    for run in by_hand([[sys.executable, "-c", LISTENING]] * 2, 2, GLOO_SOCKET_IFNAME="lo"):
+        assert "listens on {'127.0.0.1'}" in run.checked().output
+
+
+@pytest.mark.parametrize(
+    ("host", "is_one_node", "address"),
+    [
+        ("127.0.0.1", False, "127.0.0.1"),
+        ("localhost", False, "127.0.0.1"),
+        ("debian", True, "127.0.1.1"),
+        ("debian", False, ""),
+        ("behind-a-nat", False, ""),
+    ],
+)
+def test_the_store_listens_on_all_addresses_only_if_the_right_one_is_unknown(
+    host: str, is_one_node: bool, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    known = {"localhost": "127.0.0.1", "debian": "127.0.1.1", "behind-a-nat": "192.0.2.77"}
+    entry = socket.AF_INET, socket.SOCK_STREAM, 0, "", (known.get(host, host), 0)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [entry])
+    assert interfaces.to_listen_on(host, is_one_node) == address
 
 
 def test_a_peer_shows_the_interface_where_rank_0_has_a_name_of_the_loopback(

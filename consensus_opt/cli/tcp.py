@@ -1,0 +1,77 @@
+"""The settings of TCP and NCCL that matter on a long link, and which of them would help."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from consensus_opt.cli.link import Link
+from consensus_opt.cli.units import scaled
+
+Settings = Mapping[str, str]
+_SLOW_START = "tcp_slow_start_after_idle"
+_BUFFERS = ("tcp_wmem", "tcp_rmem")
+_NCCL_SOCKETS = {"NCCL_SOCKET_NTHREADS": 2, "NCCL_NSOCKS_PERTHREAD": 4}
+_FULL = 0.4
+"""A flow that has this fraction of its buffer in flight is limited by it: Linux keeps up to half
+of a buffer for its own records."""
+_GROWTH = 8
+"""The factor by which buffers are raised: a limited flow does not show how fast the link is."""
+_LARGEST_BUFFER = 1 << 30
+"""TCP has no larger window."""
+_ADDS_UP = 0.8
+"""Flows that keep this fraction of their rate when all send at once have not filled the link."""
+_FASTEST_SOCKET = 20e9 / 8
+"""Bytes/s; a faster flow is taken for RDMA, which has no sockets."""
+
+
+def settings() -> Settings:
+    """Return those of this process and its network namespace; only Linux has the sysctls."""
+    found = {name: os.environ[name] for name in _NCCL_SOCKETS if name in os.environ}
+    for name in (_SLOW_START, *_BUFFERS):
+        with suppress(OSError):
+            found[name] = Path("/proc/sys/net/ipv4", name).read_text().strip()
+    return found
+
+
+def advice(link: Link, ranks: Sequence[Settings], over_nccl: bool) -> str:
+    """Return the commands that would make this link faster, with their reasons; empty if none."""
+    found = [*_slow_start(link, ranks), *(buffers := [*_buffers(link, ranks)])]
+    adds_up = link.flows > 1 and link.bandwidth > _ADDS_UP * link.flows * link.flow
+    if over_nccl and (buffers or (adds_up and link.flow < _FASTEST_SOCKET)):
+        found += _nccl_sockets(ranks)
+    if not found:
+        return ""
+    return "\n".join(["Set this on every node, and run the check again:", "", *found])
+
+
+def _slow_start(link: Link, ranks: Sequence[Settings]) -> Iterator[str]:
+    if link.slow_start and any(each.get(_SLOW_START, "0") != "0" for each in ranks):
+        yield "    # TCP starts slowly after each pause between two rounds."
+        yield f"    sudo sysctl -w net.ipv4.{_SLOW_START}=0"
+
+
+def _buffers(link: Link, ranks: Sequence[Settings]) -> Iterator[str]:
+    """A sysctl has the least, the initial and the largest size of a buffer; only the last grows."""
+    sizes = {
+        name: min((each[name].split() for each in ranks if name in each), key=lambda s: int(s[-1]))
+        for name in _BUFFERS
+        if any(name in each for each in ranks)
+    }
+    smallest = min((int(each[-1]) for each in sizes.values()), default=_LARGEST_BUFFER)
+    in_flight = link.bandwidth / link.flows * 2 * link.latency
+    if in_flight < _FULL * smallest or smallest >= _LARGEST_BUFFER:
+        return
+    yield f"    # A flow sends at most its buffer of {scaled(smallest, 'B')} in a round trip."
+    wanted = min(_GROWTH * smallest, _LARGEST_BUFFER)
+    for name, (least, initial, largest) in sizes.items():
+        if int(largest) < wanted:
+            yield f'    sudo sysctl -w net.ipv4.{name}="{least} {initial} {wanted}"'
+
+
+def _nccl_sockets(ranks: Sequence[Settings]) -> Iterator[str]:
+    if not all(each.keys() & _NCCL_SOCKETS for each in ranks):
+        yield "    # The flows limit the bandwidth. Over TCP, NCCL can open several for each peer."
+        yield "    export " + " ".join(f"{name}={value}" for name, value in _NCCL_SOCKETS.items())
