@@ -20,6 +20,7 @@ from typing import Any
 _PREFIX = "consensus_opt."
 
 MOVED = {
+    "backends.gradient_buckets": "backends.gradients.buckets",
     "integrations.deepspeed_block": "integrations.autopatch.block",
     "integrations.deepspeed_checkpoints": "integrations.deepspeed._checkpoints",
     "integrations.deepspeed_config": "integrations.deepspeed._config",

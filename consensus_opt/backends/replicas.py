@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.gradients import GradientAverager, Users
+from consensus_opt.backends.gradients import GradientAverager
+from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.node import NodeTransport, inside_workers
 from consensus_opt.backends.replica_size import ReplicaSize, divide
 from consensus_opt.transports import HierarchicalTransport, Transport
@@ -20,9 +21,9 @@ def group_into_workers(world: Transport, replica_size: ReplicaSize, local_rank: 
     if len(workers) == world.size:
         return world
     across = world.split([*zip(*workers, strict=True)])
-    inside, gradients = inside_workers(world, workers, 2)
+    inside, gradients, requests = inside_workers(world, workers, 3)
     across.beside_nccl = isinstance(inside, NodeTransport)
-    return ReplicaTransport(inside, across, gradients)
+    return ReplicaTransport(inside, across, gradients, requests)
 
 
 class ReplicaTransport(HierarchicalTransport):
@@ -30,22 +31,28 @@ class ReplicaTransport(HierarchicalTransport):
 
     Attributes:
         gradients: A transport of their own, because a background round may be using ``inside``.
+        requests: Over the same ranks; on it they negotiate which gradients to average.
     """
 
-    def __init__(self, inside: Transport, across: Transport, gradients: Transport) -> None:
+    def __init__(
+        self, inside: Transport, across: Transport, gradients: Transport, requests: BackendTransport
+    ) -> None:
         super().__init__(inside, across)
         self.gradients = gradients
-        self._users = Users(gradients)
+        self.requests = requests
+        self._coordinator, self._keys = Coordinator.connect(requests)
 
     def attach(self, optimizer: Any) -> None:
         if "_gradient_averager" not in vars(optimizer):
-            optimizer._gradient_averager = GradientAverager(optimizer, self._users)
-        optimizer._gradient_averager.use(self._users)
+            optimizer._gradient_averager = GradientAverager(optimizer)
+        optimizer._gradient_averager.use(self.gradients, self._coordinator, self._keys)
 
     def give_up(self, reason: str) -> NoReturn:
         self.gradients.abandon()
+        self._coordinator.abandon()
         super().give_up(reason)
 
     def abandon(self) -> None:
         self.gradients.abandon()
+        self._coordinator.abandon()
         super().abandon()

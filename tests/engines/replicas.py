@@ -175,7 +175,5 @@ def names_mistakes(wrap: Wrap, rank: int) -> None:
         wrap(inner, local_sgd(9), replica_size=8)
     optimizer = wrap(inner, local_sgd(9))
     loss_of(model, rank, 0).backward()
-    if rank % 2:
-        optimizer.step()
-    with pytest.raises(RankMismatchError, match=r"gradients of different steps, \[0, 1\]"):
-        loss_of(model, rank, 1).backward()
+    with pytest.raises(RankMismatchError, match="gradients of different steps"):
+        optimizer.step() if rank % 2 else loss_of(model, rank, 1).backward()

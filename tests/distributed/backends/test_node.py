@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from itertools import groupby
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,7 +22,7 @@ from torch import Tensor, nn
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint as recompute
 
-from consensus_opt import ConsensusOptimizer, PeerError, local_sgd
+from consensus_opt import ConsensusOptimizer, PeerError, RankMismatchError, local_sgd
 from consensus_opt.backends import failure_detection, process_groups
 from consensus_opt.backends.node import inside_workers
 from consensus_opt.backends.replicas import ReplicaTransport
@@ -37,9 +38,9 @@ CHECKS = Checks()
 
 
 def connect() -> Any:
-    inside, gradients = inside_workers(TorchTransport(timeout=60), [[0, 1]], 2)
+    inside, gradients, requests = inside_workers(TorchTransport(timeout=60), [[0, 1]], 3)
     gradients.bucket_bytes = 4 * WIDTH * (WIDTH + 1)  # one layer
-    return ReplicaTransport(inside, SoloTransport(), gradients)
+    return ReplicaTransport(inside, SoloTransport(), gradients, requests)
 
 
 def wrap(model: nn.Module, transport: Any = None) -> Any:
@@ -195,9 +196,132 @@ def two_optimizers_get_their_gradients_in_different_orders(rank: int) -> None:
 def gradients_of_different_optimizers_are_not_mixed(rank: int) -> None:
     model, transport = layers(), connect()
     optimizers = [wrap(layer, transport) for layer in model[:2]]
+    plain(model[rank], rank, 0)
     with pytest.raises(RuntimeError, match="gradients of different optimizers"):
-        plain(model[rank], rank, 0)
-    del optimizers
+        optimizers[rank].step()
+
+
+@CHECKS.add
+def each_head_has_an_optimizer(rank: int) -> None:
+    def backward(model: Any, rank: int, step: int) -> None:
+        plain(nn.Sequential(model[0], model[1 + (rank * step) % 3]), rank, step)
+
+    assert_mean(rank, backward, make_optimizers=lambda model: [wrap(layer) for layer in model])
+
+
+@CHECKS.add
+def a_rank_that_is_behind_adds_no_old_gradient(rank: int) -> None:
+    """Rank 1 has no batch for the first layer, and so it is one backward pass ahead."""
+    model, alone = layers(), layers()
+    optimizers = [wrap(model[0]), wrap(model[1])]
+    for step in range(STEPS):
+        alone.zero_grad()
+        for each in 0, 1:
+            optimizers[each].zero_grad()
+            if each >= rank:
+                plain(model[each], rank, step)
+            for other in range(each + 1):
+                plain(alone[each], other, step)
+        for each, optimizer in enumerate(optimizers):
+            optimizer.step()
+            assert_close(model[each].weight.grad, alone[each].weight.grad / 2)
+
+
+@CHECKS.add
+def only_one_optimizer_sends_during_a_pass(rank: int) -> None:
+    """NCCL needs one order of all-reduces, whichever optimizer a rank's pass reaches first."""
+    model, log = layers(), list[Any]()
+    optimizers = [wrap(model[:1]), wrap(model[1:])]
+    for number, optimizer in enumerate(optimizers):
+        transport = optimizer.transport.gradients
+        transport.start_mean = lambda *a, n=number, call=transport.start_mean: (
+            log.append(n) or call(*a)
+        )
+    for step in range(3):
+        log.clear()
+        plain(model[::-1] if rank else model, rank, step)
+        for optimizer in optimizers:
+            optimizer.step()
+    assert [number for number, _ in groupby(log)] == [1, 0]
+
+
+@CHECKS.add
+def ranks_recompute_different_segments(rank: int) -> None:
+    def backward(model: Any, rank: int, step: int) -> None:
+        x = inputs(rank, step)
+        for layer in model[(rank + step) % 3 :]:
+            x = recompute(partial(recompute, layer, use_reentrant=True), x, use_reentrant=True)
+        x.square().sum().backward()
+
+    assert_mean(rank, backward)
+
+
+@CHECKS.add
+def hooks_write_through_data(rank: int) -> None:
+    """They are registered after ours: on the parameter, and on its node in the graph."""
+
+    def mask(p: Any) -> None:
+        p.grad.data[:3] = 0
+
+    def add_hooks(model: Any) -> None:
+        weight, bias = model[2].weight, model[3].bias
+        weight.register_post_accumulate_grad_hook(mask)
+        nodes.append(torch.autograd.graph.get_gradient_edge(bias).node)
+        nodes[-1].register_hook(lambda *_: mask(bias))
+
+    def backward(model: Any, rank: int, step: int) -> None:
+        if step == 0:
+            add_hooks(model)
+        plain(model, rank, step)
+
+    nodes = list[Any]()
+    assert_mean(rank, backward)
+
+
+@CHECKS.add
+def a_rank_assigns_what_its_pass_did_not_reach(rank: int) -> None:
+    model, alone = layers(), layers()
+    optimizer = wrap(model)
+    plain(model[rank:], rank, 0)
+    if rank:
+        model[0].bias.grad = torch.ones(WIDTH)
+    optimizer.step()
+    plain(alone, 0, 0)
+    assert_close(model[0].bias.grad, (alone[0].bias.grad + 1) / 2)
+
+
+@CHECKS.add
+def clipping_on_all_ranks_sends_nothing_more(rank: int) -> None:
+    model, log = layers(), list[int]()
+    optimizer = wrap(model)
+    plain(model, rank, 0)
+    note_calls(optimizer.transport.gradients, log)
+    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+    optimizer.step()
+    assert log == []
+
+
+@CHECKS.add
+def a_write_on_one_rank_is_averaged(rank: int) -> None:
+    model = layers()
+    optimizer = wrap(model)
+    plain(model, rank, 0)
+    mean = model[1].bias.grad.clone()
+    if rank:
+        model[1].bias.grad.add_(2)
+    optimizer.step()
+    assert_close(model[1].bias.grad, mean + 1)
+
+
+@CHECKS.add
+def a_step_that_one_rank_skips_raises_on_both(rank: int) -> None:
+    model = layers()
+    optimizer = wrap(model)
+    plain(model, rank, 0)
+    if rank == 0:
+        optimizer.zero_grad()
+    with pytest.raises(RankMismatchError, match=r"skip step\(\) on all ranks of a worker or on"):
+        optimizer.step() if rank else plain(model, rank, 1)
 
 
 @CHECKS.add
@@ -238,6 +362,22 @@ def test_gradients_are_averaged(results: list[dict[str, tuple[bool, Any]]], name
         assert passed, error
 
 
+def replace_equal_gradients(rank: int) -> bool:
+    inside, gradients, requests = inside_workers(TorchTransport(timeout=60), [[0, 1, 2]], 3)
+    model = layers()
+    optimizer = wrap(model, ReplicaTransport(inside, SoloTransport(), gradients, requests))
+    plain(model, rank, 0)
+    clamped = [p.grad.clamp(-0.7, 0.7) for p in model.parameters()]
+    for p, gradient in zip(model.parameters(), clamped, strict=True):
+        p.grad = gradient.clone()
+    optimizer.step()
+    return all(map(torch.equal, (p.grad for p in model.parameters()), clamped))
+
+
+def test_gradients_that_three_ranks_replace_alike_stay_bitwise_identical() -> None:
+    assert run_ranks(3, replace_equal_gradients) == [True] * 3
+
+
 def lose_rank(rank: int, lost: int, how: str) -> Any:
     failure_detection._LAST_RANK_SECONDS = 0.1
     model = layers()
@@ -248,7 +388,7 @@ def lose_rank(rank: int, lost: int, how: str) -> Any:
     if rank == lost:
         return os._exit(0) if how == "dead" else dist.barrier()
     if how == "silent":
-        gloo = optimizer.transport.gradients._group._get_backend(torch.device("cpu"))
+        gloo = optimizer.transport.requests._group._get_backend(torch.device("cpu"))
         gloo._set_default_timeout(timedelta(seconds=0.5))
     with pytest.raises(PeerError) as raised:
         plain(model, rank, 1)

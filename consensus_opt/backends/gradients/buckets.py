@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.gradients.edits import version
 from consensus_opt.transports import Pending, Transport
 
 Layout = tuple[torch.dtype, torch.device, torch.Size]
@@ -16,14 +17,22 @@ class Bucket:
     """The gradients of parameters with one dtype and device; missing ones count as zeros.
 
     The gradients stay untouched until ``finish``, so a bucket may be started on a guess.
+
+    Args:
+        parameters: In the order of the buffer.
+        in_double: Whether to average in double precision. Then the mean of gradients that are
+            bitwise identical on all ranks is bitwise that gradient.
     """
 
     @torch.inference_mode(False)
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, parameters: Sequence[Tensor], in_double: bool = False) -> None:
         self.parameters = parameters
         self._layouts = list(map(_layout, parameters))
         dtype, device, _ = self._layouts[0]
         sizes = [p.numel() for p in parameters]
+        self.nbytes = sum(p.nbytes for p in parameters)
+        self._dtype = dtype
+        dtype = torch.promote_types(dtype, torch.float64) if in_double else dtype
         self._flat = torch.zeros(sum(sizes), dtype=dtype, device=device)
         # With the strides that gradients have, one kernel copies them all.
         self._views = [
@@ -37,7 +46,7 @@ class Bucket:
     def start(self, transport: Transport) -> None:
         """Copy the gradients, and start their all-reduce."""
         gradients = [p.grad for p in self.parameters]
-        self._read = [(each, _version(each)) for each in gradients]
+        self._read = [(each, version(each)) for each in gradients]
         pairs = zip(self._views, gradients, strict=True)
         found = [(v, g.to_dense()) for v, g in pairs if g is not None and g.shape == v.shape]
         if len(found) < len(gradients):
@@ -50,8 +59,8 @@ class Bucket:
     def still_current(self) -> Iterator[Tensor]:
         """Yield the parameters that, like their gradients, have not changed since ``start``."""
         entries = zip(self.parameters, self._layouts, self._read, strict=True)
-        for p, layout, (gradient, version) in entries:
-            if p.grad is gradient and _version(gradient) == version and _layout(p) == layout:
+        for p, layout, (gradient, read) in entries:
+            if p.grad is gradient and version(gradient) == read and _layout(p) == layout:
                 yield p
 
     @torch.no_grad()
@@ -65,35 +74,33 @@ class Bucket:
             if p not in sparse_dims:
                 continue
             if sparse_dims[p]:
-                p.grad = view.to_sparse(sparse_dims[p])
+                p.grad = view.to(self._dtype).to_sparse(sparse_dims[p])
             elif p.grad is None or p.grad.is_sparse:
-                p.grad = view.clone()
+                p.grad = view.to(self._dtype, copy=True)
             else:
                 dense.append((p.grad, view))
         _copy(dense)
 
 
-def fill(parameters: Sequence[Tensor], transport: Transport) -> Iterator[Bucket]:
+def fill(
+    parameters: Sequence[Tensor], transport: Transport, in_double: bool = False
+) -> Iterator[Bucket]:
     """Divide parameters into buckets; both are in the order in which their gradients arrive."""
     filling: dict[object, tuple[list[Tensor], int]] = {}
     for p in parameters:
         dtype, device, _ = _layout(p)
         held, size = filling.pop((dtype, device), ([], 0))
         if held and size + p.nbytes > transport.bucket_bytes:
-            yield Bucket(held)
+            yield Bucket(held, in_double)
             held, size = [], 0
         held.append(p)
         filling[dtype, device] = held, size + p.nbytes
-    yield from (Bucket(held) for held, _ in filling.values())
+    yield from (Bucket(held, in_double) for held, _ in filling.values())
 
 
 def _layout(parameter: Tensor) -> Layout:
     dtype = getattr(parameter, "grad_dtype", None) or parameter.dtype
     return dtype, parameter.device, parameter.shape
-
-
-def _version(gradient: Tensor | None) -> int:
-    return -1 if gradient is None or gradient.is_inference() else gradient._version
 
 
 def _copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:

@@ -1,0 +1,313 @@
+"""The hooks and all-reduces that average the gradients of one optimizer.
+
+torch's reducer cannot serve. It has to see each forward pass to find unused parameters, and to know
+beforehand which gradients are sparse; an optimizer may have no model. So the buckets here are a
+prediction from earlier passes, and what that has missed is averaged when the pass has ended.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from threading import Lock
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.backends.gradients.autograd import after_backward, after_node
+from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
+from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
+from consensus_opt.transports import Transport
+
+_HOOKS: Any = WeakIdKeyDictionary()
+"""The handle of our hook on each parameter: a newer optimizer takes the parameter over."""
+_IN_HOOK = Lock()
+"""Autograd runs the hooks of each device in a thread of its own."""
+
+
+class Change(NamedTuple):
+    """What the ranks of a worker know of a gradient that they have to average."""
+
+    sparse_dim: int  # 0 if it is dense
+    place: int  # in the order of the backward pass
+    is_sent: bool  # whether every rank has put its final value into a bucket
+    is_new: bool  # False if it was averaged in this step, and only the script has changed it
+    is_reached: bool  # whether a backward pass of this step has reached it on any rank
+    adds_to_mean: bool  # whether this rank has assigned a gradient while others hold the mean
+
+
+class GradientAverager:
+    """Averages an optimizer's gradients over the ranks of a worker, in each backward pass.
+
+    It skips the passes before the optimizer's ``backward_passes_per_step``-th, if that is set. What
+    is not averaged by ``step()`` is averaged there, so a rank may have no batch in a step.
+
+    The coordinator says when to average. Then all ranks make the same calls, whichever gradients
+    they have: they all-reduce each predicted bucket in order, gather who has what, and all-reduce
+    the rest.
+
+    Attributes:
+        key: Identifies the optimizer on all ranks of the worker.
+        transport: Carries the gradients.
+    """
+
+    key = ""
+    transport: Transport
+    _coordinator: Coordinator
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizer = optimizer
+        self._hooked: set[Tensor] = set()
+        self._in_pass: set[Tensor] = set()  # the parameters that the running pass has reached
+        self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
+        self._call: Call | None = None  # in which this rank waits for the others
+        self._skips_synchronize = False
+        self._begin_step()
+        self._parameters()
+        optimizer.register_step_pre_hook(self._before_step)
+        optimizer.register_step_post_hook(self._begin_step)
+
+    def use(self, transport: Transport, coordinator: Coordinator, keys: Iterator[str]) -> None:
+        """Average over this transport from now on."""
+        if self.key and transport is self.transport:
+            return
+        is_first = not self.key
+        if not is_first:
+            del self._coordinator.averagers[self.key]
+        self.transport, self._coordinator, self.key = transport, coordinator, next(keys)
+        coordinator.averagers[self.key] = self
+        self._buckets: list[Bucket] = []
+        self._started = 0  # of the buckets
+        self._last: set[Tensor] | None = None  # what the last pass has averaged
+        if is_first and self._optimizer._is_stepping:  # an unpickled one connects in its first step
+            self._wait(Call.STEP)
+
+    def _begin_step(self, *_: Any) -> None:
+        self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
+        self._reached = Counter[Tensor]()  # by how many passes since the last synchronize()
+        self._passes = 0
+        self._is_pending = True
+        self._is_synchronized = False  # by the script, since the last pass
+
+    # ------------------------------------------------------------------ the backward pass
+
+    def _parameters(self) -> list[Tensor]:
+        """Return the parameters in an order that all ranks share, and hook the new ones."""
+        named = self._optimizer.workers.inventory.shared()
+        for parameter in named.values():
+            if parameter not in self._hooked and _can_train(parameter):
+                self._hook(parameter)
+        return [named[name] for name in sorted(named)]
+
+    def _hook(self, parameter: Any) -> None:
+        """Hook a frozen parameter too: the script may unfreeze it before any pass."""
+        if parameter in _HOOKS:
+            _HOOKS[parameter].remove()
+        is_trained = parameter.requires_grad
+        parameter.requires_grad_(True)
+        _HOOKS[parameter] = parameter.register_post_accumulate_grad_hook(self._on_gradient)
+        parameter.requires_grad_(is_trained)
+        self._hooked.add(parameter)
+
+    def _on_gradient(self, parameter: Tensor) -> None:
+        self._averaged.pop(parameter, None)
+        if self._optimizer.mean_model.in_place is not None:  # one rank may evaluate alone
+            return
+        self._in_pass.add(parameter)
+        self._is_pending = True
+        after_backward(end_passes)
+        if self._is_last(self._passes + 1):
+            with _IN_HOOK:
+                self._arrived.setdefault(parameter, len(self._arrived))
+                is_complete = self._is_next_complete()
+            if is_complete and self._coordinator.overlapped is self:
+                after_node(self._start_complete_buckets)  # the script's hooks may change it yet
+
+    def _is_last(self, passes: int) -> bool:
+        return passes >= self._passes_per_step or self._optimizer._is_stepping
+
+    @property
+    def _passes_per_step(self) -> int:
+        return getattr(self._optimizer, "backward_passes_per_step", 1)
+
+    def _is_next_complete(self) -> bool:
+        return self._started < len(self._buckets) and all(
+            p in self._arrived for p in reversed(self._buckets[self._started].parameters)
+        )
+
+    def _start_complete_buckets(self) -> None:
+        with _IN_HOOK:
+            while self._is_next_complete():
+                self._started += 1
+                self._buckets[self._started - 1].start(self.transport)
+
+    def end_pass(self) -> bool:
+        """Count the backward pass if it has brought a gradient; tell whether to average now."""
+        if not self._in_pass:
+            return False
+        self._reached.update(self._in_pass)
+        self._in_pass.clear()
+        self._passes += 1
+        self._is_synchronized = False
+        return self._is_last(self._passes)
+
+    # ------------------------------------------------------------------ the script's calls
+
+    def synchronize(self) -> None:
+        """Average the gradients that have changed on any rank; on all ranks of the worker."""
+        if self._optimizer.mean_model.in_place is None:
+            self._wait(Call.SYNCHRONIZE)
+            self._is_synchronized = True
+            self._reached.clear()
+
+    @contextmanager
+    def skip_synchronize(self) -> Iterator[None]:
+        """Let ``step()`` trust what all ranks have written in place after ``synchronize()``."""
+        self._skips_synchronize = True
+        try:
+            yield
+        finally:
+            self._skips_synchronize = False
+
+    def _before_step(self, optimizer: Any, *_: Any) -> None:
+        if self._passes and self._is_pending and "found_inf" in vars(optimizer):
+            raise RuntimeError(
+                f"scaler.step() came after {self._passes} backward passes, and "
+                f"backward_passes_per_step is {self._passes_per_step}. The gradients are not "
+                "averaged yet, so the ranks of a worker may disagree on overflow; set it to the "
+                "number of passes, or to 1. If the passes differ between ranks, call Horovod's "
+                "optimizer.synchronize() first"
+            )
+        if optimizer.mean_model.in_place is None:  # otherwise step() raises
+            self._wait(Call.STEP)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _wait(self, call: Call) -> None:
+        self._call = call
+        try:
+            self._coordinator.wait(call, self)
+        finally:
+            self._call = None
+
+    # ------------------------------------------------------------------ for the coordinator
+
+    @property
+    def has_started(self) -> bool:
+        """Whether buckets are in flight."""
+        return self._started > 0
+
+    @property
+    def predicted_bytes(self) -> int:
+        """The size of the gradients that the next backward pass is expected to bring."""
+        return sum(bucket.nbytes for bucket in self._buckets)
+
+    def status(self) -> Status:
+        """Describe this rank's gradients to the other ranks."""
+        if self._call is None:
+            return Status(is_repeated=max(self._reached.values()) > self._passes_per_step)
+        edits = {p: self._edit(p) for p in self._parameters()}
+        holds_mean = any(p in self._averaged and edits[p] < Edit.REPLACED for p in edits)
+        is_final = "found_inf" in vars(self._optimizer) or (self._is_synchronized and holds_mean)
+        return Status(
+            is_pending=self._is_pending,
+            has_edits=max(edits.values(), default=Edit.NONE) > Edit.WRITTEN,
+            written=hash(tuple(i for i, edit in enumerate(edits.values()) if edit is Edit.WRITTEN)),
+            holds_mean=holds_mean,
+            is_closed=self._call is Call.STEP and is_final,
+        )
+
+    def _edit(self, parameter: Tensor) -> Edit:
+        if (averaged := self._averaged.get(parameter)) is None:
+            return Edit.NONE if parameter.grad is None else Edit.NEW
+        # Horovod's synchronize() averages all, and so does its step() outside skip_synchronize().
+        repeats = self._call is Call.STEP and self._is_synchronized and not self._skips_synchronize
+        trusts_writes = self._call is not Call.SYNCHRONIZE and not repeats
+        return averaged.edit(parameter.grad, self._call is not None, trusts_writes)
+
+    def average(self) -> None:
+        """Average the gradients that have changed on any rank; collective."""
+        self._start_remaining_buckets()
+        changed = self._average(self._buckets)
+        self._predict({p: change for p, change in changed.items() if change.is_new})
+        self._is_pending = False
+
+    def average_edits(self) -> None:
+        """Average what the script has changed since the last backward pass; collective."""
+        self._average([])
+
+    def discard_buckets(self) -> None:
+        """Match the all-reduces that other ranks have started too early; collective."""
+        self._start_remaining_buckets()
+        for bucket in self._buckets:
+            bucket.finish({})
+        self._started = 0
+        self._arrived.clear()
+
+    def _start_remaining_buckets(self) -> None:
+        for bucket in self._buckets[self._started :]:
+            self._started += 1
+            bucket.start(self.transport)
+
+    def _average(self, started: list[Bucket]) -> dict[Tensor, Change]:
+        """Finish these buckets, and all-reduce the changed gradients that they do not hold."""
+        changed = self._changed_on_any_rank({p for b in started for p in b.still_current()})
+        had_own = {p for p in changed if p.grad is not None}
+        for p in had_own:
+            if changed[p].adds_to_mean:
+                p.grad = self._averaged[p].completed(p.grad)
+        unsent = [p for p in changed if not changed[p].is_sent]
+        missed = [*fill([p for p in unsent if changed[p].is_new], self.transport)]
+        missed += fill([p for p in unsent if not changed[p].is_new], self.transport, in_double=True)
+        for bucket in missed:
+            bucket.start(self.transport)
+        for buckets, is_sent in (started, True), (missed, False):
+            sparse_dims = {p: c.sparse_dim for p, c in changed.items() if c.is_sent == is_sent}
+            for bucket in buckets:
+                bucket.finish(sparse_dims)
+        for p, change in changed.items():
+            assert p.grad is not None
+            is_final = change.is_reached or self._call is not None
+            self._averaged[p] = Averaged(p.grad, is_final, p in had_own)
+        return changed
+
+    def _changed_on_any_rank(self, sent: set[Tensor]) -> dict[Tensor, Change]:
+        """Return the gradients to average; ``sent`` are those in this rank's buckets."""
+        parameters = self._parameters()
+        edits = list(map(self._edit, parameters))
+        own = [
+            [-1 if p.grad is None else p.grad.sparse_dim() for p in parameters],
+            [self._arrived.get(p, 0) for p in parameters],
+            [p not in sent for p in parameters],
+            [p in self._reached for p in parameters],
+            edits,
+            [-edit for edit in edits],  # the maximum of these gives the least edit
+        ]
+        rows = self.transport.gather(torch.tensor(own, dtype=torch.int64, device="cpu"))
+        changed = {}
+        for p, edit, column in zip(parameters, edits, rows.amax(0).T.tolist(), strict=True):
+            sparse_dim, place, unsent, reached, most, minus_least = column
+            if sparse_dim >= 0 and needs_average(-minus_least, most):
+                is_new = most == Edit.NEW
+                adds = edit == most == Edit.REPLACED and -minus_least < Edit.REPLACED
+                changed[p] = Change(sparse_dim, place, is_new and not unsent, is_new, reached, adds)
+        return changed
+
+    def _predict(self, changed: dict[Tensor, Change]) -> None:
+        """Expect the gradients that both of the last two passes had, in the order of this one."""
+        expected = [p for p in changed if self._last is None or p in self._last]
+        is_right = len(expected) == sum(len(bucket.parameters) for bucket in self._buckets)
+        if not (is_right and all(changed[p].is_sent for p in expected)):
+            self._buckets = []  # free their memory first
+            self._buckets += fill(sorted(expected, key=lambda p: changed[p].place), self.transport)
+        self._last = set(changed)
+        self._started = 0
+        self._arrived.clear()
+
+
+def _can_train(parameter: Tensor) -> bool:
+    is_differentiable = parameter.is_floating_point() or parameter.is_complex()
+    return is_differentiable and parameter.is_leaf and not parameter.is_inference()

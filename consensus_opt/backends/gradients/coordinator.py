@@ -1,0 +1,265 @@
+"""How the ranks of a worker agree on which gradients to average, and when.
+
+Ranks may run different numbers of backward passes, which may reach different optimizers. So no rank
+assumes where the others are. At the end of a pass, in ``synchronize()`` and in ``step()`` it sends
+them a request, and all ranks decide alike from the same requests:
+
+- If some optimizer is in the requests of all ranks, they are at the same place in the script, and
+  average the gradients of every optimizer that any of them has asked for.
+- Otherwise they average nothing: a rank that is behind may not have cleared its old gradients yet.
+- A rank leaves ``backward()`` after one negotiation, ``synchronize()`` when no rank is in a
+  backward pass, and ``step()`` when all ranks are in it.
+
+Requests have a transport of their own, because ranks start buckets before they negotiate.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import IntEnum
+from itertools import count
+from typing import NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
+
+_COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
+"""By the ranks of the worker. All optimizers share one, since a pass may reach any of them."""
+
+
+class Call(IntEnum):
+    """Where in the script a rank is. The last two are the script's own calls to all ranks."""
+
+    BACKWARD = 0
+    SYNCHRONIZE = 1
+    STEP = 2
+    COLLECTIVE = 3
+    JOIN = 4
+
+
+class Status(NamedTuple):
+    """What a rank tells the others about the gradients of one optimizer.
+
+    Attributes:
+        is_pending: They were not averaged in this step, or a backward pass has run since.
+        has_edits: The script has changed some in a way that needs an average.
+        written: A hash of which ones the script has written in place.
+        is_repeated: One of them was accumulated more than ``backward_passes_per_step`` times.
+        holds_mean: One of them is still the tensor that received the mean.
+        is_closed: The script has gone on as if they were final, so no further pass may come.
+    """
+
+    is_pending: bool = True
+    has_edits: bool = False
+    written: int = 0
+    is_repeated: bool = False
+    holds_mean: bool = False
+    is_closed: bool = False
+
+
+class Request(NamedTuple):
+    """A rank's call, its optimizers by their keys, and whether it has started buckets."""
+
+    call: Call
+    optimizers: dict[str, Status]
+    has_started: bool
+
+
+class Averager(Protocol):
+    """The gradients of one optimizer; ``key`` identifies it on all ranks."""
+
+    key: str
+
+    @property
+    def has_started(self) -> bool: ...
+
+    @property
+    def predicted_bytes(self) -> int: ...
+
+    def end_pass(self) -> bool: ...
+
+    def status(self) -> Status: ...
+
+    def average(self) -> None: ...
+
+    def average_edits(self) -> None: ...
+
+    def discard_buckets(self) -> None: ...
+
+
+class Coordinator:
+    """Negotiates for all optimizers of a worker, over the transport that was connected last.
+
+    Attributes:
+        averagers: By their keys.
+    """
+
+    def __init__(self) -> None:
+        self.averagers: WeakValueDictionary[str, Averager] = WeakValueDictionary()
+        self._numbers = count()
+        self._transport: BackendTransport
+        self._is_open = False
+        self._largest: deque[str] = deque(maxlen=2)  # the keys of the last two backward passes
+        self._awaited: Call | None = None  # the script's call in which other ranks are waiting
+
+    @staticmethod
+    def connect(transport: BackendTransport) -> tuple[Coordinator, Iterator[str]]:
+        """Return the coordinator of these ranks, and keys for new optimizers; on all of them."""
+        self = _COORDINATORS.setdefault(tuple(transport.job_ranks), Coordinator())
+        self._transport, self._is_open = transport, True
+        self._largest.clear()
+        number = next(self._numbers)
+        return self, (f"{number}.{each}" for each in count())
+
+    def abandon(self) -> None:
+        """Close the transport after a failure, so that ranks that wait in it fail at once."""
+        self._is_open = False
+        self._transport.abandon()
+
+    @property
+    def overlapped(self) -> Averager | None:
+        """The one optimizer that may start buckets during a backward pass.
+
+        NCCL deadlocks if ranks start the all-reduces of two optimizers in different orders. This
+        is the largest one of the pass before the last, which is also right if two models alternate.
+        """
+        return self.averagers.get(self._largest[0]) if self._largest else None
+
+    def end_pass(self) -> None:
+        """Average the gradients of a backward pass, unless other ranks are somewhere else."""
+        due = [each for each in self.averagers.values() if each.end_pass()]
+        if due and self._awaited is not Call.COLLECTIVE:
+            self._negotiate(Call.BACKWARD, due)
+
+    def wait(self, call: Call, averager: Averager) -> None:
+        """Take part in the passes that other ranks still run, and average what is left."""
+        if call is Call.STEP:
+            while self._negotiate(call, [averager]) != {Call.STEP}:
+                pass
+            return
+        while self._awaited is not Call.COLLECTIVE:
+            if Call.BACKWARD not in self._negotiate(call, [averager]):
+                return
+
+    def _negotiate(self, call: Call, averagers: list[Averager]) -> set[Call]:
+        """Exchange requests, do what they ask for, and return the calls that the ranks are in."""
+        overlapped = self.overlapped
+        statuses = {each.key: each.status() for each in averagers}
+        own = Request(call, statuses, overlapped is not None and overlapped.has_started)
+        text = json.dumps(own, sort_keys=True)
+        self._is_open = False  # unless the negotiation succeeds
+        if self._awaited is not Call.JOIN:
+            rows = self._transport.gather(_header(call, text))
+            calls = {Call(each) for each in rows[:, 0].tolist()}
+            self._awaited = max(calls) if max(calls) >= Call.COLLECTIVE else None
+        if self._awaited is Call.JOIN:
+            self._transport.give_up(
+                "a rank waits in hvd.join() while another rank of its worker goes on training, and "
+                "the two would no longer hold one model; with replica_size, give the ranks of a "
+                "worker equally many steps, and write 'with optimizer.join():' around the loop"
+            )
+        if self._awaited is None:
+            is_same = bool(rows.eq(rows[0]).all())
+            texts = [text] if is_same else gather_texts(self._transport, text)
+            self._serve([_parse(each) for each in texts])
+        self._is_open = True
+        return calls
+
+    def _serve(self, requests: list[Request]) -> None:
+        keys = [set(request.optimizers) for request in requests]
+        chosen = sorted(set.union(*keys)) if set.intersection(*keys) else []
+        calls = {request.call for request in requests}
+        if (calls == {Call.STEP} and not chosen) or any(k not in self.averagers for k in chosen):
+            self._transport.give_up(
+                "the ranks of a worker average the gradients of different optimizers; with "
+                "replica_size, create the same optimizers on all of them, and call step() of each "
+                "in the same order, also where a rank has no gradient for it"
+            )
+        statuses = {k: [r.optimizers[k] for r in requests if k in r.optimizers] for k in chosen}
+        if Call.BACKWARD in calls:
+            self._refuse_different_steps(statuses.values())
+        pending = [self.averagers[k] for k in chosen if any(s.is_pending for s in statuses[k])]
+        overlapped = self.overlapped
+        if overlapped in pending:
+            pending.sort(key=lambda each: each is not overlapped)
+        elif overlapped is not None and any(request.has_started for request in requests):
+            overlapped.discard_buckets()
+        for averager in pending:
+            averager.average()
+        if pending and Call.BACKWARD in calls:
+            self._largest.append(max(pending, key=lambda each: each.predicted_bytes).key)
+        elif chosen and not pending and len(calls) == 1 and _are_edited(statuses[chosen[0]]):
+            self.averagers[chosen[0]].average_edits()
+
+    def _refuse_different_steps(self, optimizers: Iterable[list[Status]]) -> None:
+        """Raise if one rank has finished a step's gradients, and another brings the next step's."""
+        for statuses in optimizers:
+            is_repeated = any(each.is_repeated for each in statuses)
+            if any(each.is_closed or (is_repeated and each.holds_mean) for each in statuses):
+                self._transport.give_up(
+                    "the ranks of a worker average the gradients of different steps: one has "
+                    "finished its backward passes, and another has run a further one; with "
+                    "replica_size, skip step() on all ranks of a worker or on none. If they "
+                    "accumulate different numbers of batches, set backward_passes_per_step to the "
+                    "largest, and under Horovod call optimizer.synchronize() before you clip or "
+                    "call scaler.step()"
+                )
+
+    @contextmanager
+    def in_call(self, call: Call) -> Iterator[None]:
+        """Tell the other ranks, without waiting for them, that this one is in the script's call.
+
+        A rank with more backward passes then leaves them unaveraged, and comes to that call too.
+        """
+        if self._awaited is not None or not self._is_open:
+            yield  # the others' requests were received earlier
+            self._awaited = None if self._awaited is call else self._awaited
+            return
+        header = _header(call)
+        with torch.inference_mode(False):  # the backend's own thread writes to it
+            rows = torch.zeros(self._transport.size, len(header), dtype=header.dtype, device="cpu")
+        pending = self._transport.start_gather(header, rows)
+        yield
+        pending.wait()
+        if call is Call.COLLECTIVE and Call.JOIN in rows[:, 0].tolist():
+            self._awaited = Call.JOIN
+
+
+def end_passes() -> None:
+    """Tell the coordinators that a backward pass has ended."""
+    for coordinator in list(_COORDINATORS.values()):
+        coordinator.end_pass()
+
+
+@contextmanager
+def in_scripts_call(call: Call) -> Iterator[None]:
+    """Wrap a blocking call that the script makes on all ranks: see :meth:`Coordinator.in_call`."""
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            for coordinator in _COORDINATORS.values():
+                stack.enter_context(coordinator.in_call(call))
+        yield
+
+
+def _header(call: Call, text: str = "") -> Tensor:
+    """In most steps all requests are equal, which their hashes show."""
+    return torch.tensor([call, zlib.crc32(text.encode())], dtype=torch.int64, device="cpu")
+
+
+def _parse(text: str) -> Request:
+    call, optimizers, has_started = json.loads(text)
+    statuses = {key: Status(*fields) for key, fields in optimizers.items()}
+    return Request(Call(call), statuses, has_started)
+
+
+def _are_edited(statuses: list[Status]) -> bool:
+    return any(each.has_edits for each in statuses) or len({s.written for s in statuses}) > 1

@@ -1,0 +1,78 @@
+"""What the script has done to a gradient since it was averaged.
+
+Scripts clip, unscale and assign gradients between ``backward()`` and ``step()``. Comparing the
+values of all ranks would make the host wait for the GPU, so identity and version have to tell.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any
+
+from torch import Tensor
+from torch.utils.weak import TensorWeakRef
+
+
+class Edit(IntEnum):
+    """One rank's view of a gradient, in the order of how surely it has to be averaged."""
+
+    NONE = 0
+    WRITTEN = 1
+    """Written in place. If all ranks have done so, as in clipping, it stays, as under DDP."""
+    SUSPECT = 2
+    """Possibly written, at a time when Horovod would still average the result."""
+    REPLACED = 3
+    """Another tensor, or None."""
+    NEW = 4
+    """Not averaged in this step, or accumulated by autograd since."""
+
+
+class Averaged:
+    """A gradient as its all-reduce has left it; ``zero_grad()`` can still free it.
+
+    Args:
+        gradient: The mean.
+        is_final: False if no backward pass has reached the parameter, so that the script may be
+            about to fill the gradient itself.
+        had_own: Whether this rank had a gradient before the all-reduce.
+    """
+
+    def __init__(self, gradient: Tensor, is_final: bool, had_own: bool) -> None:
+        self._gradient = TensorWeakRef(gradient)
+        self._address = _address(gradient)
+        self._version = version(gradient)
+        self._is_final = is_final
+        self._of_others = None if had_own else gradient.detach()
+
+    def edit(self, gradient: Tensor | None, is_complete: bool, trusts_writes: bool) -> Edit:
+        """Compare with the current gradient; ``is_complete`` once the script has finished it."""
+        if gradient is None or gradient is not self._gradient():
+            return Edit.REPLACED
+        if _address(gradient) != self._address:  # as after ``p.grad.data = ...``
+            return Edit.REPLACED
+        if is_complete and not self._is_final:
+            return Edit.SUSPECT
+        if version(gradient) == self._version:
+            return Edit.NONE
+        return Edit.WRITTEN if trusts_writes else Edit.SUSPECT
+
+    def completed(self, assigned: Any) -> Any:
+        """Return what to average if the script has assigned a gradient on only some ranks.
+
+        If this rank had none before, its share is missing from the mean that the others still hold.
+        """
+        return assigned if self._of_others is None else self._of_others + assigned
+
+
+def needs_average(least: int, most: int) -> bool:
+    """Decide from the least and the most that the ranks of a worker have done to a gradient."""
+    return most > Edit.WRITTEN or least != most
+
+
+def version(gradient: Tensor | None) -> int:
+    """Return a number that changes with each write, except through ``.data``."""
+    return -1 if gradient is None or gradient.is_inference() else gradient._version
+
+
+def _address(gradient: Tensor) -> int:
+    return 0 if gradient.is_sparse else gradient.data_ptr()
