@@ -90,7 +90,7 @@ class Job(Cluster):
             self.set_speed(across, speed, link.latency)
             time_host_messages(self.gpu, across, link.host_message)
         else:
-            time_host_messages(self.gpu, across, link.host_message, speed, link.engine)
+            time_host_messages(self.gpu, across, link.host_message, speed, link.backend)
         before, self.gpu.python_seconds = host
         passes = partial(self.passes, self.inside, before)
         return train(self.gpu, passes, [optimizer], WARM_UP, STEPS).seconds

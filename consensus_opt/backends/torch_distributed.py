@@ -27,6 +27,7 @@ from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.errors import PeerError, RankMismatchError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
+from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
@@ -125,7 +126,8 @@ class TorchTransport(BackendTransport):
         return Then(Works(self, list(zip(works, peers, strict=True))), host.copy_back)
 
     def _needs_host(self, tensor: Tensor) -> bool:
-        return tensor.is_cuda and not self.waits_on_device
+        """Only the training thread calls NCCL; the messages of another thread go over gloo."""
+        return tensor.is_cuda and (not self.waits_on_device or is_in_background())
 
     def all_gather(self, flat: Tensor) -> None:
         """With NCCL and equal chunks, make one call, in place."""

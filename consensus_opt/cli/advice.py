@@ -5,18 +5,22 @@ from __future__ import annotations
 from textwrap import fill, indent
 
 from consensus_opt.cli import estimates
-from consensus_opt.cli.estimates import BASELINES, Cluster, Option
+from consensus_opt.cli.estimates import Cluster, Option
 from consensus_opt.cli.units import scaled
 from consensus_opt.rounds.monitoring import prices
 
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"
     "model.register_comm_hook(None, default_hooks.fp16_compress_hook)",
+    "fsdp": "from torch.distributed.fsdp import MixedPrecisionPolicy\n"
+    "policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16)  # fp16 would need a scaler\n"
+    "fully_shard(model, mesh=mesh, mp_policy=policy)",
     "deepspeed": '"communication_data_type": "fp16"',
     "horovod": "optimizer = hvd.DistributedOptimizer(\n"
     "    optimizer, model.named_parameters(), compression=hvd.Compression.fp16\n)",
 }
 _SCRIPT_CHANGES = {
+    "fsdp": "Shard the model inside each node only, as docs/large-models.md shows.",
     "torch": "Keep the model in DDP.",
     "deepspeed": "Add that to the JSON, and import consensus_opt in the script.",
     "horovod": "Leave out compression=.",
@@ -24,9 +28,10 @@ _SCRIPT_CHANGES = {
 }
 
 
-def one_node(engine: str) -> str:
+def one_node(cluster: Cluster) -> str:
     """Return the advice for a job without a network."""
-    return f"Stay with {BASELINES[engine]}: all ranks are on one node, with no network between."
+    name = "FSDP" if _library(cluster) == "fsdp" else cluster.baseline_name
+    return f"Stay with {name}: all ranks are on one node, with no network between."
 
 
 def kind_of(optimizer: str) -> str:
@@ -43,18 +48,18 @@ def kind_of(optimizer: str) -> str:
 def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = None) -> str:
     """Compare the training options on a cluster, and show the code for the best."""
     if cluster.nodes == 1:
-        return one_node(cluster.engine)
+        return one_node(cluster)
     kind = kind_of(optimizer or "adam")
     if (optimizer or "").lower() == "lars":
         return (
-            f"Stay with {BASELINES[cluster.engine]}: with LARS, controlled_streaming() ended far "
+            f"Stay with {cluster.baseline_name}: with LARS, controlled_streaming() ended far "
             "below its accuracy.\nIf your model also trains with SGD, ask with --optimizer sgd."
         )
     found = estimates.estimate(cluster, params, step, kind)
     best = estimates.choose(found)
     seconds = cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
-    code = "" if best is found[0] else _FP16.get(cluster.engine, "")
+    code = "" if best is found[0] else _FP16.get(_library(cluster), "")
     notes = [_for_optimizer(optimizer, kind)]
     if best.tolerance is not None:
         code = _streaming_code(cluster, best)
@@ -64,6 +69,10 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
+
+
+def _library(cluster: Cluster) -> str:
+    return "fsdp" if cluster.is_sharded and cluster.engine == "torch" else cluster.engine
 
 
 def _verdict(baseline: Option, best: Option) -> str:
@@ -102,7 +111,7 @@ def _loss(best: Option) -> str:
 
 
 def _round_trip(cluster: Cluster, step: float) -> str:
-    if (least := cluster.exchange(0)) <= step:
+    if (least := cluster.overlapped(0, 0)) <= step:
         return ""
     return (
         f"With a round trip of {scaled(2 * cluster.latency, 's')}, each step takes at least "
@@ -142,6 +151,12 @@ def _streaming_code(cluster: Cluster, best: Option) -> str:
     if cluster.engine == "deepspeed":
         own = f'"tolerance": {best.tolerance:g}, ' * (best.tolerance != 1)
         return f'"consensus": {{"method": "controlled_streaming", {own}"replica_size": "node"}}'
+    if cluster.is_sharded:
+        return (
+            "from consensus_opt import controlled_streaming\n"
+            "from consensus_opt.integrations import fsdp\n"
+            f"optimizer = fsdp.consensus(model, optimizer, {best.name}, mesh)"
+        )
     options = "model=model" + ', replica_size="node"' * (cluster.gpus > 1)
     if cluster.engine == "horovod":
         return (
@@ -156,12 +171,16 @@ def _streaming_code(cluster: Cluster, best: Option) -> str:
 
 
 def _setup(cluster: Cluster) -> str:
-    text = _SCRIPT_CHANGES[cluster.engine]
+    text = _SCRIPT_CHANGES[_library(cluster)]
+    if cluster.engine == "horovod" and cluster.backend == "gloo" and cluster.nodes > 2:
+        text += ' Start with horovodrun --gloo, or add transport="gloo".'
     if cluster.gpus == 1:
         return text
     text += f" Each node is one worker, as with replica_size={cluster.gpus}."
-    if not cluster.uses_nccl:
+    if cluster.engine in ("horovod", "mpi"):
         return text
+    if not cluster.uses_nccl:
+        text += " Rounds go over gloo, so GLOO_SOCKET_IFNAME has to select this link."
     return (
         f"{text} Set NCCL_LAUNCH_ORDER_IMPLICIT=1, or NCCL may hang. That needs NCCL 2.26, and "
         "the overlap needs CUDA 12.3."

@@ -21,6 +21,8 @@ from consensus_opt.cli.link import PAUSE, Link, measure
 from consensus_opt.cli.meeting import Rendezvous
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
+THROUGH_HOROVOD = "Horovod"
+"""The backend if Horovod's own transport would carry the rounds."""
 _MEASURING = 120.0
 """Seconds that the measurements may take beside the timeout, which holds for each message."""
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
+
 import click
 
 from consensus_opt.cli import advice, check, meeting, planner, units
 from consensus_opt.cli.estimates import BASELINES, Cluster
-from consensus_opt.cli.link import PAUSE
+from consensus_opt.cli.link import PAUSE, Link
 
 _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
@@ -23,12 +25,23 @@ _OPTIMIZER = click.option(
     callback=_known,
     help="Yours: adam, sgd, muon, or a name such as lion.  [default: adam]",
 )
+_SHARDED = click.option("--sharded", is_flag=True, help="A node shards the model: FSDP, or ZeRO.")
+
+
+def _check_sharding(engine: str, sharded: bool) -> None:
+    if sharded and engine not in ("torch", "deepspeed"):
+        raise click.UsageError(
+            f"--sharded is for FSDP and ZeRO, and the engine is {engine}; write --engine torch or "
+            "--engine deepspeed, or leave --sharded out."
+        )
 
 
 @click.command("plan")
 @click.option("--nodes", "--machines", type=click.IntRange(1, _MAX_NODES), help="Number of nodes.")
 @click.option("--gpus", type=click.IntRange(1, 1024), help="GPUs per node.  [default: 1]")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: torch]")
+@click.option("--through-horovod", is_flag=True, help='For rounds with transport="horovod".')
+@_SHARDED
 @_OPTIMIZER
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
 @click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
@@ -41,6 +54,8 @@ def show_plan(
     nodes: int | None,
     gpus: int | None,
     engine: str | None,
+    through_horovod: bool,
+    sharded: bool,
     optimizer: str | None,
     workers: int | None,
     flow: str | None,
@@ -59,9 +74,12 @@ def show_plan(
     if nodes and not workers:
         if size is None:
             raise click.UsageError("--nodes needs the size of your model: add --params 124M.")
-        cluster = Cluster(nodes, gpus or 1, *link, engine or "torch", *tcp)
+        if through_horovod and engine != "horovod":
+            raise click.UsageError("--through-horovod needs --engine horovod; add that.")
+        _check_sharding(engine := engine or "torch", sharded)
+        cluster = Cluster(nodes, gpus or 1, *link, engine, *tcp, sharded, through_horovod)
         click.echo(advice.advise(cluster, params, step, optimizer))
-    elif workers and not (nodes or gpus or engine or optimizer):
+    elif workers and not (nodes or gpus or engine or optimizer or sharded or through_horovod):
         cluster = Cluster(workers, 1, *link, "torch", *tcp)
         click.echo(planner.plan(cluster.all_reduce(4 * params) + cluster.slow_start, step))
         if note := advice.long_link(cluster, params, step):
@@ -70,7 +88,7 @@ def show_plan(
     else:
         raise click.UsageError(
             "Give either --nodes, as in --nodes 2 --gpus 8, or --workers without --nodes, "
-            "--gpus, --engine and --optimizer."
+            "--gpus, --engine, --sharded and --optimizer."
         )
 
 
@@ -78,12 +96,14 @@ def show_plan(
 @click.option("--params", help="Trainable parameters, for the plan: 124M")
 @click.option("--step-time", help="Of an optimizer step on one node, for the plan: 250ms")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
+@_SHARDED
 @_OPTIMIZER
 @click.option("--timeout", default="30s", show_default=True, help="To wait for the other ranks.")
 def show_check(
     params: str | None,
     step_time: str | None,
     engine: str | None,
+    sharded: bool,
     optimizer: str | None,
     timeout: str,
 ) -> None:
@@ -103,24 +123,33 @@ def show_check(
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
     model = (units.count(params), units.duration(step_time)) if params and step_time else None
     engine = engine or meeting.engine_of_launcher()
+    _check_sharding(engine, sharded)
     pause = model[1] if model else PAUSE
     if (found := check.examine(engine, units.duration(timeout), pause)) is not None:
-        click.echo(f"{found.describe()}\n\n{_plan(found, engine, model, optimizer)}")
+        click.echo(f"{found.describe()}\n\n{_plan(found, engine, sharded, model, optimizer)}")
 
 
 def _plan(
-    found: check.Findings, engine: str, model: tuple[int, float] | None, optimizer: str | None
+    found: check.Findings,
+    engine: str,
+    sharded: bool,
+    model: tuple[int, float] | None,
+    optimizer: str | None,
 ) -> str:
-    if found.link is None:
-        return advice.one_node(engine)
+    link = found.link or Link(math.inf, 0.0)
+    nodes, gpus = len(found.nodes), len(found.nodes[0])
+    measured = link.bandwidth, link.latency, engine, link.flow, link.slow_start
+    cluster = Cluster(nodes, gpus, *measured, sharded, found.backend == check.THROUGH_HOROVOD)
+    if cluster.nodes == 1:
+        return advice.one_node(cluster)
     if not found.has_equal_blocks():
         return "There is no plan for this layout of ranks: see the warning."
-    link, shape = found.link, (len(found.nodes), len(found.nodes[0]))
-    cluster = Cluster(*shape, link.bandwidth, link.latency, engine, link.flow, link.slow_start)
     if model is not None:
         return advice.advise(cluster, *model, optimizer)
     lines = [
-        f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}",
+        f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}"
+        + " --sharded" * sharded
+        + " --through-horovod" * cluster.through_horovod,
         f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --flow {8e-6 * link.flow:.1f}Mbit "
         f"--latency {1e6 * link.latency:.1f}us"
         + f" --slow-start {1e3 * link.slow_start:.1f}ms"

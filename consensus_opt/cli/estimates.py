@@ -53,6 +53,8 @@ class Cluster:
     Attributes:
         flow: The bytes/s of one TCP flow; by default what Linux's buffers allow at this latency.
         slow_start: The seconds that a message which fills the link loses after a step of silence.
+        is_sharded: Whether the ranks of a node shard the model, as with FSDP or ZeRO.
+        through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
     """
 
     nodes: int
@@ -62,11 +64,32 @@ class Cluster:
     engine: str = "torch"
     flow: float | None = None
     slow_start: float = 0.0
+    is_sharded: bool = False
+    through_horovod: bool = False
+
+    @property
+    def shards(self) -> int:
+        """The number of ranks among which a model is divided."""
+        return self.gpus if self.is_sharded else 1
+
+    @property
+    def backend(self) -> str:
+        """What carries one-bit rounds: "nccl", or through host memory "gloo", "horovod", "mpi"."""
+        if self.engine == "mpi" or self.through_horovod:
+            return self.engine
+        return (
+            "gloo" if self.engine == "horovod" or (self.shards > 1 and self.nodes > 2) else "nccl"
+        )
 
     @property
     def uses_nccl(self) -> bool:
-        """Whether rounds go over NCCL; under Horovod and MPI they are staged in host memory."""
-        return self.engine in ("torch", "deepspeed")
+        """Whether rounds go over NCCL."""
+        return self.backend == "nccl"
+
+    @property
+    def baseline_name(self) -> str:
+        """What the user runs today."""
+        return "HSDP" if self.is_sharded and self.engine == "torch" else BASELINES[self.engine]
 
     @property
     def has_fp16(self) -> bool:
@@ -82,7 +105,7 @@ class Cluster:
     @property
     def host_message(self) -> float:
         """The seconds of a message between hosts, beside its bytes: it takes a round trip."""
-        return self.cycle + 2 * self.latency
+        return self.cycle * (self.backend == "horovod") + 2 * self.latency
 
     @property
     def flows(self) -> int:
@@ -117,27 +140,33 @@ class Cluster:
         header = self.host_message + HOST
         if self.uses_nccl:  # the GPU waits for the payload while the host handles the header
             return max(header, self.transfer(params) + phases * self.latency)
-        return header + self.transfer(params) + phases * self.host_message
+        payload = self.transfer(params) + phases * self.host_message
+        return payload + (HOST if self.backend == "gloo" else header)  # gloo sends both at once
 
-    def after_pause(self, params: float) -> float:
-        """Return the seconds of an exchange that begins after a step of silence."""
-        return self.exchange(params) + min(self.slow_start, self.ramp(params))
+    def lost_to_pause(self, params: float) -> float:
+        """Return the seconds that an exchange takes longer after a step of silence."""
+        return min(self.slow_start, self.ramp(params))
 
-    def overlapped(self, params: float, step: float) -> float:
-        """Return the seconds of a step beside an exchange; a late one leaves the next no pause."""
-        return (max(step, self.after_pause(params)) + max(step, self.exchange(params))) / 2
+    def overlapped(self, params: float, step: float, is_delayed: bool = True) -> float:
+        """Return the seconds of a step beside an exchange; a late one leaves the next no pause.
+
+        The last message of a round that ``is_delayed`` may travel beside the next round. Only gloo
+        makes use of that: NCCL and Horovod send one round after the other, and MPI moves a message
+        only while the next round is waited for.
+        """
+        seconds = self.exchange(params)
+        if is_delayed and self.backend == "gloo":
+            seconds = max(seconds - self.host_message, self.host_message + HOST)
+        return (max(step, seconds + self.lost_to_pause(params)) + max(step, seconds)) / 2
 
     def step(self, params: int, step: float, price: prices.Price) -> float:
-        """Return the mean seconds of our steps, which compute for ``step``.
-
-        A round in the background has one step, whatever ``delay`` is: NCCL and Horovod send one
-        round after the other, and MPI moves a message only while the next round is waited for.
-        """
+        """Return the mean seconds of our steps, which compute for ``step``."""
         whole = max(0.0, (price.share - SMALL) / (1 - SMALL))
-        shares = {min(price.share, SMALL): 1 - whole, 1: whole}
-        behind = sum(n * self.overlapped(share * params, step) for share, n in shares.items())
-        awaited = step + self.after_pause(price.bits * params)
-        kernels = (SEARCHED + PACKED * price.load) * params / MEMORY_SPEED
+        behind = (1 - whole) * self.overlapped(min(price.share, SMALL) * params, step)
+        behind += whole * self.overlapped(params, step, is_delayed=False)
+        sent = price.bits * params
+        awaited = step + self.exchange(sent) + self.lost_to_pause(sent)
+        kernels = (SEARCHED + PACKED * price.load) * params / self.shards / MEMORY_SPEED
         return (1 - price.waits) * behind + price.waits * awaited + kernels
 
     def baseline(self, size: float, step: float) -> float:
@@ -168,7 +197,7 @@ class Option(NamedTuple):
 
 def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> list[Option]:
     """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node."""
-    baseline = BASELINES[cluster.engine]
+    baseline = cluster.baseline_name
     found = [Option(baseline, cluster.baseline(4 * params, step), 1)]
     if cluster.has_fp16:
         found.append(Option(f"{baseline}, fp16 gradients", cluster.baseline(2 * params, step), 1))

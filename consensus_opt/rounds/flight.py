@@ -104,9 +104,22 @@ class Flight:
             if self.write_back.in_background:
                 rows = (row for each in self._buffers.values() for row in each.rows)
                 used = chain(self.write_back.tensors(), rows)
-                self._pipeline.run_in_background(transport, self.write_back.x.device, used, check)
+                device = self.write_back.x.device
+                self._pipeline.run_in_background(transport, device, used, check, self._avoids_nccl)
             else:
                 self._pipeline.launch()
+
+    @property
+    def _avoids_nccl(self) -> bool:
+        """Whether this is a one-bit round in two phases, of a model that is sharded.
+
+        NCCL starts calls in order, so the all-gather with which that model's next step begins would
+        wait for the first phase. One-bit messages are only copied, so gloo gives the same bits.
+        """
+        context = self.context
+        has_two_phases = context.transport.size > 2 and not self.plan.matrices
+        is_one_bit = bool(self.plan.compressors) and not self._of_buckets
+        return is_one_bit and has_two_phases and context.shards.size > 1
 
     def note(self, agreed: Agreement) -> None:
         """Keep what the headers of a streamed round have measured, until it is applied."""

@@ -89,6 +89,7 @@ class Pipeline:
         device: torch.device,
         used: Iterable[Tensor] = (),
         preamble: Preamble | None = None,
+        avoids_nccl: bool = False,
     ) -> None:
         """Complete the buckets while the calling thread computes.
 
@@ -101,12 +102,15 @@ class Pipeline:
             device: Of the buckets.
             used: Tensors that the side stream uses, and whose owner may be freed meanwhile.
             preamble: Runs in the thread; it needs a transport for which there is one.
+            avoids_nccl: Whether the thread sends them through host memory even beside NCCL. They
+                have to be point-to-point messages.
         """
         # An evaluation may drain in inference mode, and what is made then is written later.
         transport.drain = torch.inference_mode(False)(self.wait)
         _STARTED[transport] = os.getpid()
-        is_queued = transport.waits_on_device and device.type == "cuda"
         starts_there = transport.starts_in_thread
+        is_queued = transport.waits_on_device and device.type == "cuda"
+        is_queued = is_queued and not (avoids_nccl and starts_there)
         allows_thread = transport.takes_threads or (transport.waits_on_device and starts_there)
         has_thread = preamble is not None or (allows_thread and not is_queued)
         if not is_queued and not (has_thread and starts_there):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,14 +23,16 @@ def test_a_step_that_waits_pays_for_bytes_latency_and_the_hosts_time() -> None:
     (measured,) = run_ranks(1, host.measure, SMALL, 4, 8)
     assert [len(measured[level]) for level in ("background", "waiting")] == [2, 2]
     links = [Cluster(4, 8, 1e7, 0.002, engine) for engine in step_cost.ENGINES]
+    links.append(replace(links[1], through_horovod=True))
     times = dict.fromkeys(measured, (0.01, 0.003))
     (runs,) = run_ranks(1, simulated.simulate, SMALL, links, times)
     transfer, cycle = 1.5 * 2**20 * 34 / 256 / 1e7, 0.001 + 12 * 0.002
     on_host = 3 * 2 * 0.002 + 0.003  # round trips of the header and both phases; the host
     added = [run["waiting"] - run["one node"] - transfer for run in runs]
-    assert added == pytest.approx([2 * 0.002, 3 * cycle + on_host, on_host], abs=0.001)
-    assert [run["background"] / SMALL.seconds for run in runs] == pytest.approx([1] * 3, 0.01)
-    assert [run["fp32"] > run.get("fp16", 0) > 0 for run in runs] == [True, True, False]
+    over_gloo = on_host - 2 * 0.002  # the header travels beside the first phase
+    assert added == pytest.approx([2 * 0.002, over_gloo, on_host, 3 * cycle + on_host], abs=0.001)
+    assert [run["background"] / SMALL.seconds for run in runs] == pytest.approx([1] * 4, 0.01)
+    assert [run["fp32"] > run.get("fp16", 0) > 0 for run in runs] == [True, True, False, True]
 
 
 @long

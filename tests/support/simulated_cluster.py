@@ -67,7 +67,7 @@ class Cluster:
         self.set_speed(inside, NVLINK)
         self.set_speed(across, speed, LATENCY)
         time_host_messages(self.gpu, inside, 0.0)
-        time_host_messages(self.gpu, across, LATENCY, None if self._has_nccl else speed)
+        time_host_messages(self.gpu, across, LATENCY, speed)
         return inside, across
 
     def by_node(self) -> HierarchicalTransport:
@@ -119,17 +119,19 @@ class Cluster:
 def time_host_messages(
     gpu: SimulatedGPU, transport: Any, latency: float, speed: float | None = None, like: str = ""
 ) -> None:
-    """Let a transport's gathers take ``latency``, and its payload pass a link of this speed.
+    """Let a transport's gathers take ``latency``, and what it stages pass a link of this speed.
 
-    ``like`` "horovod" or "mpi", each operation takes that latency, and begins when the one before
-    has ended; under MPI not before the host waits for one.
+    Over gloo, the latencies of messages in flight overlap. ``like`` "horovod" or "mpi", each
+    operation begins when the one before has ended; under MPI not before the host waits for one.
     """
     start_gather, post = type(transport).start_gather, type(transport).post
     link = SimpleNamespace(free_at=0.0, queued=[])
+    is_serial = like in ("horovod", "mpi")
 
     def move() -> None:
         for message in link.queued:
-            message.arrival = link.free_at = max(link.free_at, gpu.host.time) + message.seconds
+            ready = max(link.free_at + latency * is_serial, gpu.host.time + latency)
+            message.arrival = link.free_at = ready + message.seconds
         link.queued.clear()
 
     def block(message: Any) -> None:
@@ -138,21 +140,23 @@ def time_host_messages(
         gpu.host.time = max(gpu.host.time, message.arrival)
 
     def send(pending: Pending, seconds: float, is_queued: bool) -> Pending:
-        message = SimpleNamespace(seconds=seconds, arrival=gpu.host.time + seconds)
+        message = SimpleNamespace(seconds=seconds, arrival=gpu.host.time + latency + seconds)
         link.queued += [message] * is_queued
         if like != "mpi":
             move()
         return Then(SimpleNamespace(wait=partial(block, message)), pending.wait)
 
     def timed_gather(values: Tensor, out: Tensor) -> Pending:
-        if speed is not None:  # Horovod with NCCL first counts its ranks on the GPU
-            gpu.run(0.0)
-        return send(start_gather(transport, values, out), latency, bool(like))
+        if speed is not None and not transport.waits_on_device:
+            gpu.run(0.0)  # Horovod with NCCL first counts its ranks on the GPU
+        return send(start_gather(transport, values, out), 0.0, is_serial)
 
     def timed_post(sends: Any, receives: Any) -> Any:
         pending = post(transport, sends, receives)
+        if transport.waits_on_device and not any(transport._needs_host(t) for _, t in sends):
+            return pending
         gpu.check_downloads(gpu.host.downloads)
-        return send(pending, sum(len(t) for _, t in sends) / speed + latency * bool(like), True)
+        return send(pending, sum(len(t) for _, t in sends) / speed, True)
 
     transport.start_gather = timed_gather
     if speed is not None:

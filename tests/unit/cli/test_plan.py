@@ -64,13 +64,21 @@ def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -
 
 
 @pytest.mark.parametrize(
-    ("nodes", "engine", "transfer", "latencies"),
-    [(2, "torch", 1, 1), (4, "torch", 1.5, 2), (4, "mpi", 1.5, 6), (2, "horovod", 1, 16)],
+    ("nodes", "job", "transfer", "latencies"),
+    [
+        (2, {}, 1, 1),
+        (4, {}, 1.5, 2),
+        (2, {"is_sharded": True}, 1, 1),
+        (4, {"is_sharded": True}, 1.5, 4),
+        (4, {"engine": "mpi"}, 1.5, 6),
+        (2, {"engine": "horovod"}, 1, 2),
+        (2, {"engine": "horovod", "through_horovod": True}, 1, 16),
+    ],
 )
 def test_an_exchange_pays_latency_for_each_message_in_sequence(
-    nodes: int, engine: str, transfer: float, latencies: int
+    nodes: int, job: dict, transfer: float, latencies: int
 ) -> None:
-    where = replace(cluster(32, nodes, engine=engine), latency=0.1)
+    where = replace(cluster(32, nodes), latency=0.1, **job)
     expected = 1.06 * transfer + 0.1 * latencies
     assert where.exchange(PARAMS) == pytest.approx(expected, abs=0.015)
 
@@ -96,7 +104,9 @@ def test_no_step_is_shorter_than_the_round_trip() -> None:
     where = replace(cluster(10), latency=2.0)
     assert min(option.seconds for option in estimate(where, PARAMS, 1.0)) > 4
     assert "round trip of 4 s, each step takes at least 4" in said(where)
-    assert "takes at least 1.61 s" in said(replace(where, latency=0.1, engine="horovod"))
+    horovod = replace(where, latency=0.1, engine="horovod")
+    assert "takes at least 1.61 s" in said(replace(horovod, through_horovod=True))
+    assert "round trip" not in said(horovod)
     assert "round trip" not in said(replace(where, latency=0.4))
 
 
@@ -181,6 +191,26 @@ def test_the_lines_give_the_method(engine: str) -> None:
     assert len(lines.splitlines()) == 2, "released programs pick out the import and the assignment"
 
 
+@pytest.mark.parametrize(
+    ("options", "status", "text"),
+    [
+        ("--bandwidth 2Gbit", 0, "fsdp.consensus(model, optimizer, controlled_streaming("),
+        ("--bandwidth 2Gbit --engine deepspeed", 0, "Rounds go over gloo"),
+        ("--bandwidth 200Gbit", 0, "Stay with HSDP, and send gradients in fp16"),
+        ("--bandwidth 2Gbit --engine mpi", 2, "--sharded is for FSDP and ZeRO"),
+        ("--bandwidth 2Gbit --through-horovod", 2, "needs --engine horovod"),
+    ],
+)
+def test_a_sharded_model_gets_its_own_baseline_and_code(
+    options: str, status: int, text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    line = f"plan --nodes 4 --gpus 8 --params 7B --step-time 2s --sharded {options}"
+    assert main(line.split()) == status
+    shown = " ".join("".join(capsys.readouterr()).split())
+    assert text in shown
+    assert "DDP" not in shown
+
+
 def test_the_json_block_gives_the_method() -> None:
     block = json.loads("{" + code(advise(cluster(4, engine="deepspeed"), PARAMS, 1.0)) + "}")
     assert block == {"consensus": {"method": "controlled_streaming", "replica_size": "node"}}
@@ -261,7 +291,10 @@ def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_adv
         ("--bandwidth 10Gbit", "Use controlled_streaming()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),
         ("--bandwidth 100Gbit", "Stay with DDP: nothing"),
-        ("--bandwidth 10Gbit --latency 2ms --engine horovod", "Stay with Horovod's all-reduce"),
+        (
+            "--bandwidth 10Gbit --latency 2ms --engine horovod --through-horovod",
+            "Stay with Horovod's all-reduce",
+        ),
     ],
 )
 def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(

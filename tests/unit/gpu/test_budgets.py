@@ -34,6 +34,7 @@ from tests.support.simulated_cluster import (
     Cluster,
     Steps,
     model_and_optimizer,
+    time_host_messages,
     train,
 )
 from tests.support.simulated_gpu import DEVICE, SimulatedGPU, Stream
@@ -42,6 +43,14 @@ STEP = 0.4
 SMALL: Shapes = [(96, 64), (96,), (33, 7)]
 FAR_PARAMS, FAR_BANDWIDTH, FAR_LATENCY = 1 << 20, 1e5, 0.2
 """A quarter of so many parameters fills the link for less than a step, but arrives after it."""
+SHARDED_PARAMS = 6 * 10**9
+SHARDED = {
+    "hidden": (0.0625, 1e-4),
+    "too large": (0.25, 1e-4),
+    "far": (0.125, 0.05),
+    "blocking": (2, 1e-4),
+}
+"""The share of that model in a round, and the latency. The whole model takes 2.2 to 3.8 s."""
 METHODS: dict[str, tuple[Method, int]] = {
     "local_sgd": (local_sgd(2), 1),
     "gossip": (gossip_sgd("ring", 2), 1),
@@ -102,6 +111,18 @@ class Job(Cluster):
             found[name] = train(self.gpu, self.ddp, [optimizer], warm_up=5)
         return found
 
+    def sharded(self) -> dict[str, Steps]:
+        found = {}
+        for name, (share, latency) in SHARDED.items():
+            inside, across = self.transports()
+            self.set_speed(across, self.bandwidth / 8, latency)
+            time_host_messages(self.gpu, across, 2 * latency, self.bandwidth / 8)
+            method, shapes = controlled_streaming(share=share), [(SHARDED_PARAMS // 8,)]
+            optimizer = self.wrap(shapes, method, transport=across, shards=inside)
+            steps = train(self.gpu, self.fsdp, [optimizer], warm_up=5)
+            found[f"sharded on {across.size} nodes, {name}"] = steps
+        return found
+
 
 def two_nodes(_: int) -> dict[str, Steps]:
     job = Job()
@@ -135,12 +156,12 @@ def two_nodes(_: int) -> dict[str, Steps]:
     found["frozen base"] = train(gpu, job.ddp, [optimizer], warm_up=4, steps=31)
     optimizer = job.wrap(resnet50(), controlled_streaming(share=2))
     found["two exchanges"] = train(gpu, job.ddp, [optimizer], warm_up=2, steps=1)
-    return found | job.far()
+    return found | job.far() | job.sharded()
 
 
 def four_nodes(_: int) -> dict[str, Steps]:
     job, sgd = Job(4), partial(torch.optim.SGD, momentum=0.9)
-    found = {"ResNet-50 on 4 nodes": job.stream(resnet50()), **job.far()}
+    found = {"ResNet-50 on 4 nodes": job.stream(resnet50()), **job.far(), **job.sharded()}
     for share in 0.25, 2:
         optimizer = job.wrap([(2000, 2048), *SMALL], controlled_streaming(share=share))
         found[f"one bit, share {share}"] = train(job.gpu, job.ddp, [optimizer], warm_up=4)
@@ -155,6 +176,10 @@ def four_nodes(_: int) -> dict[str, Steps]:
             parameter.grad = torch.empty_like(parameter)
         found[name] = train(job.gpu, job.ddp, [optimizer], warm_up=6)
     return found
+
+
+def eight_nodes(_: int) -> dict[str, Steps]:
+    return Job(8).sharded()
 
 
 def over_gloo(_: int) -> dict[str, Steps]:
@@ -177,7 +202,8 @@ def with_faults(_: int) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def runs() -> dict[str, Steps]:
-    jobs = (run_ranks(1, job, timeout=300)[0] for job in (two_nodes, four_nodes, over_gloo))
+    clusters = two_nodes, four_nodes, eight_nodes, over_gloo
+    jobs = (run_ranks(1, job, timeout=300)[0] for job in clusters)
     return {name: steps for job in jobs for name, steps in job.items()}
 
 
@@ -238,6 +264,28 @@ def test_under_nccl_delay_hides_no_latency_and_plan_knows_it(
     planned = cluster.step(FAR_PARAMS, STEP, Price(0, 1, share=0.25, waits=0, bits=0))
     assert planned > 1.3 * STEP
     assert runs[f"{nodes} far nodes, delay={delay}"].seconds == pytest.approx(planned, rel=0.02)
+
+
+@pytest.mark.parametrize("name", SHARDED)
+@pytest.mark.parametrize("nodes", [2, 4, 8])
+def test_plan_knows_the_steps_of_a_sharded_model(
+    runs: dict[str, Steps], nodes: int, name: str
+) -> None:
+    share, latency = SHARDED[name]
+    cluster = estimates.Cluster(nodes, 8, 2.9e9 / 8, latency, flow=math.inf, is_sharded=True)
+    price = Price(0, 1, share, 0, 0) if share < 1 else Price(0, 1, 0, waits=1, bits=share)
+    planned = cluster.step(SHARDED_PARAMS, STEP, price)
+    assert runs[f"sharded on {nodes} nodes, {name}"].seconds == pytest.approx(planned, rel=0.05)
+
+
+@pytest.mark.parametrize(("nodes", "calls"), [(2, 1), (4, 0), (8, 0)])
+def test_a_sharded_models_round_in_two_phases_avoids_nccl_and_is_hidden(
+    runs: dict[str, Steps], nodes: int, calls: int
+) -> None:
+    steps = runs[f"sharded on {nodes} nodes, hidden"]
+    assert steps.most("NCCL call") == calls
+    assert steps.most("host wait", "training") == 0
+    assert STEP <= steps.seconds <= 0.41
 
 
 def test_only_the_all_gather_inside_a_node_is_exposed(runs: dict[str, Steps]) -> None:
