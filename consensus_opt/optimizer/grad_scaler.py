@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cached_property, partial
+from types import FrameType
 from typing import Any
 from weakref import ref
 
@@ -48,7 +49,8 @@ class ScaledStep:
         self.update: Callable[..., Any] = self._update
         self.found_inf: Tensor | int | None = getattr(wrapper, "found_inf", None)
         scale: Tensor | None = getattr(wrapper, "grad_scale", None)
-        self.scale = None if scale is None or _is_unscaled(inner) else scale
+        is_unscaled = scale is None or _stages().get(id(inner)) is OptState.UNSCALED
+        self.scale = None if is_unscaled else scale
         self._unscales = getattr(inner, "_step_supports_amp_scaling", False)
         self._unscale({id(p): p for g in wrapper.param_groups for p in g["params"]}.values())
         self.has_gradients = self.scale is None
@@ -95,8 +97,10 @@ def refuse_inner_steps(wrapper: Any, inner: Any) -> None:
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
     wrapper = found()
-    is_bypassed = wrapper is not None and not wrapper._is_stepping
-    if is_bypassed and _is_unscaled(wrapper, stepping=inner):
+    if wrapper is None or wrapper._is_stepping:
+        return
+    stages = _stages()
+    if id(inner) in stages and stages.get(id(wrapper)) is OptState.UNSCALED:
         forget(inner)
         raise RuntimeError(
             "scaler.unscale_() was given the ConsensusOptimizer, and scaler.step() the optimizer "
@@ -105,15 +109,18 @@ def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
         )
 
 
-def _is_unscaled(optimizer: Any, stepping: Any = None) -> bool:
-    """Tell whether the GradScaler that is calling ``step`` has unscaled an optimizer's gradients.
+def _stages() -> dict[int, OptState]:
+    """Return the stage of each optimizer, by ``id``, in the GradScaler that is calling ``step``.
 
     A scaler tracks optimizers by ``id``, so after ``scaler.unscale_(wrapper.inner)`` it assumes
-    that the wrapper's gradients are still scaled. Only the call stack shows the calling scaler.
-    With ``stepping``, a scaler counts only if it is calling that optimizer.
+    that the wrapper's gradients are still scaled. That call leaves no mark on an optimizer or a
+    gradient, and torch warns of a ``step`` that asks for the scaler. So only the call stack shows
+    it. The frame is known by its object, whatever decorates or overrides the method.
     """
-    frame = find_caller(lambda frame: frame.f_code is GradScaler.step.__code__)
-    if frame is None or stepping not in (None, frame.f_locals["optimizer"]):
-        return False
-    states = frame.f_locals["self"]._per_optimizer_states
-    return id(optimizer) in states and states[id(optimizer)]["stage"] is OptState.UNSCALED
+    frame = find_caller(_is_step_of_scaler)
+    states = frame.f_locals["self"]._per_optimizer_states if frame else {}
+    return {key: state["stage"] for key, state in states.items()}
+
+
+def _is_step_of_scaler(frame: FrameType) -> bool:
+    return frame.f_code.co_name == "step" and isinstance(frame.f_locals.get("self"), GradScaler)

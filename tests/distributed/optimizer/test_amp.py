@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.amp import GradScaler
+from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.optim import SGD, Adam, AdamW, Optimizer, lr_scheduler
 
 from consensus_opt import ConsensusOptimizer, dppf, local_sgd
@@ -213,6 +214,40 @@ def test_a_scaler_that_steps_the_inner_optimizer_does_not_divide_gradients_twice
     with pytest.raises(RuntimeError, match=r"write scaler.step\(optimizer\) with the Consensus"):
         scaler.step(inner)
     assert same(flat(model), start)
+
+
+class Subclassed(GradScaler):
+    def step(self, stepped: Any, *arguments: Any, **keywords: Any) -> Any:
+        return super().step(stepped, *arguments, **keywords)
+
+
+def step_with_decorated_scalers(rank: int) -> None:
+    for decorator in torch.profiler.record_function("scaler"), torch.no_grad():
+        GradScaler.step = decorator(GradScaler.step)  # type: ignore[method-assign]
+        for kind in GradScaler, Subclassed, ShardedGradScaler:
+            divide_gradients_once(kind)
+
+
+def test_a_decorated_or_subclassed_scaler_divides_gradients_once() -> None:
+    run_ranks(2, step_with_decorated_scalers)
+
+
+def divide_gradients_once(kind: Any) -> None:
+    ends = []
+    for unscaled in "plain", "nothing", "inner", "wrapper":
+        model, scaler = mlp(), kind("cpu")
+        inner = SGD(model.parameters(), lr=0.1)
+        optimizer = inner if unscaled == "plain" else ConsensusOptimizer(inner, local_sgd(PERIOD))
+        scaler.scale(loss_of(model, 0, 0)).backward()
+        if unscaled != "nothing":
+            scaler.unscale_(inner if unscaled == "inner" else optimizer)
+        scaler.step(optimizer)
+        ends.append(flat(model))
+    assert all(same(end, ends[0]) for end in ends)
+    scaler.update()
+    scaler.unscale_(optimizer)
+    with pytest.raises(RuntimeError, match="gradients would be divided twice"):
+        scaler.step(inner)
 
 
 def test_after_a_scaled_step_nothing_of_the_scaler_is_left_on_the_optimizers() -> None:
