@@ -16,6 +16,8 @@ Using an adapter or backend changes more:
 - Horovod: ``hvd.join`` shadows rounds, also for scripts that import only our optimizer.
   ``HOROVOD_DYNAMIC_PROCESS_SETS`` is set, because ``replica_size`` adds process sets after
   ``hvd.init()``. ``TorchState`` gets handlers that know the mean model, through its registry.
+- DDP: from the optimizer's construction to its first step, torch's global hook for the registration
+  of submodules tells of a DistributedDataParallel that is made later (``backends/ddp_watch.py``).
 - MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
   A handler of ``SIGURG``, if there is none, shows whether a rank still runs after another's exit.
 - DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the
@@ -41,12 +43,14 @@ Where a library has dropped a name, its patch is skipped if nothing is lost by t
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from operator import attrgetter
 from types import FrameType
 from typing import Any
+from weakref import WeakMethod
 
 TESTED = {
     "accelerate": "1.15.0",
@@ -98,12 +102,45 @@ def patched(target: Any, **attributes: Any) -> Iterator[None]:
             setattr(target, name, value)
 
 
+class WeakHook:
+    """A hook that calls a method while its object lives; in a copied model it does nothing."""
+
+    __slots__ = ("_method",)  # torch copies a hook's __dict__
+
+    def __init__(self, method: Callable[..., None]) -> None:
+        self._method = WeakMethod(method)
+
+    def __call__(self, *arguments: Any) -> None:
+        if (method := self._method()) is not None:
+            method(*arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become a function that returns None, and that can be loaded without this package."""
+        return getattr, (nullcontext(), "__exit__")
+
+
 def find_caller(matches: Callable[[FrameType], bool]) -> FrameType | None:
     """Return the innermost caller that matches: some libraries do not say why they call a step."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and not matches(frame):
         frame = frame.f_back
     return frame
+
+
+def origin_of(argument: object) -> FrameType:
+    """Return the caller that has supplied an argument, past decorators that only pass it on."""
+    frame = sys._getframe()
+    while frame.f_back is not None and any(each is argument for each in _arguments(frame)):
+        frame = frame.f_back
+    return frame
+
+
+def _arguments(frame: FrameType) -> list[Any]:
+    names, rest, keywords, values = inspect.getargvalues(frame)
+    found = [values.get(name) for name in names]
+    with suppress(AttributeError, TypeError):  # a function may have reused those two names
+        found += [*values.get(rest or "", ()), *values.get(keywords or "", {}).values()]
+    return found
 
 
 def after_import(name: str, callback: Callable[[Any], None]) -> None:

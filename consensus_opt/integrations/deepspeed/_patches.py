@@ -7,7 +7,6 @@ wrong for batch sizes, sample counts and the sharding of the data.
 from __future__ import annotations
 
 import functools
-import sys
 import warnings
 from types import MethodType
 from typing import Any
@@ -19,7 +18,7 @@ from torch import Tensor
 
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
-from consensus_opt.patching import patched, require
+from consensus_opt.patching import origin_of, patched, require
 from consensus_opt.transports.tensors import checksum
 
 INSIDE_REPLICA = (
@@ -165,7 +164,7 @@ def _wrap(kind: Any) -> None:
         if modifier_rank is None or not block.enabled:
             return
         consensus = _BY_GROUP.get(id(block.params[0].ds_process_group))
-        caller = sys._getframe(1).f_globals.get("__name__")
+        caller = origin_of(params).f_globals.get("__name__")
         if consensus is not None and caller != "deepspeed.runtime.engine":  # its exports and loads
             block._shared = _GatheredBlock(consensus, block.params, modifier_rank)
             modifier_rank %= consensus.workers.shards.size
