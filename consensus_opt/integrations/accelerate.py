@@ -28,6 +28,7 @@ from consensus_opt.checkpoint.files import allowing_numpy, read
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.autopatch.block import BLOCK, OPTIONS, deepspeed_config, is_disabled
 from consensus_opt.integrations.deepspeed import consensus_of
+from consensus_opt.integrations.from_json.values import tidied
 from consensus_opt.integrations.replicas import Replicas, averaged
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -184,9 +185,10 @@ class Accelerator(accelerate.Accelerator):
         """Return the block as a read-only mapping: Accelerate rejects "auto" inside a dict."""
         if self.method is None and not isinstance(original, Mapping):
             return original
-        block = {**(original or {}), **self.consensus}
+        original = tidied(original or {})
+        block = {**original, **self.consensus}
         if self.method is not None:
-            if twice := sorted(set(original or ()) - {*OPTIONS, "enabled"}):
+            if twice := sorted(set(original) - {*OPTIONS, "enabled"}):
                 raise ValueError(
                     f"method= is given, and the {BLOCK!r} block of the DeepSpeed configuration has "
                     f"{', '.join(twice)}; describe the method in only one of the two places"

@@ -15,6 +15,7 @@ from typing import ClassVar, TypeAlias
 import numpy as np
 from torch import Tensor
 
+from consensus_opt.errors import real
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 from consensus_opt.topology.polynomial_gossip import polynomial, polynomial_exchanges
@@ -166,10 +167,9 @@ class MovingCentre(AllReduce):
         centre.lerp_(mean, self.rate)
 
     def __post_init__(self) -> None:
-        if not 0 < self.rate <= 1:
-            raise ValueError(
-                f"the centre's rate is {self.rate!r}; it must lie in (0, 1]; write easgd(rate=0.43)"
-            )
+        text = f"the centre's rate is {self.rate!r}; it must lie in (0, 1]; write easgd(rate=0.43)"
+        if not 0 < real(self.rate, text) <= 1:
+            raise ValueError(text)
 
 
 Average: TypeAlias = AllReduce | Gossip

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from consensus_opt.errors import integer_field, not_negative
+from consensus_opt.errors import integer_field, not_negative, real
 from consensus_opt.methods.consensus_distance import Distance, Sketch
 from consensus_opt.topology.mixing_matrix import check_limit
 
@@ -59,10 +59,9 @@ class GradientNorm:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "rho", not_negative(self.rho, "rho", "GradientNorm(rho=0.25)"))
-        if not 0.0 <= self.decay < 1.0:
-            raise ValueError(
-                f"the decay of phi is {self.decay!r}; it must lie in [0, 1); write 0.99"
-            )
+        text = f"the decay of phi is {self.decay!r}; it must lie in [0, 1); write 0.99"
+        if not 0.0 <= real(self.decay, text) < 1.0:
+            raise ValueError(text)
 
     def at(self, step: int, total: int | None, measured: Distance, memory: Memory) -> float:
         """Update the average with the gradient norms that were gathered with the sketch."""
@@ -166,7 +165,7 @@ class KeepBelow(Control):
             example = "consensus_control('ring', target=0.5) or target=GradientNorm(rho=0.25)"
             number = not_negative(self.target, "the target distance", example)
             object.__setattr__(self, "target", number)
-        start, end = self.during
+        start, end = self.during if hasattr(self.during, "__iter__") else (0, 0)
         if not 0 <= start < end <= 1:
             raise ValueError(
                 f"during is {self.during!r}; it must be two rising fractions of training within "

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from consensus_opt.errors import integer_field
+from consensus_opt.errors import integer_field, switch_fields
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -195,6 +195,7 @@ class Method:
             check_pull(self.parts.pull * self.force.pull.bounds[1], self.topology, size)
 
     def __post_init__(self) -> None:
+        switch_fields(self, "mix_first", "overlap", "translate")
         for component, needed in _COMPONENTS.items():
             if not hasattr(value := getattr(self, component), needed):
                 raise TypeError(

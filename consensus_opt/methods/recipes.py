@@ -12,7 +12,7 @@ import torch
 from typing_extensions import Unpack
 
 from consensus_opt.deprecation import moved
-from consensus_opt.errors import integer
+from consensus_opt.errors import integer, not_negative, refuse_none
 from consensus_opt.methods import tuning
 from consensus_opt.methods.averaging import (
     AllReduce,
@@ -121,6 +121,7 @@ def streaming(
             through all phases of a time-varying one.
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
+    refuse_none(translate, "translate")
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
     pull = _streamed_pull(average, compress) if pull is tuning.PULL else pull  # unless given
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)
@@ -192,7 +193,7 @@ def gossip_sgd(
             fixed, undirected topology.
         **options: ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
     """
-    average = Gossip(_resolve(topology), accelerated)
+    average = Gossip(_resolve(topology), bool(accelerated))
     return Method(Every(period), average, control=Fixed(exchanges), **options)
 
 
@@ -413,6 +414,8 @@ def slowmo(
     Source: Wang et al., "SlowMo: Improving Communication-Efficient Distributed SGD with Slow
     Momentum", ICLR 2020.
     """
+    not_negative(momentum, "momentum", "slowmo(momentum=0.5)")
+    not_negative(lr, "lr", "slowmo(lr=1.0)")
     outer = partial(torch.optim.SGD, lr=lr, momentum=momentum)
     method = diloco(period, outer, topology, **options)
     return replace(method, outer=Outer(outer, follows_lr=True))

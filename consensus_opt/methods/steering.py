@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from consensus_opt.errors import integer_field, positive
+from consensus_opt.errors import integer_field, positive, switch_fields
 from consensus_opt.methods import tuning
 from consensus_opt.methods.allocation import Allocation
 from consensus_opt.methods.control import Control
@@ -142,9 +142,10 @@ class Steering(Control):
 
     def __post_init__(self) -> None:
         for name, example in ("target", 2.4), ("share", 0.25), ("tolerance", 2):
-            if (value := getattr(self, name)) is not None:
+            if (value := getattr(self, name)) is not None or name == "tolerance":
                 number = positive(value, name, f"controlled_streaming({name}={example})")
                 object.__setattr__(self, name, number)
+        switch_fields(self, "wait")
         if self.max_bytes is not None:
             integer_field(self, "max_bytes", "controlled_streaming(max_bytes=10_000_000)")
         integer_field(self, "max_exchanges", "controlled_streaming(max_exchanges=4)", minimum=0)

@@ -17,12 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from consensus_opt.errors import integer, seconds
+from consensus_opt.errors import integer, refuse_none, seconds
 from consensus_opt.integrations import from_json
 from consensus_opt.integrations.from_json import BLOCK as BLOCK
 from consensus_opt.integrations.from_json import RECIPES as RECIPES
 from consensus_opt.integrations.from_json import Recipe, Settings, is_auto, spell
-from consensus_opt.integrations.from_json.values import SWITCHES, name_of, text_of
+from consensus_opt.integrations.from_json.values import SWITCHES, name_of, text_of, tidied
 from consensus_opt.methods import Method
 
 OPTIONS = {
@@ -86,8 +86,8 @@ def is_given(arguments: Mapping[str, Any]) -> bool:
 
 def is_disabled(config: Mapping[str, Any]) -> bool:
     """Return whether the block says ``"enabled": false``, as DeepSpeed's own blocks can."""
-    enabled = at(config, f"{BLOCK}.enabled")
-    if enabled not in (None, "auto") and text_of(enabled) not in SWITCHES:
+    enabled = at(tidied(config.get(BLOCK)), "enabled")
+    if enabled is not None and not is_auto(enabled) and text_of(enabled) not in SWITCHES:
         raise ValueError(
             f'{spell("enabled", enabled)} is no switch; write "enabled": true or false'
         )
@@ -126,7 +126,7 @@ def consensus(config: Mapping[str, Any], workers: int | None = None) -> tuple[Me
         ValueError: If there is no block, a key is unknown or missing, a value is not allowed, or
             the method does not fit the number of ``workers``.
     """
-    block = config.get(BLOCK)
+    block = tidied(config.get(BLOCK))
     if not isinstance(block, Mapping):
         hint = "".join(f", but {path!r} looks like it" for path in similar_keys(config)[:1])
         raise ValueError(
@@ -155,6 +155,7 @@ def _build(workers: int | None, recipe: Recipe, values: Settings) -> tuple[Metho
     for key in ("replica_size", "total_steps", "timeout"):
         if (value := options.get(key)) not in (None, "node"):
             seconds(value) if key == "timeout" else integer(value, key)
+    refuse_none(options.get("broadcast", True), "broadcast")
     _check_state(values.get("state", "local"))
     method = from_json.make(recipe, values)
     _check_state(method.state)

@@ -15,7 +15,16 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeGuard, TypeVar
 
-from consensus_opt.integrations.from_json.values import EXPECTED, guess, kind_of, name_of, typed
+from consensus_opt.integrations.from_json.values import (
+    EXPECTED,
+    guess,
+    kind_of,
+    name_of,
+    snake_case,
+    text_of,
+    tidied,
+    typed,
+)
 from consensus_opt.methods import Method, recipes
 
 __all__ = ["RECIPES", "method_from_json"]
@@ -51,11 +60,12 @@ def method_from_json(settings: Mapping[str, Any]) -> Method:
 
     ``Class(key=value)`` is written ``{"type": "Class", "key": value}``, and ``math.inf`` is
     ``"inf"``. ``"replace"`` holds fields of the :class:`Method`, as for ``dataclasses.replace``.
+    Names may have capitals, and a key that begins with ``_``, ``#`` or ``//`` is a comment.
 
     Raises:
         ValueError: If a key is unknown or missing, or a value is not allowed; advises JSON.
     """
-    return read(settings, {}, make)
+    return read(tidied(settings), {}, make)
 
 
 def make(recipe: Recipe, values: Settings) -> Method:
@@ -98,7 +108,7 @@ def spell(key: str, value: object) -> str:
 
 def is_auto(value: object) -> bool:
     """Tell whether a value asks for its key's default."""
-    return isinstance(value, str) and value == "auto"
+    return isinstance(value, str) and text_of(value) == "auto"
 
 
 def keys_of(block: Mapping[str, Any]) -> list[str]:
@@ -118,7 +128,8 @@ def _recipe(block: Mapping[str, Any]) -> Recipe:
     """Find a recipe by ``getattr``, which also knows the names of earlier releases."""
     if isinstance(name := block.get("method"), Method):  # a dict can hold any method
         return lambda: name
-    if not _is_recipe(recipe := getattr(recipes, name_of(name), None)):
+    recipe = getattr(recipes, name_of(name), None) or getattr(recipes, snake_case(name), None)
+    if not _is_recipe(recipe):
         raise ValueError(
             f"the {BLOCK!r} block has {spell('method', name)}{guess(name, RECIPES)}; "
             f'known are {", ".join(RECIPES)}; write for example "method": "dppf"'

@@ -22,10 +22,12 @@ from consensus_opt import topology as graphs
 from consensus_opt.methods import Method, averaging, control, schedules, timing
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.force import Force
+from consensus_opt.methods.method import POLICIES
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.steering import Steering
 from consensus_opt.rounds.monitoring.telemetry import JsonLines, Sink, TensorBoard
+from consensus_opt.transports.compressors import KINDS
 
 
 def _classes(module: object, is_wanted: Callable[[Any], object]) -> list[type]:
@@ -82,6 +84,10 @@ _SYNONYMS = {"lambda": "lam", "push": "lam", "alpha": "pull", "graph": "topology
     ("tau", "h", "interval", "local_steps", "sync_every"), "period"
 )
 """What papers and other libraries call our keys."""
+_COMMENT = re.compile(r"(_|#|//|\$|comment).*|notes?|description")
+"""JSON has no comments, so people write them as keys."""
+_WORDS = {name.replace("_", ""): name for name in (*POLICIES, *KINDS)}
+"""The values of "state" and "compress", without separators."""
 
 
 @dataclass(frozen=True)
@@ -112,6 +118,28 @@ def text_of(value: object) -> str:
 def name_of(value: object) -> str:
     """Return a value as a Python name: ``Local-SGD`` is ``local_sgd``."""
     return re.sub("[- ]", "_", text_of(value))
+
+
+def snake_case(value: object) -> str:
+    """Return :func:`name_of`, with words that capitals begin: ``LocalSGD`` is ``local_sgd``."""
+    return name_of(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", str(value)))
+
+
+def tidied(value: Any) -> Any:
+    """Return a JSON value without comments, and with its keys in snake case, at every level.
+
+    Raises:
+        ValueError: If an object has one key in two spellings.
+    """
+    if isinstance(value, list):
+        return [tidied(each) for each in value]
+    if not isinstance(value, Mapping):
+        return value
+    keys: dict[str, Any] = {}
+    for key in (key for key in value if not _COMMENT.fullmatch(text_of(key))):
+        if (other := keys.setdefault(snake_case(key), key)) != key:
+            raise ValueError(f'"{other}" and "{key}" are the same key; leave one of them out')
+    return {name: tidied(value[key]) for name, key in keys.items()}
 
 
 def guess(given: object, known: Iterable[str]) -> str:
@@ -152,13 +180,18 @@ def typed(value: Any, annotation: str) -> Any:
 
 def _scalar(value: Any, kind: str, annotation: str) -> Any:
     text = text_of(value)
-    if kind == "Average" and name_of(value) in _AVERAGES:
-        return _AVERAGES[name_of(value)]
-    if kind == "Topology" and isinstance(value, str):
-        return graphs.topology(value)
-    is_text = kind in ("Path", "AnyTopology") and isinstance(value, str) and text not in SWITCHES
+    if kind == "Average" and snake_case(value) in _AVERAGES:
+        return _AVERAGES[snake_case(value)]
+    if kind in ("Topology", "AnyTopology") and isinstance(value, str) and text not in SWITCHES:
+        name = re.sub(r"_(?=[\d:])", "", snake_case(value))  # "Base-2", "torus: 4"
+        return graphs.topology(name) if kind == "Topology" else name
+    if not kind:
+        return _WORDS.get(name_of(value).replace("_", ""), value)
+    if text == "node" and text in annotation:
+        return text
+    is_text = kind == "Path" and isinstance(value, str) and text not in SWITCHES
     is_number = kind == "float" and isinstance(value, int | float) and not isinstance(value, bool)
-    if not kind or is_text or is_number or (value == "node" and value in annotation):
+    if is_text or is_number:
         return value
     if kind in _NUMBERS and re.fullmatch(_NUMBERS[kind], text):
         number = float(text)
