@@ -3,19 +3,21 @@
 DDP averages gradients over all its ranks, so that workers never differ and there is nothing to
 average. A script may keep it all the same: ``ConsensusOptimizer(..., model=ddp_model)`` keeps
 gradients local, and ``replica_size=8`` averages them among 8 consecutive ranks, or
-``"node"`` among those of a node. Without ``model=``, write ``local_gradients(ddp_model)``.
+``"node"`` among those of a node.
 
 DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
-or applied by ``replicate()``.
+or applied by ``replicate()``. ``ddp_watch.py`` finds one that is not in the model.
 """
 
 from __future__ import annotations
 
 import sys
 import warnings
+from functools import wraps
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
@@ -32,6 +34,19 @@ Model = TypeVar("Model", bound=nn.Module)
 
 _RANKS: WeakKeyDictionary[DDP, list[int] | None] = WeakKeyDictionary()
 """For each DDP, the ranks over which our hook averages. Several optimizers may share a DDP."""
+JOIN_ADVICE = (
+    "in join() of DistributedDataParallel a rank without data takes part in no round, and at the "
+    "end one rank's model replaces those of all workers; write 'with optimizer.join():' in its "
+    "place, and give the ranks of one worker equally many batches"
+)
+
+
+class WorkersOfDDP(HierarchicalTransport):
+    """Workers whose ranks are to average their gradients through DDP, over ``group``."""
+
+    def __init__(self, group: Any, counterparts: Any, timeout: float | None) -> None:
+        super().__init__(TorchTransport(group, timeout), TorchTransport(counterparts, timeout))
+        self.group = group
 
 
 def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
@@ -45,7 +60,7 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
         TypeError: If the model has no DistributedDataParallel.
         RuntimeError: If it has another communication hook already; DDP accepts only one.
     """
-    found = _find(model)
+    found = find(model)
     if not found:
         raise TypeError(
             f"model is {type(model).__name__}, with no DistributedDataParallel in it; pass the "
@@ -64,46 +79,49 @@ def between_workers(
     Returns:
         The transport between workers of ``size`` ranks; None where each rank is one.
     """
-    found = {} if model is None else _find(model)
+    found = {} if model is None else find(model)
     by_node = divide(TorchTransport(None, timeout), size, local_rank()) if size == "node" else None
     size = len(by_node[0]) if by_node else ranks_per_worker(size, dist.get_world_size())
-    for ddp in found:
-        _warn_of_subgroup(ddp, size, by_node or [])
-    if size == 1:
-        for ddp, owner in found.items():
-            if ddp not in _RANKS and ddp.process_group.size() == dist.get_world_size():
-                try:
-                    _limit(ddp, owner, None)
-                except RuntimeError as error:  # the user's hook may keep gradients local itself
-                    warnings.warn(str(error), stacklevel=2)
-        return None
-    if model is None or not found:
-        raise ValueError(
-            f"replica_size is {size}, and model is {type(model).__name__}; under torch.distributed "
-            "DistributedDataParallel averages the gradients of a worker; write model=DDP(model)"
-        )
-    _warn_of_parameters_outside(model, [*found])
-    if by_node:
-        inside, across = process_groups.of_worker(by_node, timeout)
-    else:
-        inside, across = process_groups.of_replica(size, timeout)
-    local_gradients(model, inside)
-    return HierarchicalTransport(TorchTransport(inside, timeout), TorchTransport(across, timeout))
+    workers = None
+    if size > 1 and by_node:
+        workers = WorkersOfDDP(*process_groups.of_worker(by_node, timeout), timeout)
+    elif size > 1:
+        workers = WorkersOfDDP(*process_groups.of_replica(size, timeout), timeout)
+    for ddp, owner in found.items():
+        limit_to_worker(ddp, owner, workers.group if workers else None)
+    return workers
+
+
+def limit_to_worker(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
+    """Let a DDP average gradients over this worker's ``group``, which is None for one rank."""
+    _warn_of_subgroup(ddp, group)
+    if group is not None:
+        _limit(ddp, owner, group)
+    elif ddp not in _RANKS and ddp.process_group.size() == dist.get_world_size():
+        try:
+            _limit(ddp, owner, None)
+        except RuntimeError as error:  # the user's hook may keep gradients local itself
+            warnings.warn(str(error), stacklevel=2)
+
+
+def is_limited(ddp: DDP) -> bool:
+    """Tell whether a DDP has our communication hook."""
+    return ddp in _RANKS
 
 
 def job_timeout(model: nn.Module | None) -> float:
     """Return the longest timeout of the default process group and of the model's DDP groups."""
-    found = {} if model is None else _find(model)
+    found = {} if model is None else find(model)
     return process_groups.job_timeout(*(ddp.process_group for ddp in found))
 
 
 def averages_over_all(model: nn.Module) -> bool:
     """Tell whether the model has a DDP that averages gradients over all ranks."""
-    sizes = [ddp.process_group.size() for ddp in _find(model) if ddp not in _RANKS]
+    sizes = [ddp.process_group.size() for ddp in find(model) if ddp not in _RANKS]
     return bool(sizes) and dist.get_world_size() in sizes
 
 
-def _find(model: nn.Module) -> dict[DDP, Any]:
+def find(model: nn.Module) -> dict[DDP, Any]:
     """Return each DDP in a model, with the module that ``replicate()`` made it for, or None."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     found: dict[DDP, Any] = {}
@@ -130,12 +148,11 @@ def _mark_ignored(found: dict[DDP, Any]) -> None:
                 vars(tensor)["_ddp_ignored"] = True
 
 
-def _warn_of_subgroup(ddp: DDP, size: int, by_node: list[list[int]]) -> None:
+def _warn_of_subgroup(ddp: DDP, group: dist.ProcessGroup | None) -> None:
     """Warn if DDP's process group is neither the whole job nor this worker."""
-    ranks, first = dist.get_process_group_ranks(ddp.process_group), dist.get_rank() // size * size
-    if len(ranks) < dist.get_world_size() and ranks not in (
-        by_node or [[*range(first, first + size)]]
-    ):
+    ranks = dist.get_process_group_ranks(ddp.process_group)
+    own = [dist.get_rank()] if group is None else dist.get_process_group_ranks(group)
+    if len(ranks) < dist.get_world_size() and ranks != own:
         warnings.warn(
             f"DistributedDataParallel spans only the ranks {ranks}, and rounds average over all "
             "ranks. If the others hold other parts of the model (tensor or pipeline parallelism), "
@@ -151,7 +168,7 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
     if ddp in _RANKS and _RANKS[ddp] == ranks:
         return
     try:
-        ddp.register_comm_hook(group, noop_hook if group is None else allreduce_hook)
+        ddp.register_comm_hook(_HookState(ddp, group), _average_in_worker)
     except RuntimeError as error:
         raise RuntimeError(
             "DistributedDataParallel has a communication hook already, and takes only one: that "
@@ -160,20 +177,37 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
             "Give all optimizers of a model the same replica_size"
         ) from error
     _RANKS[ddp], ddp.broadcast_buffers = ranks, False
-    if group is None:  # otherwise DDP asks all ranks in each step which parameters were used
+    if group is None:  # gradients need not even be copied to the buckets
         ddp.require_backward_grad_sync = ddp.static_graph
         if owner is not None:
             owner.set_requires_gradient_sync(ddp.static_graph)
-    elif ddp.find_unused_parameters and not ddp.static_graph:
-        warnings.warn(
-            "find_unused_parameters=True lets DistributedDataParallel ask all ranks in each step "
-            "which parameters were used, those of other workers too; leave it out, or write "
-            "static_graph=True, if the same parameters are unused in every step",
-            stacklevel=3,
-        )
+    if group is not None or ddp.find_unused_parameters or ddp.static_graph:
+        # Over this group the reducer asks which parameters were used, and agrees on its buckets.
+        # ddp.process_group stays: a DDP with another one than the default cannot be copied.
+        ddp.reducer._update_process_group(group or process_groups.make([dist.get_rank()])[0])
 
 
-def _warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
+class _HookState:
+    """The state of our communication hook. A copy of a DDP has no hook, and so needs none."""
+
+    def __init__(self, ddp: DDP, group: dist.ProcessGroup | None) -> None:
+        self.ddp: Any = ref(ddp)
+        self.group = group
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
+
+@wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
+def _average_in_worker(state: _HookState, bucket: Any) -> Any:
+    is_in_join = (ddp := state.ddp()) is not None and ddp._join_config.enable
+    if is_in_join and torch._C._current_graph_task_id() < 0:  # no backward pass is running
+        raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
+    return noop_hook(None, bucket) if state.group is None else allreduce_hook(state.group, bucket)
+
+
+def warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
+    """Warn of the model's parameters whose gradients none of these DDPs averages."""
     inside = {id(p) for ddp in found for p in ddp._module_parameters}
     for ddp in found:
         ignored = ddp.parameters_to_ignore

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.methods.method import Method
+from consensus_opt.rounds.context import Context
 from consensus_opt.transports.compressors import compressor
 from consensus_opt.transports.transport import Transport
 
@@ -75,15 +76,26 @@ def warn_of_tensor_parallelism(parameters: Iterable[Tensor]) -> None:
         )
 
 
-def warn_of_lost_state(method: Method) -> None:
-    """Warn where an optimizer was loaded before it was wrapped, and so lacks some state."""
-    if method.keeps or compressor(method.compress, method.adds_differences).is_stateful:
-        warnings.warn(
-            "the optimizer was loaded before ConsensusOptimizer was made: the clock goes on, and "
-            "the outer optimizer, the centre or error feedback begins anew; to keep it, write "
-            "optimizer.load_state_dict(...) after ConsensusOptimizer(...)",
-            stacklevel=3,
-        )
+def warn_of_lost_state(context: Context, worker: int | None) -> None:
+    """Warn where an optimizer was loaded before it was wrapped, and so lacks some state.
+
+    Error feedback belongs to one worker. If all have loaded the state of the same ``worker``, as
+    from a script's own checkpoint, the resume is not exact in any order. The first round shows it.
+    """
+    method = context.method
+    text = (
+        "the optimizer was loaded before ConsensusOptimizer was made: the clock goes on, and {} "
+        "begins anew; to keep it, write optimizer.load_state_dict(...) after "
+        "ConsensusOptimizer(...)"
+    )
+    if method.keeps:
+        what = "the outer optimizer" if method.outer else "the centre"
+        warnings.warn(text.format(what), stacklevel=3)
+    elif compressor(method.compress, method.adds_differences).is_stateful:
+        if context.transport.batch:
+            warnings.warn(text.format("error feedback"), stacklevel=3)
+        else:
+            context.diagnostics.note("loaded early", text.format("error feedback"), worker)
 
 
 def one_number(value: Any, batch: tuple[int, ...]) -> Tensor:

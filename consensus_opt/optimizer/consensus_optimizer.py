@@ -15,10 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
-from consensus_opt.errors import integer, seconds
+from consensus_opt.errors import integer, refuse_none, seconds
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer.arguments import (
@@ -27,7 +26,7 @@ from consensus_opt.optimizer.arguments import (
     warn_of_sync_batch_norm,
     warn_of_tensor_parallelism,
 )
-from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import PlainStep
 from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.loads import Loads
@@ -45,7 +44,7 @@ from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
 
-class ConsensusOptimizer(Collectives):
+class ConsensusOptimizer(Connection):
     """Wraps an optimizer so that its worker takes local steps and averages periodically.
 
     ::
@@ -64,12 +63,12 @@ class ConsensusOptimizer(Collectives):
         optimizer: Any optimizer; its ``step`` stays local. Do not average gradients as well.
         method: ``controlled_streaming()``, or another method such as ``dppf()``.
         model: The module. Ranks match parameters by its names. Its buffers (BatchNorm statistics)
-            are local in training; ``averaged()`` and ``synchronize()`` average them. If it is
-            wrapped in DistributedDataParallel, DDP then averages gradients only within a worker.
+            are local in training; ``averaged()`` and ``synchronize()`` average them. A
+            DistributedDataParallel around it, made before the first step, averages gradients only
+            within a worker.
         replica_size: Number of ranks per worker, or "node" for all ranks of a node; default 1.
-            These ranks average gradients in every step: through the DistributedDataParallel in
-            ``model``, or under Horovod and MPI without one. With NCCL, set
-            ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
+            These ranks average gradients in every step: through DistributedDataParallel, or under
+            Horovod and MPI without it. With NCCL, set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
         transport: How to reach the other workers; by default over the initialised backend.
         shards: How to reach the ranks that hold the other shards of this replica;
             ``transport`` then reaches the same shard of the other replicas.
@@ -85,7 +84,8 @@ class ConsensusOptimizer(Collectives):
         models: Modules that ``averaged()`` and ``synchronize()`` average in addition to the trained
             parameters: ``model``, and any that you append, such as its exponential moving average.
             Append on all ranks. Before the first step, that also copies rank 0's values to the
-            others, unless ``broadcast`` is False.
+            others, unless ``broadcast`` is False. Also append a DistributedDataParallel that wraps
+            the model anew during training.
 
     Raises:
         TypeError: If an argument has the wrong type.
@@ -118,6 +118,7 @@ class ConsensusOptimizer(Collectives):
                 "middle of training after optimizer.synchronize()"
             )
         check_kinds(optimizer, method, model, transport, shards, replica_size)
+        refuse_none(broadcast, "broadcast")
         if method.state == "quasi_global":
             check_momentum(optimizer.param_groups)
         self._set_up(
@@ -129,7 +130,7 @@ class ConsensusOptimizer(Collectives):
         self._replica_size = replica_size
         self._broadcast = broadcast
         self._rounds.monitor.sinks = as_sinks(telemetry)
-        self._connect(transport or self._find_transport(), shards)
+        self._connect(transport or self._find_transport(), shards, is_default=transport is None)
         context = self._rounds.context
         if self._shards > 1 or (transport is not None and not context.inventory.shared()):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
@@ -141,7 +142,7 @@ class ConsensusOptimizer(Collectives):
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._rounds)
-            warn_of_lost_state(method)
+            warn_of_lost_state(self._rounds.context, carried["worker"])
         start = [*context.engine.start_values(), *self._untrained(self.models)]
         self._rounds.checks.start(start if broadcast else [])
 
@@ -152,8 +153,6 @@ class ConsensusOptimizer(Collectives):
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         is_copy = engine is None  # and so no member of an elastic job
         self._rounds = Rounds(inventory, method) if is_copy else find_rounds(inventory, method)
-        self._is_connected = False
-        self._shards = 1
         self._overwritten = Overwritten()
         vars(self).update(
             workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
@@ -170,6 +169,8 @@ class ConsensusOptimizer(Collectives):
         """Broadcast new modules from rank 0, unless training has begun."""
         context = self._rounds.context
         context.inventory.listen()
+        if self._ddp is not None:
+            self._ddp.add(nn.ModuleList(models))
         has_peers = context.transport.size * context.ranks_per_node > 1
         if self._broadcast and self._last is None and has_peers:
             tensors = self._untrained(models)
@@ -185,53 +186,6 @@ class ConsensusOptimizer(Collectives):
     def method(self) -> Method:
         """The ``Method`` in use."""
         return self._rounds.context.method
-
-    @property
-    def transport(self) -> Transport:
-        """The transport to the other workers."""
-        if not self._is_connected:
-            raise RuntimeError(
-                "this is a copy of an optimizer, and finds the other workers in its first step; "
-                "call optimizer.connect() on all ranks to find them now"
-            )
-        return self._rounds.context.transport
-
-    def connect(
-        self, transport: Transport | None = None, shards: Transport | None = None
-    ) -> Transport:
-        """Set the transports to the other workers and to the other shards of this replica.
-
-        Without arguments, it finds the workers if they are not known: in an unpickled copy, and
-        after a restart of elastic training.
-        """
-        self._connect(transport, shards)
-        if self.transport.drain is not None:  # the caller's messages would mix with those in flight
-            self._rounds.drain()
-        return self.transport
-
-    def _connect(self, transport: Transport | None = None, shards: Transport | None = None) -> None:
-        rounds = self._rounds
-        if transport is not None:
-            rounds.connect(transport, shards)
-            self._is_connected = True
-            self._shards = rounds.context.shards.size
-            transport.attach(self)
-        elif (new := rounds.context.engine.new_transport()) is not None:
-            rounds.connect(new, restarted=True)
-            rounds.checks.start([])
-            new.attach(self)
-        elif not self._is_connected:
-            if self._shards > 1:
-                raise RuntimeError(
-                    f"this is a copy of the optimizer of a replica in {self._shards} shards, and "
-                    "does not know their ranks; write optimizer.connect(transport, shards)"
-                )
-            self._connect(self._find_transport())
-
-    def _find_transport(self) -> Transport:
-        if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
-            return own
-        return find_transport(self._timeout, next(iter(self.models), None), self._replica_size)
 
     @property
     def total_steps(self) -> int | None:
@@ -280,6 +234,8 @@ class ConsensusOptimizer(Collectives):
 
         - ``rounds`` and ``bytes_sent``
         - ``ddp_bytes``: what an all-reduce of gradients between the workers would have sent
+        - ``gradient_bytes``, only if the script still averages gradients between workers: the
+          ``ddp_bytes`` of those steps, which ``bytes_sent`` includes
         - ``wait_share``: the fraction of the time spent waiting for rounds
         - the latest ``distance``, ``target`` and ``push``, if the method has them
         """
@@ -333,6 +289,8 @@ class ConsensusOptimizer(Collectives):
                 "optimizer.step() after graph.replay()"
             )
         self._connect()
+        if self._ddp is not None:
+            self._ddp.before_step()
         if self._rounds.context.join == "stop":
             stop_with_others(self._rounds)
         self._overwritten.values.clear()
@@ -372,6 +330,7 @@ class ConsensusOptimizer(Collectives):
         """
         for pre_hook in self._optimizer_state_dict_pre_hooks.values():
             pre_hook(self)
+        self._rounds.monitor.saves.note()
         state = state_dicts.with_rounds(self._inner.state_dict(), self._rounds)
         if self._is_asked_by_dcp:  # of a flattened state, it loads only the keys that a group has
             self.param_groups[0][KEY] = {}

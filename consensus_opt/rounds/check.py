@@ -112,6 +112,7 @@ class Check:
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
+        self._compares_gradients = is_step and not is_watched
         self.own = Header(
             call=CALLS.index(call),
             clock=state.clock,
@@ -130,6 +131,8 @@ class Check:
 
     def _own_row(self) -> Tensor:
         self.own = self.own._replace(not_finite=self.not_finite())
+        if self._compares_gradients:
+            self.own = self.own._replace(sample=self._context.diagnostics.gradients.result())
         return torch.tensor(self.own, dtype=torch.float64, device="cpu")
 
     def start(self) -> None:

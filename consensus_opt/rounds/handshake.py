@@ -59,7 +59,7 @@ class Header(NamedTuple):
         exchanges: Exchanges so far: the phase of a time-varying topology.
         lr: Largest learning rate of the parameter groups.
         extra: Hash of what the call sends beside the parameters.
-        sample: Checksum of some parameter values, for the diagnostics.
+        sample: Checksum of some values of parameters or gradients, for the diagnostics.
         step_time: Seconds that a step took this rank, without waiting.
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
         replica: Hash of what must be identical on the ranks of one worker.

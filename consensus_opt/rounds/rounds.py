@@ -119,6 +119,7 @@ class Rounds:
         context = self.context
         for extension in self._extensions:
             self.assign(**extension.after_update(context, self.state, step) or {})
+        self.monitor.after_update(context, self.state)
         if self._needs_gradient_norm:
             self._measure_gradients()
         if self._before_update is not None:

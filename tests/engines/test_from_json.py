@@ -147,3 +147,70 @@ def test_each_rank_writes_a_path_with_its_rank_and_rank_0_any_other(tmp_path: Pa
     own, board, function = open_sinks(telemetry, 3)
     assert (own, type(board), function) == (co.JsonLines("rounds-3.jsonl"), co.TensorBoard, print)
     assert [folder.name for folder in tmp_path.iterdir()] == ["3"]
+
+
+EMPTY = inspect.Parameter.empty
+NEEDED = {"period": 4, "until": 9, "coefficient": 0.1, "topology": "ring", "lr_reference": 0.1}
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_null_and_none_mean_the_default_or_are_refused_at_once(name: str) -> None:
+    parameters = inspect.signature(RECIPES[name]).parameters
+    needed = {k: v for k, v in NEEDED.items() if k in parameters and parameters[k].default is EMPTY}
+    keys = {*parameters, *(Options.__annotations__ if "options" in parameters else ())}
+    default = RECIPES[name](**needed)
+    for key in keys - {"options", "compress"}:  # None is a value of compress
+        for make in RECIPES[name], lambda **given: method_from_json({"method": name} | given):
+            try:
+                assert repr(make(**needed | {key: None})) == repr(default), key
+            except (TypeError, ValueError) as error:
+                said = str(error)
+                assert "; write " in said, key
+
+
+def test_broadcast_is_not_turned_off_by_null_or_none() -> None:
+    with pytest.raises(ValueError, match='"broadcast": null: it must be true or false'):
+        block.consensus({"consensus": {"method": "dppf", "broadcast": None}})
+    inner = torch.optim.SGD([torch.zeros(1)])
+    with pytest.raises(TypeError, match="broadcast is None"):
+        co.ConsensusOptimizer(inner, co.dppf(), broadcast=None)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ({"replica_size": "Node"}, {"replica_size": "node"}),
+        ({"Replica-Size": " NODE "}, {"replica_size": "node"}),
+        ({"totalSteps": 9, "timeout": "Auto"}, {"total_steps": 9}),
+        ({"State": "Average", "compress": "FP16"}, {"state": "average", "compress": "fp16"}),
+        ({"stream": True, "compress": "1-Bit"}, {"stream": True}),
+        ({"topology": "One-Peer Exponential"}, {"topology": "one_peer_exponential"}),
+        ({"topology": "Base-2"}, {"topology": "base2"}),
+        ({"topology": "Torus: 4"}, {"topology": "torus:4"}),
+        ({"average": "FlatMean"}, {"average": "flat_mean"}),
+        ({"_comment": "a", "//": ["b"], "#": 1, "Comment 2": None, "note": "", "_period": 9}, {}),
+        (
+            {"lam": {"_comment": "", "Type": "Constant", "params": {"//": "", "Value": 0.5}}},
+            {"lam": {"type": "Constant", "value": 0.5}},
+        ),
+        ({"replace": {"_comment": "", "delay": 1}}, {"delay": 1}),
+        (
+            {"telemetry": [{"type": "JsonLines", "path": "A.jsonl", "#": ""}]},
+            {"telemetry": [{"type": "JsonLines", "path": "A.jsonl"}]},
+        ),
+    ],
+)
+def test_names_are_read_as_people_type_them_and_comments_are_skipped(
+    typed: Any, meant: Any
+) -> None:
+    found, expected = (
+        block.consensus({"consensus": {"method": "dppf"} | keys}) for keys in (typed, meant)
+    )
+    assert found == expected
+
+
+def test_a_method_and_the_switch_of_the_block_may_have_capitals() -> None:
+    assert method_from_json({"Method": "ControlledStreaming"}) == co.controlled_streaming()
+    assert block.is_disabled({"consensus": {"Enabled": "False"}})
+    with pytest.raises(ValueError, match='"period" and "Period" are the same key'):
+        method_from_json({"method": "dppf", "period": 2, "Period": 4})

@@ -34,6 +34,7 @@ _NUMBERS = (
     *("distance", "target", "radius", "pull", "push", "pushed", "share", "is_awaited"),
     *("fastest_step", "slowest_step", "slowest_rank", "rank", "workers", "ranks_per_worker"),
     *("total_steps", "ddp_step_bytes", "seconds", "idle_seconds", "time", "started"),
+    "gradient_bytes",
 )
 _TEXTS = "distance_source", "method", "limit"
 _COLUMNS = np.dtype([*((name, float) for name in _NUMBERS), *((name, object) for name in _TEXTS)])
@@ -105,6 +106,7 @@ def read(path: Path) -> File:
         table = np.fromiter(_rows(_lines(data), skipped), _COLUMNS)
     for name in _NUMBERS:
         table[name][np.isinf(table[name])] = np.nan
+    table["bytes_sent"] += np.nan_to_num(table["gradient_bytes"])  # they crossed the link too
     return File(str(path), table, skipped)
 
 

@@ -43,6 +43,12 @@ def finding(run: Run) -> Finding:
     text = f"{sender(run).capitalize()} sent {scaled(sent, 'B')}"
     if ddp > 0:
         text += f", {percent(sent / ddp)} of the {scaled(ddp, 'B')} that DDP would have sent"
+    if averaged := np.nansum(rounds["gradient_bytes"]):
+        text += (
+            f". That includes {scaled(averaged, 'B')} of gradients that were the same on all "
+            "workers: remove the all-reduce that the script still makes, or give each rank its own "
+            "batches"
+        )
     if (most := rounds["exchanges"].max()) > 1:
         mean = rounds["exchanges"].mean()
         text += f". A round made {mean:.3g} exchanges on average, and at most {most:,.0f}"

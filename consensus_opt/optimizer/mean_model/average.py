@@ -73,6 +73,7 @@ class MeanModel:
             self.put_in_place(buffers, self._evaluation)
 
     def train(self) -> None:
+        self._rounds.monitor.saves.stop()  # this script knows of the mean model
         self._evaluation.close()
         if self.in_place is None and self._has_modes:
             self._inner.train()

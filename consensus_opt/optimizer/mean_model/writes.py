@@ -15,6 +15,9 @@ from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import checksum, local
 
+_SUM_ERROR = 1e-5
+"""A bound on the relative rounding error of a mean over some hundred ranks in fp32."""
+
 
 class Writes:
     """Compares the tensors that snapshots will restore with the mean model, in training mode."""
@@ -22,15 +25,15 @@ class Writes:
     def __init__(self, inventory: Inventory, modes: Modes, *snapshots: Snapshot) -> None:
         self._inventory, self._modes, self._snapshots = inventory, modes, snapshots
         self._before, self._merged = self._checksums(), self._merged_adapters()
+        self._buffers = {name: b.clone() for name, b in self._float_buffers().items()}
 
     def warn(self) -> None:
         """Warn of changes since this object was made."""
         if sys.is_finalizing():
             return
         with self._modes.training():
-            now, merged = self._checksums(), self._merged_adapters()
-        both = [key for key in now if key in self._before]
-        if changed := [key[0] for key in both if _differs(now[key], self._before[key], key[1])]:
+            changed, merged = self._changed(), self._merged_adapters()
+        if changed:
             warnings.warn(
                 f"{len(changed)} tensors of the mean model were changed after optimizer.eval() or "
                 f"inside averaged() ({', '.join(changed[:3])}), and this worker's own values now "
@@ -45,6 +48,21 @@ class Writes:
                 "and unmerge_adapter() between optimizer.eval() and optimizer.train()",
                 stacklevel=1,
             )
+
+    def _changed(self) -> list[str]:
+        """Return the names of changed tensors; a script that averages equal buffers only rounds."""
+        now = self._checksums()
+        both = [key for key in now if key in self._before]
+        names = [key[0] for key in both if _differs(now[key], self._before[key], key[1])]
+        buffers = self._float_buffers() if names else {}
+        return [name for name in names if not _is_close(buffers.get(name), self._buffers.get(name))]
+
+    def _float_buffers(self) -> dict[str, Tensor]:
+        buffers = {id(b) for model in self._inventory.models for b in model.buffers()}
+        named = self._inventory.named(self._watched(), private=True).items()
+        return {
+            n: local(t).detach() for n, t in named if id(t) in buffers and t.is_floating_point()
+        }
 
     def _modules(self) -> Iterator[nn.Module]:
         return (module for model in self._inventory.models for module in model.modules())
@@ -79,6 +97,13 @@ class Writes:
 
 def _norm(tensor: Tensor) -> Tensor:
     return tensor.abs().double().square_().sum().sqrt()
+
+
+def _is_close(now: Tensor | None, before: Tensor | None) -> bool:
+    if now is None or before is None or now.shape != before.shape:
+        return False
+    tolerance = max(_SUM_ERROR, 4 * torch.finfo(now.dtype).eps)
+    return torch.allclose(now.double(), before.to(now).double(), tolerance, 0.0, equal_nan=True)
 
 
 def _differs(value: float, before: float, dtype: torch.dtype) -> bool:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds.handshake import Header, fingerprint
+from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
@@ -39,6 +40,9 @@ class Diagnostics:
 
     Attributes:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
+        gradients: Samples the gradients, which workers compare once their parameters differ.
+        are_averaged: Whether the last comparison found that the workers' gradients are the same;
+            None before the first one.
         learning_buffers: What :meth:`note` has got for the next header: warnings and a checksum.
         trained_shapes: Of all parameters that have been seen to train.
         after_compare: Called in each round, when copies from a GPU begun before it are complete.
@@ -46,12 +50,15 @@ class Diagnostics:
 
     def __init__(self) -> None:
         self.watched: int | None = None
+        self.gradients = GradientSample()
+        self.are_averaged: bool | None = None
         self.learning_buffers: tuple[dict[str, str], int] = {}, 0
         self.trained_shapes: set[torch.Size] = set()
         self.after_compare: Callable[[Diagnostics], None] = lambda _: None
         self._warned: set[str] = set()
         self._slow = SlowRanks()
         self._last_lr = 0.0
+        self._equal_sample: int | None = None
         self._rounds_at_peak = self._rebuilds = 0
 
     def watch(self, rows: Sequence[Tensor] | None) -> None:
@@ -77,11 +84,7 @@ class Diagnostics:
         others_wait = timer.given is None and timer.of_workers
         if rank == 0 and others_wait and (text := self._slow.find(timer.of_workers)):
             warnings.warn(text, stacklevel=2)
-        samples = {own.sample, *(other.sample for other in peers.values())}
-        if samples != {0}:  # a rank has moved
-            self.watch(None)
-            if len(samples) == 1:
-                warnings.warn(_same_parameters(rank, own, list(peers)), stacklevel=2)
+        self._compare_samples(rank, own, peers)
         if any(other.buffers != own.buffers for other in peers.values()):
             for what, text in self.learning_buffers[0].items():
                 self.warn_once(what, text)
@@ -90,6 +93,21 @@ class Diagnostics:
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
             self.warn_once("rates", _different_rates(own, rates))
+
+    def _compare_samples(self, rank: int, own: Header, peers: Mapping[int, Header]) -> None:
+        """Find out whether local steps are the same on all workers, and warn of that."""
+        samples = {own.sample, *(other.sample for other in peers.values())}
+        if samples == {0}:  # no rank has moved, or none has a gradient
+            return
+        self.are_averaged = len(samples) == 1
+        if self.are_averaged and self.watched is not None:
+            what = f"parameters after {own.clock} steps of their own"
+            self.warn_once("equal", _nothing_to_average([rank, *peers], what))
+        elif self.are_averaged and self._equal_sample not in (None, own.sample):
+            what = f"gradients around step {own.clock}"  # twice: a single batch may be the same
+            self.warn_once("equal", _nothing_to_average([rank, *peers], what))
+        self._equal_sample = own.sample if self.are_averaged else None
+        self.watch(None)
 
     def note(self, what: str, text: str, values: object) -> None:
         """Warn in the next round, unless all workers have noted the same values."""
@@ -174,11 +192,12 @@ def sample(rows: Sequence[Tensor]) -> int:
     return int(checksum(values.cpu())) % ((1 << 52) - 1) + 1
 
 
-def _same_parameters(rank: int, own: Header, peers: list[int]) -> str:
+def _nothing_to_average(ranks: list[int], what: str) -> str:
     return (
-        f"ranks {sorted([rank, *peers])} have bitwise identical parameters after {own.clock} "
-        "steps of their own: there is nothing to average. Either their gradients are averaged "
-        "already, by DistributedDataParallel, all_reduce or another optimizer: remove that, or "
+        f"ranks {sorted(ranks)} have bitwise identical {what}: there is nothing to average, and no "
+        "communication is saved. Either their gradients are averaged already, by all_reduce, a "
+        "communication hook or hvd.DistributedOptimizer: remove that. For a new "
+        "DistributedDataParallel, write optimizer.models.append(ddp_model); beside transport=, "
         "write consensus_opt.integrations.ddp.local_gradients(ddp_model). Or they read the same "
         "batches: give each rank its own, with a DistributedSampler"
     )

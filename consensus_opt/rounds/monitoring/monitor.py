@@ -9,7 +9,14 @@ from multiprocessing.util import Finalize
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.monitoring import heterogeneity, idle_settings, known_gaps, unaveraged
+from consensus_opt.rounds.monitoring import (
+    gradient_sample,
+    heterogeneity,
+    idle_settings,
+    known_gaps,
+    unaveraged,
+)
+from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
@@ -27,6 +34,7 @@ class Monitor:
     Attributes:
         sinks: Called with a record after each round.
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
+        saves: Warns if the script saves a worker's own model.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
     """
@@ -34,6 +42,7 @@ class Monitor:
     def __init__(self) -> None:
         self.sinks: Sequence[Sink] = ()
         self.log = RunLog()
+        self.saves = OwnSaves()
         self.waited = 0.0
         self.expected_steps: int | None = None
         self._norms = Named()
@@ -51,8 +60,17 @@ class Monitor:
             self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
             known_gaps.check(context)
         self.log.start(context, state)
+        self.saves.start(context)
         idle_settings.check_workers(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
+
+    def after_update(self, context: Context, state: State) -> None:
+        """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
+        self.saves.are_workers_equal = False
+        has_peers = context.transport.size > 1 and not context.transport.batch
+        earlier_steps = state.clock - context.method.mix_first  # which has counted this one
+        if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:
+            context.diagnostics.gradients.take(context.inventory.shared().values())
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
@@ -76,6 +94,10 @@ class Monitor:
             tell(sink, record)
         if state.rounds <= 2 or state.rounds % 32 == 0:  # it walks the whole model
             self._norms = unaveraged.check(context, self._norms)
+        if self.log.has_formed_mean:
+            self.saves.stop()
+        self.saves.check(context)
+        self.saves.are_workers_equal = self.log.are_workers_equal
 
 
 def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:

@@ -13,6 +13,8 @@ from quantiphy import Quantity
 
 from consensus_opt.methods import Method, recipes
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring import gradient_sample
+from consensus_opt.rounds.monitoring.own_saves import ADVICE
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.monitoring.waits import Waits
 from consensus_opt.rounds.state import State
@@ -49,6 +51,9 @@ class RunLog:
 
     def __init__(self) -> None:
         self.bytes_sent = self._ddp_bytes = self._ddp_step_bytes = 0
+        self._gradient_bytes = self._recorded_gradient_bytes = 0  # averaged beside the rounds
+        self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
+        self._are_averaged = False
         self._steps = self._rounds = self._exchanges = self._clock = self._workers = 0
         self._first_clock = 0
         self._waited = self._began = self._last_step = 0.0
@@ -105,6 +110,24 @@ class RunLog:
         """Count a step, and the bytes that DDP would have sent in it."""
         self._steps, self._clock, self._last_step = self._steps + 1, clock, time.monotonic()
         self._ddp_bytes += self._ddp_step_bytes
+        if self._are_averaged:
+            self._gradient_bytes += self._ddp_step_bytes
+
+    def _count_gradients(self, are_averaged: bool | None) -> int:
+        """Return the bytes of averaged gradients since the last record, at DDP's size.
+
+        Steps since the last sample that differed count as averaged, so no saving is overstated.
+        """
+        self._are_averaged = bool(are_averaged)
+        if are_averaged:
+            self._gradient_bytes = self._ddp_bytes - self._local_ddp_bytes
+        elif are_averaged is not None:
+            unseen = (gradient_sample.INTERVAL + 1) * self._ddp_step_bytes
+            local = self._ddp_bytes - self._gradient_bytes - unseen
+            self._local_ddp_bytes = max(self._local_ddp_bytes, local)
+        new = self._gradient_bytes - self._recorded_gradient_bytes
+        self._recorded_gradient_bytes = self._gradient_bytes
+        return new
 
     def add(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
         """Count a round; return its record with the times, and with DDP's bytes."""
@@ -124,6 +147,7 @@ class RunLog:
             idle_seconds=idle,
             time=self._started + (self._last_step - self._began),  # it never runs backward
             started=self._started,
+            gradient_bytes=self._count_gradients(context.diagnostics.are_averaged),
         )
         self._recorded_at = self._last_step
         self._waits.add(record, context)
@@ -134,7 +158,8 @@ class RunLog:
         seconds = self._last_step - self._began
         found: dict[str, float | None] = {
             "rounds": self._rounds,
-            "bytes_sent": self.bytes_sent,
+            "bytes_sent": self.bytes_sent + self._gradient_bytes,
+            "gradient_bytes": self._gradient_bytes or None,
             "ddp_bytes": self._ddp_bytes,
             "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
         }
@@ -143,6 +168,18 @@ class RunLog:
         if self._last is not None and self._last.radius is not None:
             found["push"] = self._last.push
         return {name: value for name, value in found.items() if value is not None}
+
+    @property
+    def has_formed_mean(self) -> bool:
+        """Whether the mean model has been formed since the first step."""
+        return self._mean_formed_at >= self._began
+
+    @property
+    def are_workers_equal(self) -> bool:
+        """Whether the last step has ended in an exact average."""
+        last = self._last
+        is_exact = last is not None and (last.distance_source, last.step) == ("exact", self._clock)
+        return is_exact and not self._mixes_first
 
     def note_mean_model(self) -> None:
         """Print a summary for an evaluation, unless there was one in the last minute."""
@@ -179,8 +216,11 @@ class RunLog:
             texts[0] += f" with {self._exchanges} exchanges"
         if self._first_clock:
             texts[0] = f"since step {self._first_clock}, {texts[0]}"
-        share = f" ({self.bytes_sent / self._ddp_bytes:.1%})" if self._ddp_bytes else ""
+        share = f" ({found['bytes_sent'] / self._ddp_bytes:.1%})" if self._ddp_bytes else ""
         texts += [f"sent {sent} against DDP's {ddp}{share}"]
+        if self._gradient_bytes:
+            averaged = Quantity(self._gradient_bytes, "B").render(prec=2)
+            texts += [f"of which {averaged} are gradients that were still averaged between workers"]
         texts += [f"waited {found['wait_share']:.1%} of the time"]
         optional = "distance", "target", "push"
         texts += [f"{name} {found[name]:.3g}" for name in optional if name in found]
@@ -200,12 +240,10 @@ class RunLog:
                 "DPPF never pushed the workers apart; give the length of training, as in "
                 + self._advice
             )
-        are_equal = last is not None and (last.distance_source, last.step) == ("exact", self._clock)
-        if self._mean_formed_at < self._began and (self._mixes_first or not are_equal):
+        if not (self.has_formed_mean or self.are_workers_equal):
             texts.append(
                 "the mean model was never formed, so what this run evaluated or saved is one "
-                "worker's model; call eval() of the ConsensusOptimizer on all ranks before you "
-                "evaluate or save, and its train() afterwards"
+                f"worker's model; {ADVICE}"
             )
         return texts
 

@@ -62,6 +62,8 @@ class RoundRecord:
         started: When this optimizer began its first step; it tells the starts of a run apart.
         bits: Under ``controlled_streaming()``, the bits that the round sent for each value of the
             model, on average.
+        gradient_bytes: What DDP's all-reduce sends in the steps since the last record in which the
+            workers' gradients were the same, because something else still averages them.
     """
 
     step: int
@@ -94,6 +96,7 @@ class RoundRecord:
     time: float | None = field(default=None, compare=False)
     started: float | None = field(default=None, compare=False)
     bits: float | None = None
+    gradient_bytes: int = 0
 
 
 Sink = Callable[[RoundRecord], Any]

@@ -59,7 +59,7 @@ def train_each_method(rank: int, how: str) -> dict[str, list[str]]:
         if how == "local gradients":
             local_gradients(trained)
         inner = SGD(model.parameters(), lr=0.1)
-        optimizer = ConsensusOptimizer(inner, method, timeout=30)
+        optimizer = ConsensusOptimizer(inner, method, transport=TorchTransport(timeout=30))
         warm_up = LambdaLR(optimizer, lambda step: float(step >= 3 or how != "warm-up"))
 
         def run(

@@ -110,18 +110,18 @@ def test_ranks_of_a_node_send_its_vector_once_and_stay_equal() -> None:
 
 
 def ask_for_impossible_replicas(rank: int) -> list[str]:
-    model, errors = mlp(), []
-    for network, size in ((model, 3), (DistributedDataParallel(model), 2), (model, 0)):
-        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    errors = []
+    for network, size in ((mlp(), 3), (DistributedDataParallel(mlp()), 2), (mlp(), 0)):
+        inner = torch.optim.SGD(network.parameters(), lr=0.1)
         with pytest.raises(ValueError, match="replica_size") as raised:
-            ConsensusOptimizer(inner, local_sgd(2), model=network, replica_size=size)
+            ConsensusOptimizer(inner, local_sgd(2), model=network, replica_size=size).step()
         errors.append(str(raised.value))
     return errors
 
 
 def test_a_replica_size_that_cannot_be_is_refused_with_what_to_write() -> None:
     for no_ddp, no_divisor, zero in run_ranks(3, ask_for_impossible_replicas):
-        assert "model is Sequential" in no_ddp
+        assert "no DistributedDataParallel holds the optimizer's parameters" in no_ddp
         assert "write model=DDP(model)" in no_ddp
         assert "the job has 3 ranks; it must divide that number" in no_divisor
         assert "replica_size is 0" in zero

@@ -1,0 +1,189 @@
+"""Finds the DistributedDataParallel of an optimizer's parameters, if ``model=`` does not have it.
+
+Most scripts make the optimizer before DDP, and some pass ``ddp.module`` or no model. A parameter
+does not know its DDP, so there are two ways to it. The garbage collector lists those that exist.
+Until the first step, torch's hook for the registration of submodules announces new ones. A global
+forward hook would find both, but ``torch.compile`` warns of such a hook, and traces it.
+
+Such a DDP is limited in its first forward pass, so the script has time to configure it.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet, finalize
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt.backends import ddp, process_groups
+from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.patching import WeakHook
+from consensus_opt.transports.transport import Transport
+
+_CLAIMED: WeakKeyDictionary[DDP, set[int]] = WeakKeyDictionary()
+"""For each DDP, the ``id`` of the parameters that wrapped optimizers or their models hold."""
+
+
+class _Registrations:
+    """Shares one global hook: a finalizer that removed one of several could break torch's loop."""
+
+    def __init__(self) -> None:
+        self._listeners: list[WeakHook] = []
+
+    @contextmanager
+    def reported_to(self, listener: WeakHook) -> Iterator[None]:
+        """Tell a listener of each DDP that is made, with the module that it wraps."""
+        if not self._listeners:
+            self._hook = register_module_module_registration_hook(self._report)
+        self._listeners.append(listener)
+        yield
+        self._listeners.remove(listener)
+        if not self._listeners:
+            self._hook.remove()
+
+    def _report(self, module: nn.Module, name: str, child: nn.Module | None) -> None:
+        if isinstance(module, DDP) and child is not None:
+            for listener in list(self._listeners):
+                listener(module, child)
+
+
+_REGISTRATIONS = _Registrations()
+
+
+class DDPWatch:
+    """Limits each DDP around an optimizer's parameters to the ranks of one worker.
+
+    Args:
+        group: The ranks of this worker; None if it is one rank.
+        parameters: Returns the optimizer's parameters.
+        models: The optimizer's models.
+    """
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup | None,
+        parameters: Callable[[], list[Tensor]],
+        models: list[nn.Module],
+    ) -> None:
+        self._group = group
+        self._parameters = parameters
+        self._models = models
+        self._found = WeakSet(each for model in models[:1] for each in ddp.find(model))
+        self._pending: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # with their hooks
+        self._has_stepped = self._has_warned = False
+        self._hooks = ExitStack()
+        finalize(self, self._hooks.close)
+        self._warn_of_parameters_outside()
+        if not _ids(parameters()) <= _ids(p for each in self._found for p in each.parameters()):
+            self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
+            for module in (*filter(_is_usable, _instances(DDP)), *_replicated()):
+                self._expect(module, module, module.register_forward_pre_hook)
+
+    def _own(self) -> set[int]:
+        in_model = (p for model in self._models[:1] for p in model.parameters())
+        return _ids([*self._parameters(), *in_model])
+
+    def _on_registration(self, module: DDP, child: nn.Module) -> None:
+        if isinstance(child, nn.ParameterList):  # replicate() makes its DDP in a forward pass
+            for owner in _replicated():
+                self._expect(owner, owner, owner.register_forward_hook)
+        else:
+            self._expect(module, child, module.register_forward_pre_hook)
+
+    def _expect(self, module: nn.Module, inside: nn.Module, register: Callable[..., Any]) -> None:
+        """Hook a module with a DDP, if ``inside`` has parameters of this optimizer."""
+        if module not in self._pending and _ids(inside.parameters()) & self._own():
+            hook = register(WeakHook(self._on_forward), prepend=True)
+            self._pending[module] = self._hooks.enter_context(hook)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _on_forward(self, module: nn.Module, *_: Any) -> None:
+        self._pending.pop(module).remove()
+        self.add(module)
+
+    def add(self, model: nn.Module) -> None:
+        """Limit the DDPs in a model, unless a plain optimizer may rely on their averaging."""
+        own = self._own()
+        for each, owner in ddp.find(model).items():
+            if each in self._found or not _ids(each.parameters()) & own:
+                continue
+            self._found.add(each)
+            claimed = _CLAIMED[each] = _CLAIMED.get(each, set()) | own
+            if _ids(each.parameters()) <= claimed:
+                ddp.limit_to_worker(each, owner, self._group)
+
+    def before_step(self) -> None:
+        """End the search in the first step, and look whether DDP's ``join()`` has been entered."""
+        if not self._has_stepped:
+            self._end_search()
+        for each in self._found:
+            if each._join_config.enable and not self._has_warned and ddp.is_limited(each):
+                self._has_warned = True
+                each.require_backward_grad_sync = True  # so that a rank without data raises
+                warnings.warn(ddp.JOIN_ADVICE, stacklevel=4)
+
+    def _end_search(self) -> None:
+        for module in list(self._pending):  # the script has called forward() itself, or not yet
+            self._on_forward(module)
+        if self._group is not None and not self._found:
+            raise ValueError(
+                f"replica_size is {self._group.size()}, and no DistributedDataParallel holds the "
+                "optimizer's parameters in its first step; under torch.distributed DDP averages "
+                "the gradients of a worker; write model=DDP(model)"
+            )
+        if self._models and not ddp.find(self._models[0]):
+            self._warn_of_parameters_outside()
+        self._hooks.close()
+        self._has_stepped = True
+
+    def _warn_of_parameters_outside(self) -> None:
+        if self._group is not None and self._models and self._found:
+            ddp.warn_of_parameters_outside(self._models[0], list(self._found))
+
+
+def watch(
+    transport: Transport,
+    is_default: bool,
+    parameters: Callable[[], list[Tensor]],
+    models: list[nn.Module],
+) -> DDPWatch | None:
+    """Return a watch if ``find_transport`` has made the transport over torch.distributed."""
+    if isinstance(transport, ddp.WorkersOfDDP):
+        return DDPWatch(transport.group, parameters, models)
+    is_torch = isinstance(transport, TorchTransport) and dist.is_initialized()
+    if is_default and is_torch and transport.size == dist.get_world_size() > 1:
+        return DDPWatch(None, parameters, models)
+    return None
+
+
+def _ids(parameters: Iterable[Tensor]) -> set[int]:
+    return {id(p) for p in parameters if p.requires_grad}
+
+
+def _is_usable(each: DDP) -> bool:
+    """Tell whether a DDP is complete, is not part of ``replicate()``, and has a live group."""
+    is_own = hasattr(each, "reducer") and not isinstance(each.module, nn.ParameterList)
+    return is_own and process_groups.is_open(each.process_group)
+
+
+def _replicated() -> list[nn.Module]:
+    """Return the modules to which ``replicate()`` has been applied."""
+    composable = sys.modules.get("torch.distributed._composable.replicate")
+    return _instances(composable.DDP) if composable and composable.DDP.__subclasses__() else []
+
+
+def _instances(kind: type) -> list[Any]:
+    """Return the objects of a class and of its subclasses; each object refers to its class."""
+    kinds = [kind]
+    for each in kinds:
+        kinds += each.__subclasses__()
+    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]

@@ -1,0 +1,87 @@
+"""How a ConsensusOptimizer finds the other workers, and the DDP that is around its parameters."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch.distributed as dist
+
+from consensus_opt.backends.detect import find_transport
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.transports.transport import Transport
+
+if TYPE_CHECKING:
+    from consensus_opt.backends.ddp_watch import DDPWatch
+
+
+class Connection(Collectives):
+    """The transports of an optimizer; a copy of it has none until it connects."""
+
+    _timeout: float | None
+    _replica_size: ReplicaSize
+    _is_connected = False
+    _shards = 1
+    _ddp: DDPWatch | None = None
+
+    @property
+    def transport(self) -> Transport:
+        """The transport to the other workers."""
+        if not self._is_connected:
+            raise RuntimeError(
+                "this is a copy of an optimizer, and finds the other workers in its first step; "
+                "call optimizer.connect() on all ranks to find them now"
+            )
+        return self._rounds.context.transport
+
+    def connect(
+        self, transport: Transport | None = None, shards: Transport | None = None
+    ) -> Transport:
+        """Set the transports to the other workers and to the other shards of this replica.
+
+        Without arguments, it finds the workers if they are not known: in an unpickled copy, and
+        after a restart of elastic training.
+        """
+        self._connect(transport, shards)
+        if self.transport.drain is not None:  # the caller's messages would mix with those in flight
+            self._rounds.drain()
+        return self.transport
+
+    def _connect(
+        self,
+        transport: Transport | None = None,
+        shards: Transport | None = None,
+        is_default: bool = False,
+    ) -> None:
+        rounds = self._rounds
+        if transport is not None:
+            rounds.connect(transport, shards)
+            self._is_connected = True
+            self._shards = rounds.context.shards.size
+            transport.attach(self)
+            self._ddp = self._ddp or self._watch_ddp(transport, is_default)
+        elif (new := rounds.context.engine.new_transport()) is not None:
+            rounds.connect(new, restarted=True)
+            rounds.checks.start([])
+            new.attach(self)
+        elif not self._is_connected:
+            if self._shards > 1:
+                raise RuntimeError(
+                    f"this is a copy of the optimizer of a replica in {self._shards} shards, and "
+                    "does not know their ranks; write optimizer.connect(transport, shards)"
+                )
+            self._connect(self._find_transport(), is_default=True)
+
+    def _find_transport(self) -> Transport:
+        if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
+            return own
+        model = next(iter(self.mean_model.models), None)
+        return find_transport(self._timeout, model, self._replica_size)
+
+    def _watch_ddp(self, transport: Transport, is_default: bool) -> DDPWatch | None:
+        context = self._rounds.context
+        if context.is_elastic or not dist.is_available():
+            return None
+        from consensus_opt.backends.ddp_watch import watch
+
+        return watch(transport, is_default, context.engine.parameters, context.inventory.models)

@@ -1,0 +1,44 @@
+"""A checksum of a few gradient values, which shows whether something else averages gradients.
+
+If it is the same on all workers, the script still all-reduces its gradients, and the summary must
+not claim that those bytes were saved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import torch
+from torch import Tensor
+
+from consensus_opt.transports.tensors import checksum, in_memory_order, start_copy_to_host
+
+INTERVAL = 16
+"""Steps between two samples."""
+_TENSORS = 8
+_VALUES = 16
+
+
+class GradientSample:
+    """The latest sample of this rank's gradients. Taking it does not wait for a GPU."""
+
+    def __init__(self) -> None:
+        self._copy: Callable[[], Tensor] | None = None
+        self._checksum = 0
+
+    @torch.no_grad()
+    def take(self, parameters: Iterable[Tensor]) -> None:
+        """Start to copy values from gradients that are spread over the model."""
+        found = (p.grad for p in parameters)
+        dense = [each for each in found if each is not None and each.layout == torch.strided]
+        rows = [in_memory_order(each).flatten() for each in dense[:: len(dense) // _TENSORS + 1]]
+        parts = [row[:: len(row) // _VALUES + 1].to(rows[0].device, torch.float32) for row in rows]
+        self._copy = start_copy_to_host(torch.cat(parts)) if parts else None
+        self._checksum = 0
+
+    def result(self) -> int:
+        """Return a checksum of 52 bits; 0 for zeros or an overflow, in which any ranks agree."""
+        copy, self._copy = self._copy, None
+        if copy is not None and (values := copy()).any() and values.isfinite().all():
+            self._checksum = int(checksum(values)) % ((1 << 52) - 1) + 1
+        return self._checksum

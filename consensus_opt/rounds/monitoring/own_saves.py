@@ -1,0 +1,80 @@
+"""Notices, during the run, that a script saves one worker's model and never forms the mean.
+
+A call of ``state_dict()`` alone proves nothing: each rank may save its own state for an exact
+resume. It is told only if the model is in evaluation mode, as after a validation, or if some
+workers do not make that call.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import nn
+
+from consensus_opt.patching import WeakHook
+from consensus_opt.rounds.context import Context
+
+ADVICE = (
+    "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
+    "train() afterwards"
+)
+_WARNING = (
+    "state_dict() has returned one worker's own model, and the mean model has not been formed; "
+    + ADVICE
+)
+
+
+class OwnSaves:
+    """Follows the calls of ``state_dict()`` of an optimizer and of its model.
+
+    Attributes:
+        are_workers_equal: Whether the last step has ended in an exact average.
+    """
+
+    def __init__(self) -> None:
+        self.are_workers_equal = True
+        self._layer: nn.Module | None = None
+        self._hooks = ExitStack()
+        self._is_stopped = self._was_saved = self._was_evaluated = False
+
+    def start(self, context: Context) -> None:
+        """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
+        if self._is_stopped or self._layer is not None or context.transport.size == 1:
+            return
+        modules = (module for model in context.inventory.models[:1] for module in model.modules())
+        layers = [module for module in modules if list(module.parameters(recurse=False))]
+        if layers and not isinstance(layers[-1], torch.jit.ScriptModule):  # which takes no hooks
+            self._layer = layers[-1]
+            register: Any = self._layer.register_state_dict_pre_hook
+            self._hooks.enter_context(register(WeakHook(self.note)))
+
+    def note(self, *_: object) -> None:
+        """Remember a call of ``state_dict()``."""
+        if not self.are_workers_equal:
+            self._was_saved = True
+            self._was_evaluated |= self._is_evaluating()
+
+    def _is_evaluating(self) -> bool:
+        return self._layer is not None and not self._layer.training
+
+    def stop(self) -> None:
+        """Remove the hook, and never warn."""
+        self._is_stopped = True
+        self._hooks.close()
+
+    def check(self, context: Context) -> None:
+        """After a round, warn of the saves since the last one; the next header compares them."""
+        if self._is_stopped or not self._was_saved:
+            return
+        diagnostics = context.diagnostics
+        if self._was_evaluated and not self._is_evaluating():
+            if context.is_rank_0:
+                diagnostics.warn_once("own model", _WARNING)
+            self.stop()
+        elif diagnostics.learning_buffers[0]:  # other notes share the header's field: try later
+            return
+        elif not context.is_elastic:  # there one node gives its state to a newcomer
+            diagnostics.note("own model", _WARNING, "saved")
+        self._was_saved = self._was_evaluated = False
