@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import compress
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -22,6 +23,7 @@ from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
 from consensus_opt.transports import Transport
+from consensus_opt.transports.tensors import checksum
 
 _HOOKS: Any = WeakIdKeyDictionary()
 """The handle of our hook on each parameter: a newer optimizer takes the parameter over."""
@@ -256,16 +258,16 @@ class GradientAverager:
         """Finish these buckets, and all-reduce the changed gradients that they do not hold."""
         changed = self._changed_on_any_rank({p for b in started for p in b.still_current()})
         had_own = {p for p in changed if p.grad is not None}
-        for p in had_own:
+        identical = self._identical([p for p in changed if not changed[p].is_new])
+        differing = {p: change for p, change in changed.items() if p not in identical}
+        for p in had_own - identical:
             if changed[p].adds_to_mean:
                 p.grad = self._averaged[p].completed(p.grad)
-        unsent = [p for p in changed if not changed[p].is_sent]
-        missed = [*fill([p for p in unsent if changed[p].is_new], self.transport)]
-        missed += fill([p for p in unsent if not changed[p].is_new], self.transport, in_double=True)
+        missed = list(fill([p for p in differing if not changed[p].is_sent], self.transport))
         for bucket in missed:
             bucket.start(self.transport)
         for buckets, is_sent in (started, True), (missed, False):
-            sparse_dims = {p: c.sparse_dim for p, c in changed.items() if c.is_sent == is_sent}
+            sparse_dims = {p: c.sparse_dim for p, c in differing.items() if c.is_sent == is_sent}
             for bucket in buckets:
                 bucket.finish(sparse_dims)
         for p, change in changed.items():
@@ -273,6 +275,17 @@ class GradientAverager:
             is_final = change.is_reached or self._call is not None
             self._averaged[p] = Averaged(p.grad, is_final, p in had_own)
         return changed
+
+    def _identical(self, edited: list[Tensor]) -> set[Tensor]:
+        """Return the gradients that all ranks have edited alike. The host waits for a GPU here."""
+        if not edited:
+            return set()
+        sums = [
+            p.new_ones((), dtype=torch.int64) if p.grad is None else checksum(p.grad.to_dense())
+            for p in edited
+        ]
+        rows = self.transport.gather(torch.stack([each.to(sums[0].device) for each in sums]))
+        return set(compress(edited, rows.eq(rows[0]).all(0).tolist()))
 
     def _changed_on_any_rank(self, sent: set[Tensor]) -> dict[Tensor, Change]:
         """Return the gradients to average; ``sent`` are those in this rank's buckets."""

@@ -17,22 +17,15 @@ class Bucket:
     """The gradients of parameters with one dtype and device; missing ones count as zeros.
 
     The gradients stay untouched until ``finish``, so a bucket may be started on a guess.
-
-    Args:
-        parameters: In the order of the buffer.
-        in_double: Whether to average in double precision. Then the mean of gradients that are
-            bitwise identical on all ranks is bitwise that gradient.
     """
 
     @torch.inference_mode(False)
-    def __init__(self, parameters: Sequence[Tensor], in_double: bool = False) -> None:
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
         self.parameters = parameters
+        self.nbytes = sum(p.nbytes for p in parameters)
         self._layouts = list(map(_layout, parameters))
         dtype, device, _ = self._layouts[0]
         sizes = [p.numel() for p in parameters]
-        self.nbytes = sum(p.nbytes for p in parameters)
-        self._dtype = dtype
-        dtype = torch.promote_types(dtype, torch.float64) if in_double else dtype
         self._flat = torch.zeros(sum(sizes), dtype=dtype, device=device)
         # With the strides that gradients have, one kernel copies them all.
         self._views = [
@@ -74,28 +67,26 @@ class Bucket:
             if p not in sparse_dims:
                 continue
             if sparse_dims[p]:
-                p.grad = view.to(self._dtype).to_sparse(sparse_dims[p])
+                p.grad = view.to_sparse(sparse_dims[p])
             elif p.grad is None or p.grad.is_sparse:
-                p.grad = view.to(self._dtype, copy=True)
+                p.grad = view.clone()
             else:
                 dense.append((p.grad, view))
         _copy(dense)
 
 
-def fill(
-    parameters: Sequence[Tensor], transport: Transport, in_double: bool = False
-) -> Iterator[Bucket]:
+def fill(parameters: Sequence[Tensor], transport: Transport) -> Iterator[Bucket]:
     """Divide parameters into buckets; both are in the order in which their gradients arrive."""
     filling: dict[object, tuple[list[Tensor], int]] = {}
     for p in parameters:
         dtype, device, _ = _layout(p)
         held, size = filling.pop((dtype, device), ([], 0))
         if held and size + p.nbytes > transport.bucket_bytes:
-            yield Bucket(held, in_double)
+            yield Bucket(held)
             held, size = [], 0
         held.append(p)
         filling[dtype, device] = held, size + p.nbytes
-    yield from (Bucket(held, in_double) for held, _ in filling.values())
+    yield from (Bucket(held) for held, _ in filling.values())
 
 
 def _layout(parameter: Tensor) -> Layout:

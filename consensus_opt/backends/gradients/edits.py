@@ -1,7 +1,7 @@
 """What the script has done to a gradient since it was averaged.
 
 Scripts clip, unscale and assign gradients between ``backward()`` and ``step()``. Comparing the
-values of all ranks would make the host wait for the GPU, so identity and version have to tell.
+values of all ranks makes the host wait for the GPU, so identity and version tell when it is needed.
 """
 
 from __future__ import annotations
