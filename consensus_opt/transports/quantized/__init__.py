@@ -1,0 +1,1 @@
+"""The exchange of quantized gradients between nodes whose workers stay identical."""
