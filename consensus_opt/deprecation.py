@@ -48,7 +48,7 @@ MOVED = {
     "integrations.engine_transport": "backends.base",
     "integrations.failure_detection": "backends.failure_detection",
     "integrations.horovod_engine": "integrations.horovod._engine",
-    "integrations.horovod_join": "integrations.horovod._join",
+    "integrations.horovod_join": "backends.horovod_join",
     "integrations.horovod_state": "integrations.horovod._state",
     "integrations.huggingface_hook": "integrations.autopatch.huggingface",
     "integrations.import_hooks": "patching",

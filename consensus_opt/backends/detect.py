@@ -41,7 +41,7 @@ def find_transport(
     The first of these that holds decides:
 
     1. torch.distributed is initialised: its default group.
-    2. Horovod is initialised: all its ranks.
+    2. Horovod is initialised: all its ranks, over a gloo group of our own if one connects.
     3. MPI runs, and has several ranks: ``MPI.COMM_WORLD``.
     4. A launcher of MPI programs (mpirun, mpiexec, srun) started several processes: MPI is started.
     5. Another launcher started several processes: an error, because they are not connected.
@@ -73,9 +73,13 @@ def find_transport(
     several = any(each is not None and each.size > 1 for each in (*running, launch))
     if not several:
         warn_of_idle_tasks()
+    elif _torch() is None and _horovod() and running[0].size > 1:
+        from consensus_opt.backends import horovod_gloo
+
+        return horovod_gloo.connect(None, timeout, replica_size)
     elif _torch() is None:
-        own = sys.modules["horovod.torch"].local_rank() if _horovod() else local_rank()
-        return group_into_workers(_over_all_ranks(running, launch, timeout), replica_size, own)
+        world = _over_all_ranks(running, launch, timeout)
+        return group_into_workers(world, replica_size, local_rank())
     elif running[0].size > 1:
         from consensus_opt.backends import ddp
 

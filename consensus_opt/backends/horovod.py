@@ -11,18 +11,15 @@ without NCCL copies results on that stream. Either would end the overlap, so bot
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from itertools import count, cycle
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
@@ -33,12 +30,13 @@ from consensus_opt.patching import require
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background, wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import Then
 
 try:
     import horovod.torch as hvd
     from horovod.torch import mpi_ops
+
+    from consensus_opt.backends.horovod_store import meet  # it needs psutil, as Horovod does
 except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.horovod needs Horovod built for this torch, and it does not "
@@ -49,14 +47,16 @@ except ImportError as error:
 
 __all__ = ["HorovodPeerError", "HorovodTransport", "hvd", "initialization"]
 
-_CONNECT_SECONDS = 10.0
 _LONGEST_PAUSE = 1e-3
+_PRIVATE_NAMES = "_handle_map mpi_lib.horovod_torch_join _basics._get_process_set_ids_and_ranks"
 _TIMEOUTS = (
     "HOROVOD_GLOO_TIMEOUT_SECONDS",
     "HOROVOD_STALL_CHECK_TIME_SECONDS",
     "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS",
 )
-_SHUT_DOWN = "Horovod was shut down; finish training before hvd.shutdown(), or make a new optimizer"
+SHUT_DOWN = "Horovod was shut down; finish training before hvd.shutdown(), or make a new optimizer"
+ATTACHED: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+"""The optimizers whose rounds a rank in ``hvd.join()`` answers, in the order of their creation."""
 _THREAD = threading.local()
 """The ``initialization`` of this thread's operations; a background round keeps its first one."""
 
@@ -97,7 +97,7 @@ class HorovodTransport(BackendTransport):
         self, process_set: Any = None, timeout: float | None = None, bucket_bytes: int = 8 << 20
     ) -> None:
         super().__init__(timeout, bucket_bytes)
-        require("horovod", mpi_ops, "_handle_map join _basics._get_process_set_ids_and_ranks")
+        require("horovod", mpi_ops, _PRIVATE_NAMES)
         if timeout is None:
             self.timeout = max(self.timeout, *(float(os.getenv(name) or 0) for name in _TIMEOUTS))
         self.process_set = hvd.global_process_set if process_set is None else process_set
@@ -106,6 +106,7 @@ class HorovodTransport(BackendTransport):
         self.size = self.process_set.size()
         self.job_ranks = self.process_set.ranks
         self.bucket_bytes = min(self.bucket_bytes, (2**31 - 1) // self.size)
+        self.initialization = initialization()
         self._prefix = "consensus_opt"
         self._names: dict[str, object] = {}  # of running operations, with their initialization
         self._posts = cycle(range(self.window))
@@ -118,6 +119,10 @@ class HorovodTransport(BackendTransport):
     def split(self, groups: Sequence[Sequence[int]]) -> HorovodTransport:
         sets = [_process_set(sorted(ranks)) for ranks in groups]
         return HorovodTransport(next(each for each in sets if each.included()), self.timeout)
+
+    def attach(self, optimizer: Any) -> None:
+        ATTACHED[optimizer] = None
+        self.device = next((p.device for p in optimizer.workers.engine.parameters()), self.device)
 
     def start_sum(self, flat: Tensor) -> Pending:
         return self._in_place("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
@@ -218,8 +223,8 @@ class HorovodTransport(BackendTransport):
         name = next(name for name in names if name not in self._names)
         if not (is_in_background() and hasattr(_THREAD, "initialization")):
             _THREAD.initialization = initialization()
-        if not _is_running(_THREAD.initialization):
-            raise RuntimeError(_SHUT_DOWN)
+        if not is_running(_THREAD.initialization):
+            raise RuntimeError(SHUT_DOWN)
         with self.naming():
             handle = call(tensor, *arguments, name=name, process_set=self.process_set, **options)
         _hold_tensors(handle, name)
@@ -251,18 +256,9 @@ class HorovodTransport(BackendTransport):
 
     def _connect_liveness_check(self) -> LivenessCheck | None:
         """Connect to a TCPStore in rank 0's process, which keeps working when Horovod fails."""
-        store: Any = None
-        address = ""
-        if self.rank == 0:
-            store = _store("127.0.0.1", 0, is_host=True)
-            address = f"{_host_name()}:{store.port}"
-        host, port = gather_texts(self, address)[0].rsplit(":", 1)
-        self.port = int(port)
-        self._prefix = f"consensus_opt {port}"
-        if self.rank != 0:
-            with suppress(RuntimeError):
-                store = _store(host, int(port), is_host=False)
-        if not gather_numbers(self, [store is not None]).all():
+        store, _, self.port, problem = meet(self, range(self.size))
+        self._prefix = f"consensus_opt {self.port}"
+        if problem:
             return None
         return LivenessCheck(store, self.rank, self.size, self.timeout, keeper=0)
 
@@ -282,11 +278,24 @@ class _Operation:
             self.result = self._transport.finish(self._handle, self._name)
 
 
-def meet_in_join(port: int = -1, device: int = -1) -> tuple[int, int]:
-    """Join; return the last rank, and the port of a transport that some rank still needs, or -1."""
-    last = mpi_ops.join(device)
+def meet_in_join(
+    port: int = -1, device: int = -1, meanwhile: Callable[[], None] | None = None
+) -> tuple[int, int]:
+    """Join; return the last rank, and the port of a transport that some rank still needs, or -1.
+
+    Until all ranks have joined, it calls ``meanwhile`` again and again.
+    """
+    last = torch.tensor(-1, dtype=torch.int32, device="cpu")
+    try:
+        handle = mpi_ops.mpi_lib.horovod_torch_join(last, device)  # hvd.join() has no async form
+    except RuntimeError as error:
+        raise hvd.HorovodInternalError(error) from error
+    mpi_ops._handle_map[handle] = None, last
+    while meanwhile is not None and not hvd.poll(handle):
+        meanwhile()
+    hvd.synchronize(handle)
     ports = hvd.allgather(torch.tensor([port], device="cpu"), name="consensus_opt join")
-    return last, int(ports.max())
+    return int(last), int(ports.max())
 
 
 def initialization() -> object:
@@ -306,16 +315,17 @@ def _hold_tensors(handle: int, name: str) -> None:
     mpi_ops._handle_map[name] = [to_dlpack(each) for each in (*inputs, *outputs)]
 
 
-def _is_running(began_in: object) -> bool:
+def is_running(began_in: object) -> bool:
+    """Tell whether Horovod still runs in this :func:`initialization`."""
     return began_in is initialization() and hvd.is_initialized()
 
 
 def _poll(handle: int, began_in: object) -> bool:
     """Tell whether an operation is complete; after a new ``hvd.init()`` its handle is another's."""
     with suppress(ValueError):  # hvd.shutdown() begins by clearing all handles
-        if _is_running(began_in):
+        if is_running(began_in):
             return bool(hvd.poll(handle))
-    raise RuntimeError(_SHUT_DOWN)
+    raise RuntimeError(SHUT_DOWN)
 
 
 def _process_set(ranks: list[int]) -> Any:
@@ -330,19 +340,6 @@ def _process_set(ranks: list[int]) -> Any:
             f"replica_size needs a process set of the ranks {ranks}; write "
             f'hvd.init(process_sets="dynamic") on all ranks. Horovod said: {error}'
         ) from error
-
-
-def _store(host: str, port: int, is_host: bool) -> Any:
-    wait = timedelta(seconds=_CONNECT_SECONDS)
-    options: dict[str, Any] = {"is_master": is_host, "wait_for_workers": False, "timeout": wait}
-    return dist.TCPStore(host, port, **options)  # type: ignore[attr-defined]
-
-
-def _host_name() -> str:
-    """Return the name by which the other ranks of this job reach this node."""
-    if hvd.local_size() == hvd.size():
-        return "127.0.0.1"
-    return os.environ.get("HOROVOD_HOSTNAME") or socket.gethostname()
 
 
 def _check(process_set: Any) -> None:

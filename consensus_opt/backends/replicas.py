@@ -46,6 +46,7 @@ class ReplicaTransport(HierarchicalTransport):
         if "_gradient_averager" not in vars(optimizer):
             optimizer._gradient_averager = GradientAverager(optimizer)
         optimizer._gradient_averager.use(self.gradients, self._coordinator, self._keys)
+        self.across.attach(optimizer)
 
     def give_up(self, reason: str) -> NoReturn:
         self.gradients.abandon()

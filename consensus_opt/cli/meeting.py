@@ -138,11 +138,14 @@ class Rendezvous:
 
     def _start_backend(self) -> BackendTransport:
         if self._engine == "horovod":
-            from consensus_opt.backends.horovod import HorovodTransport, hvd
+            from consensus_opt.backends.horovod import hvd
+            from consensus_opt.backends.horovod_gloo import connect
 
-            self.backend = "Horovod"
             hvd.init()
-            return HorovodTransport(timeout=self._timeout)
+            transport = connect(timeout=self._timeout)
+            assert isinstance(transport, BackendTransport)
+            self.backend = transport.backend
+            return transport
         if self._engine == "mpi":
             from consensus_opt.backends.mpi.transport import MPITransport
 

@@ -6,26 +6,28 @@ in place of ``import horovod.torch as hvd``. Whatever this module does not defin
 
 from __future__ import annotations
 
-import io
 import os
+import re
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from inspect import signature
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
+from consensus_opt.backends.horovod_gloo import BesideHorovod
+from consensus_opt.backends.horovod_join import join
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.integrations.horovod._engine import HorovodEngine
-from consensus_opt.integrations.horovod._join import join
-from consensus_opt.integrations.horovod._state import broadcast_parameters, follow
+from consensus_opt.integrations.horovod._state import broadcast_parameters, broadcast_state, follow
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.patching import find_caller
+from consensus_opt.transports import Transport
 from consensus_opt.transports.pipeline import finish_rounds
 
 __all__ = [
@@ -36,10 +38,11 @@ __all__ = [
     "join",
     "shutdown",
 ]
-_BLOCKING = {"allreduce", "allreduce_", "allgather", "broadcast", "broadcast_", "alltoall"}
-_BLOCKING |= {"reducescatter", "grouped_allreduce", "grouped_allreduce_", "grouped_allgather"}
+_COLLECTIVE = re.compile(
+    r"(grouped_)?(allreduce|allgather|broadcast|alltoall|reducescatter)(_async)?_?"
+)
 
-# replica_size adds process sets, which Horovod allows only if hvd.init() has seen this variable.
+# With replica_size, HorovodTransport adds process sets, which need this variable in hvd.init().
 # It costs an allgather in each cycle, so it stays unset where replica_size is of no use.
 _ONE_RANK_PER_NODE = os.getenv("HOROVOD_CROSS_SIZE") == os.getenv("HOROVOD_SIZE", "unknown")
 if os.getenv("HOROVOD_ELASTIC") != "1" and not _ONE_RANK_PER_NODE:
@@ -49,22 +52,35 @@ if os.getenv("HOROVOD_ELASTIC") != "1" and not _ONE_RANK_PER_NODE:
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    return _with_default_name(getattr(hvd, name)) if name in _BLOCKING else getattr(hvd, name)
+    found = getattr(hvd, name)
+    return _beside_rounds(found) if _COLLECTIVE.fullmatch(name) else found
 
 
 def shutdown() -> None:
     """Complete the rounds in flight, then shut Horovod down, which ends it for all ranks."""
     finish_rounds(HorovodTransport.backend)
+    finish_rounds(BesideHorovod.backend)
     hvd.shutdown()
 
 
-def _with_default_name(collective: Callable[..., Any]) -> Callable[..., Any]:
-    """Horovod names an unnamed call by a count of all calls, which ours make differ by rank."""
+def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
+    """Horovod names an unnamed call by a count of all calls, also those of ``HorovodTransport``.
+
+    A blocking call gets a fixed name. The others, and those of a backward pass, cannot have one.
+    They wait for the round in flight, after which the count is the same on all ranks.
+    """
+    is_async = "_async" in collective.__name__
 
     @wraps(collective)
     def call(*args: Any, **kwargs: Any) -> Any:
         bound = signature(collective).bind(*args, **kwargs)
-        bound.arguments["name"] = bound.arguments.get("name") or "unnamed"
+        name, given = bound.arguments.get("name"), bound.args[0]
+        if not is_async:
+            bound.arguments["name"] = name or "unnamed"
+        tensors = [given] if isinstance(given, Tensor) else given
+        has_backward = torch.is_grad_enabled() and any(each.requires_grad for each in tensors)
+        if not name if is_async else has_backward:
+            finish_rounds(HorovodTransport.backend)
         return collective(*bound.args, **bound.kwargs)
 
     return call
@@ -81,8 +97,8 @@ class DistributedOptimizer(ConsensusOptimizer):
     - ``zero_grad()`` is legal at any time, and gradients may accumulate over any number of backward
       passes: the method's period counts calls of ``step()``.
     - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
-      ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter sends the clock too, and
-      changes no parameter.
+      ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter changes no parameter. At
+      the start or after a load it sends the method's state and the clock too.
     - A rank in ``hvd.join()`` takes part in rounds with its current model.
     - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
       latest clock, and restarts the topology's cycle and the control over the current workers;
@@ -103,6 +119,10 @@ class DistributedOptimizer(ConsensusOptimizer):
         replica_size: Number of ranks that are one worker and average their gradients in every step,
             or "node" for the ranks of each node; 1 if not given.
         timeout: Seconds to wait for a peer; by default 600, or Horovod's timeouts if longer.
+        transport: What carries the rounds. "gloo" is a group of our own, which waits for no cycle
+            of Horovod; if it cannot connect, Horovod carries them, with a warning. "horovod" is
+            ``HorovodTransport``. The default is "gloo", except between more than two workers of a
+            Horovod that runs over MPI. A ``Transport`` is used as it is.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
 
     Raises:
@@ -125,11 +145,15 @@ class DistributedOptimizer(ConsensusOptimizer):
         method: Method,
         replica_size: ReplicaSize = None,
         timeout: float | None = None,
+        transport: Literal["gloo", "horovod"] | Transport | None = None,
         **options: Any,
     ) -> None:
         _refuse_gradient_options(compression, op, gradient_predivide_factor, method)
         engine = HorovodEngine(optimizer, named_parameters or ())
-        transport = engine.first_transport(process_set, timeout, replica_size)
+        if isinstance(transport, Transport):
+            options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
+        else:
+            transport = engine.first_transport(process_set, timeout, replica_size, transport)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
         )
@@ -161,16 +185,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         caller = find_caller(lambda frame: frame.f_code is code)
         if caller is None:
             return super().state_dict()
-        root = caller.f_locals["root_rank"]
-        file = io.BytesIO()
-        if hvd.rank() == root:
-            torch.save(super().state_dict(), file)
-        length = hvd.broadcast_object(file.tell(), root)
-        file = file if hvd.rank() == root else io.BytesIO(bytes(length))
-        for part in torch.split(torch.frombuffer(file.getbuffer(), dtype=torch.uint8), 1 << 30):
-            hvd.broadcast_(part, root, "consensus_opt state")
-        if hvd.rank() != root:
-            self.load_state_dict(torch.load(file, map_location="cpu", weights_only=False))
+        broadcast_state(self, caller.f_locals["root_rank"], super().state_dict)
         return {"state": {None: {}}, "param_groups": []}
 
     def synchronize(self) -> None:  # type: ignore[override]
@@ -191,6 +206,10 @@ class DistributedOptimizer(ConsensusOptimizer):
     def __getstate__(self) -> dict[str, Any]:
         state = super().__getstate__()
         return state | {"held": (*state["held"], self.workers.engine)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        follow(self)
 
 
 def _refuse_gradient_options(

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.horovod import HorovodTransport, hvd, initialization
+from consensus_opt.backends.horovod import initialization
+from consensus_opt.backends.horovod_gloo import TRANSPORTS, connect
 from consensus_opt.backends.replica_size import ReplicaSize
-from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import SoloTransport, Transport
 
@@ -37,9 +36,19 @@ class HorovodEngine(Engine):
         return super().names() | {id(parameter): name for name, parameter in self._named}
 
     def first_transport(
-        self, process_set: Any, timeout: float | None, replica_size: ReplicaSize = None
+        self,
+        process_set: Any,
+        timeout: float | None,
+        replica_size: ReplicaSize = None,
+        name: str | None = None,
     ) -> Transport:
-        """Return the initial transport."""
+        """Return the initial transport; ``name`` is what the script has passed as ``transport``."""
+        if name not in TRANSPORTS:
+            raise ValueError(
+                f'transport is {name!r}; it must be "gloo", "horovod" or a Transport; write '
+                'transport="horovod" to send rounds through Horovod, or leave it out'
+            )
+        self._name = name
         self._process_set, self._timeout, self._initialization = process_set, timeout, object()
         self._replica_size, elastic = replica_size, os.environ.get("HOROVOD_ELASTIC") == "1"
         is_subset = getattr(process_set, "process_set_id", None) not in (None, 0)
@@ -64,15 +73,17 @@ class HorovodEngine(Engine):
         self._initialization, ranks = initialization(), self._process_set
         if getattr(ranks, "process_set_id", None) and not ranks.included():
             return SoloTransport()
-        transport = HorovodTransport(ranks, self._timeout)
-        with suppress(AttributeError, IndexError):  # the wrapper refuses what is no optimizer
-            transport.device = self.parameters()[0].device
-        return group_into_workers(transport, self._replica_size, hvd.local_rank())
+        return connect(ranks, self._timeout, self._replica_size, self._name)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def watch(self, on: bool) -> None:
         """Start or stop tracking in-place writes to the parameters."""
         self._versions = [(p, p._version) for p in self.parameters()] if on else []
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether the optimizer has taken a step since its state was last loaded."""
+        return bool(self._versions)
 
     def written(self) -> list[Tensor]:
         """Return the tracked parameters that were written by something other than the optimizer."""

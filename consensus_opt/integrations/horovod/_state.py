@@ -8,7 +8,9 @@ written after the last step, and the optimizer's state was not loaded since that
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable
+import io
+import sys
+from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakSet
 
@@ -16,7 +18,9 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.horovod import hvd
-from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
+from consensus_opt.patching import patched
+from consensus_opt.rounds.extensions.control_variates import MEAN, STEPS, VARIATE
 
 OPTIMIZERS: WeakSet[ConsensusOptimizer] = WeakSet()
 _elastic = hvd.elastic.state
@@ -35,7 +39,7 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
     """Horovod's function; resets the method's state if the root has loaded only weights."""
     own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
     written = _addresses(p for each in own for p in each.workers.engine.written())
-    if isinstance(params, list):  # unnamed calls would not match: see _with_default_name
+    if isinstance(params, list):  # unnamed calls would not match: see _beside_rounds
         params = [p if isinstance(p, tuple) else (f"unnamed {i}", p) for i, p in enumerate(params)]
     hvd.broadcast_parameters(params, root_rank)
     tensors = [p for _, p in (sorted(params.items()) if isinstance(params, dict) else params)]
@@ -46,6 +50,61 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
         if addresses & _addresses(optimizer.workers.engine.parameters()):
             optimizer.reset_memory()
         optimizer.workers.engine.refresh()
+
+
+def broadcast_state(
+    optimizer: ConsensusOptimizer, root: int, state_dict: Callable[[], dict[str, Any]]
+) -> None:
+    """Give all ranks the root's state of the inner optimizer; collective over the whole job.
+
+    The method's state differs from rank to rank, and may hold a round in flight. So it stays if all
+    ranks have stepped together since their last load. Otherwise all load the root's, also a root
+    that has stepped: a loaded round is launched again, which all ranks have to do or none.
+    """
+    engine = optimizer.workers.engine
+    step = optimizer.clock if engine.is_watching and engine.is_current else None
+    is_training = set(hvd.allgather_object(step, "consensus_opt steps")) == {step} != {None}
+    is_root = hvd.rank() == root
+    state: dict[str, Any] = {}
+    if is_root and is_training:  # state_dict() would count as a save of one worker's model
+        state = state_dicts.with_rounds(optimizer.inner.state_dict(), optimizer._rounds)
+        del state[state_dicts.KEY]
+    elif is_root:
+        state = state_dict()
+    file = _broadcast_saved(state, root)
+    if is_root and (is_training or not engine.is_watching):
+        return
+    state = torch.load(file, map_location="cpu", weights_only=False)
+    if is_training:
+        _load_inner(optimizer, state)
+    else:
+        with patched(optimizer.mean_model, in_place=None):  # no parameter changes, also in eval()
+            optimizer.load_state_dict(state)
+
+
+def _broadcast_saved(state: dict[str, Any], root: int) -> io.BytesIO:
+    """Return a file to which the root has saved its state."""
+    file = io.BytesIO()
+    if hvd.rank() == root:
+        torch.save(state, file)
+    length = hvd.broadcast_object(file.tell(), root)
+    file = file if hvd.rank() == root else io.BytesIO(bytes(length))
+    for part in torch.split(torch.frombuffer(file.getbuffer(), dtype=torch.uint8), 1 << 30):
+        hvd.broadcast_(part, root, "consensus_opt state")
+    file.seek(0)
+    return file
+
+
+def _load_inner(optimizer: ConsensusOptimizer, state: dict[str, Any]) -> None:
+    """Load the inner optimizer, and keep the control variates that the method stores in it."""
+    engine = optimizer.workers.engine
+    names = VARIATE, MEAN, STEPS
+    own = {p: {n: held[n] for n in names} for p, held in engine.state.items() if VARIATE in held}
+    optimizer.inner.load_state_dict(state_dicts.in_own_order(state, optimizer._rounds))
+    state_dicts.take_carried(optimizer.inner)
+    for parameter, values in own.items():
+        if parameter in engine.state:
+            engine.state[parameter].update(values)
 
 
 def _register_handlers() -> None:
@@ -61,6 +120,7 @@ def _register_handlers() -> None:
 class _ModelHandler(_elastic.ModelStateHandler):  # type: ignore[misc, name-defined]
     def restore(self) -> None:
         optimizers = _optimizers_of(self.value.state_dict().values())
+        _release_peers(optimizers)
         _end_evaluation(optimizers)
         super().restore()
         for optimizer in optimizers:
@@ -74,12 +134,20 @@ class _ModelHandler(_elastic.ModelStateHandler):  # type: ignore[misc, name-defi
 
 class _OptimizerHandler(_elastic.OptimizerStateHandler):  # type: ignore[misc, name-defined]
     def restore(self) -> None:
+        _release_peers(OPTIMIZERS & {self.value})
         _end_evaluation(OPTIMIZERS & {self.value})
         super().restore()
 
     def sync(self) -> None:
         _end_evaluation(OPTIMIZERS & {self.value})
         super().sync()
+
+
+def _release_peers(optimizers: Iterable[ConsensusOptimizer]) -> None:
+    """If Horovod has failed, fail the ranks that wait in a round: the reset waits for them."""
+    if isinstance(sys.exc_info()[1], hvd.HorovodInternalError):
+        for optimizer in optimizers:
+            optimizer.transport.abandon()
 
 
 @torch.no_grad()

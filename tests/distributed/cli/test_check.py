@@ -63,7 +63,7 @@ def by_hand(lines: Sequence[Sequence[str]], size: int, **variables: str) -> list
     [
         ("torchrun", "check", "gloo"),
         pytest.param("mpirun", "check --engine=mpi", "MPI", marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", "check", "Horovod", marks=pytest.mark.horovod),
+        pytest.param("horovodrun-gloo", "check", "gloo beside Horovod", marks=pytest.mark.horovod),
         pytest.param("deepspeed", "--local_rank=0 check", "gloo", marks=pytest.mark.deepspeed),
     ],
 )

@@ -36,7 +36,7 @@ def test_workers_of_two_ranks_accumulate_and_clip_as_a_plain_loop_does() -> None
 
 
 @on_ranks(FOUR)
-def test_a_step_of_nodes_waits_for_one_cycle_of_horovod_and_a_backward_pass_for_none() -> None:
+def test_over_horovod_a_step_of_nodes_waits_for_one_cycle_and_a_backward_pass_for_none() -> None:
     """Each cycle crosses the network several times. Operations that start together share one."""
     log: list[str] = []
 
@@ -48,7 +48,9 @@ def test_a_step_of_nodes_waits_for_one_cycle_of_horovod_and_a_backward_pass_for_
             patch.setattr(
                 hvd.HorovodTransport, name, noting(name, getattr(hvd.HorovodTransport, name))
             )
-        seen = replicas.operations_of_a_step(in_pairs, hvd.rank(), log)
+        seen = replicas.operations_of_a_step(
+            partial(in_pairs, transport="horovod"), hvd.rank(), log
+        )
     assert seen == {"backward": [], "step": ["_start", "_start", "finish", "finish"]}
 
 
@@ -100,7 +102,7 @@ def test_workers_of_two_ranks_resume_from_what_rank_0_has_saved() -> None:
 @on_ranks(FOUR)
 def test_unnamed_collectives_of_the_script_match_though_nodes_make_different_calls() -> None:
     model, inner = usual()
-    optimizer = in_pairs(inner, streaming())
+    optimizer = in_pairs(inner, streaming(), transport="horovod")
     for step in range(3):
         if hvd.rank() < 2:  # the other node has no gradients to send
             loss_of(model, hvd.rank(), step).backward()
@@ -118,9 +120,12 @@ def test_mistakes_with_replica_size_are_named() -> None:
 
 
 @on_ranks(FOUR)
-def test_workers_that_span_machines_average_over_horovod() -> None:
+def test_workers_that_span_machines_average_over_the_transport_of_the_rounds() -> None:
+    own = type(wrap(usual()[1]).transport)
     with mock.patch.object(node, "machine", return_value=str(hvd.rank())):
-        replicas.follows_a_plain_loop(in_pairs, hvd.rank(), inside=hvd.HorovodTransport)
+        for name, inside in ("gloo", own), ("horovod", hvd.HorovodTransport):
+            named = partial(in_pairs, transport=name)
+            replicas.follows_a_plain_loop(named, hvd.rank(), inside=inside)
 
 
 @on_ranks(FOUR)

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from torch.testing import assert_close
 
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd, local_sgd
+from tests.engines.horovod.beside import *  # noqa: F403
+from tests.engines.horovod.broadcasts import *  # noqa: F403
 from tests.engines.horovod.habits import *  # noqa: F403
 from tests.engines.horovod.rank import (
     FOUR,
@@ -375,6 +377,7 @@ def test_R130_ranks_go_on_without_those_that_ended_and_stop_with_the_first() -> 
 # ---------------------------------------------------------------------------- nodes
 # These come late in their jobs: each process set makes all later cycles of Horovod longer.
 
+from tests.engines.horovod.groups import *  # noqa: E402, F403
 from tests.engines.horovod.nodes import *  # noqa: E402, F403
 
 
@@ -426,8 +429,8 @@ def test_R003_R132_ranks_that_part_are_named_with_what_to_do() -> None:
     )
     assert "ranks [1] differ from the other 3" in uneven.add_a_group_alone(hvd.rank())[0]
     model = mlp()
-    optimizer = ConsensusOptimizer(sgd(model), gossip_sgd("ring"), timeout=TIMEOUT)
-    optimizer.transport.timeout = 2.0  # type: ignore[attr-defined]
+    hvd.barrier()  # gloo keeps the timeout with which it has connected
+    optimizer = ConsensusOptimizer(sgd(model), gossip_sgd("ring"), timeout=4.0)
     train(model, optimizer, range(2), hvd.rank())
     if hvd.rank() != 1:
         with pytest.raises(PeerError, match=r"'with optimizer.join\(\):' around") as raised:

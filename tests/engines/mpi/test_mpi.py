@@ -243,7 +243,7 @@ def test_R036_mpi4py_horovod_and_ours_share_mpi_in_any_order(order: str) -> None
     for rank, seen in enumerate(launch("mpirun", 2, "tests.engines.mpi.orders", [order])):
         assert seen["mean"] == seen["theirs"] == [0.5]
         if order == "mpi4py_horovod_ours":
-            assert seen["found"] == f"HorovodTransport(rank {rank} of 2)"
+            assert seen["found"] == f"BesideHorovod(rank {rank} of 2)"
             assert seen["in the end"] == "runs"
             assert seen["again"] == [0.5]
         elif order == "horovod_ours":

@@ -1,0 +1,187 @@
+"""The default transport of a Horovod job: gloo groups of our own, which meet through Horovod.
+
+Each operation of Horovod waits for a cycle, which crosses the network several times. It also
+advances the counter by which Horovod matches the script's unnamed collectives. Ours do neither.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import warnings
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, suppress
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from consensus_opt.backends import horovod_join, process_groups
+from consensus_opt.backends.gloo import GlooTransport
+from consensus_opt.backends.horovod import (
+    ATTACHED,
+    SHUT_DOWN,
+    HorovodPeerError,
+    HorovodTransport,
+    hvd,
+    initialization,
+    is_running,
+)
+from consensus_opt.backends.horovod_store import CONNECT_SECONDS, Meeting, first_problem, meet
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.backends.replicas import group_into_workers
+from consensus_opt.backends.torch_distributed import Works
+from consensus_opt.transports import Pending, Transport
+from consensus_opt.transports.pipeline import wait_until_awaited
+
+TRANSPORTS = (None, "gloo", "horovod")
+_DIST: Any = dist
+_SLOW = timedelta(milliseconds=20)
+"""After this time in a gather, a rank calls those that may be in ``hvd.join()``."""
+_HAS_WARNED = threading.Event()
+
+hvd.join = horovod_join.join  # for scripts that import only an optimizer from this package
+
+
+def connect(
+    process_set: Any = None,
+    timeout: float | None = None,
+    replica_size: ReplicaSize = None,
+    name: str | None = None,
+) -> Transport:
+    """Return the transport between the workers of a process set; collective over it.
+
+    ``name`` is one of ``TRANSPORTS``. By default Horovod keeps the groups of more than two ranks if
+    it runs over MPI: MPI sums in another order than gloo, so the last bits of a mean would change.
+    """
+    if name == "horovod":
+        world = HorovodTransport(process_set, timeout)
+        return group_into_workers(world, replica_size, hvd.local_rank())
+    job = _Job(process_set, timeout)
+    if name is None and hvd.mpi_enabled():
+        job.largest_group = 2
+    found = group_into_workers(job, replica_size, hvd.local_rank())
+    return job.split([range(job.size)]) if found is job else found
+
+
+class _Job(HorovodTransport):
+    """Carries only the messages with which the ranks set up their groups."""
+
+    largest_group = 2**31
+    """Larger groups send through Horovod."""
+
+    def _connect_liveness_check(self) -> None:
+        """Leave that to the groups."""
+
+    def split(self, groups: Sequence[Sequence[int]]) -> Any:
+        """Return this rank's gloo group, or on all ranks Horovod's transport if one fails."""
+        ranks = sorted(next(each for each in groups if self.rank in each))
+        if self.size > 1 and len(ranks) <= self.largest_group:
+            meeting = meet(self, ranks)
+            if not (problem := meeting.problem or self._try_gloo(meeting, ranks)):
+                job_ranks = [self.job_ranks[each] for each in ranks]
+                return BesideHorovod(meeting, ranks.index(self.rank), job_ranks, self.timeout)
+            self.largest_group = 0
+            if self.rank == 0:
+                _warn_of_fallback(problem)
+        if len(groups) == 1:
+            return HorovodTransport(self.process_set, self.timeout)
+        return super().split(groups)
+
+    def _try_gloo(self, meeting: Meeting, ranks: list[int]) -> str:
+        """Connect a group with a short timeout, and close it; return any rank's problem."""
+        place = _DIST.PrefixStore("trial", meeting.store), ranks.index(self.rank), len(ranks)
+        try:
+            group = process_groups.detached(place, CONNECT_SECONDS, meeting.host)
+        except (RuntimeError, ValueError) as error:
+            return first_problem(self, f"cannot connect gloo: {error}")
+        try:
+            return first_problem(self, "")
+        finally:
+            process_groups.release(group, os.getpid())
+
+
+def _warn_of_fallback(problem: str) -> None:
+    if not _HAS_WARNED.is_set():
+        _HAS_WARNED.set()
+        warnings.warn(
+            f"rounds go through Horovod, and wait for its cycles, because {problem}. Start with "
+            "horovodrun --network-interface NAME, and open the TCP ports between the nodes; or "
+            'pass transport="horovod" to hvd.DistributedOptimizer',
+            stacklevel=2,
+        )
+
+
+class BesideHorovod(GlooTransport):
+    """A gloo group among ranks of a Horovod job; creating one is collective.
+
+    A rank in ``hvd.join()`` has to learn that the others wait for it. Every call begins with a
+    gather, so a rank whose training waits in one writes the number of that gather to the store.
+    """
+
+    backend = "gloo beside Horovod"
+    peer_error = HorovodPeerError
+    local_headers = False  # a rank in hvd.join() answers only gathers
+
+    def __init__(self, meeting: Meeting, rank: int, job_ranks: list[int], timeout: float) -> None:
+        super().__init__(meeting.store, rank, job_ranks, timeout, meeting.host, 8 << 20)
+        self.port = meeting.port
+        self.initialization = initialization()
+        self._gathers = 0
+        self._calls = _DIST.PrefixStore("calls", meeting.store)
+        self._call(0)
+
+    def attach(self, optimizer: object) -> None:
+        ATTACHED[optimizer] = None
+
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
+        self._gathers += 1
+        return _Gather(self, super().start_gather(values, out), self._gathers)
+
+    def _call(self, number: int) -> None:
+        with suppress(RuntimeError):  # the gather reports a dead rank
+            self._calls.set(str(self.rank), str(number))
+
+    def is_called(self) -> bool:
+        """Tell whether another rank waits in a gather that this one has not begun."""
+        numbers: list[bytes] = []
+
+        def read() -> None:
+            with suppress(RuntimeError):  # Horovod's join reports a dead rank
+                numbers.extend(self._calls.multi_get([str(rank) for rank in range(self.size)]))
+
+        # In another thread, because a store's client blocks forever if the server is stopped.
+        thread = threading.Thread(target=read, daemon=True)
+        thread.start()
+        thread.join(CONNECT_SECONDS)
+        return any(int(number) > self._gathers for number in numbers)
+
+    def naming(self, peer: int | None = None) -> AbstractContextManager[None]:  # type: ignore[override]
+        if self._group is None and not is_running(self.initialization):
+            raise RuntimeError(SHUT_DOWN)  # after a PeerError, hvd.elastic would reset for ever
+        return super().naming(peer)
+
+
+class _Gather:
+    """Calls the joined ranks once training waits: all then answer the optimizers in one order."""
+
+    def __init__(self, transport: BesideHorovod, works: Any, number: int) -> None:
+        self._transport = transport
+        self._works: Works = works
+        self._number = number
+
+    def wait(self) -> None:
+        with self._transport.waiting():
+            while not self._ends_soon():
+                if wait_until_awaited(0):
+                    self._transport._call(self._number)
+                    break
+        self._works.wait()
+
+    def _ends_soon(self) -> bool:
+        for work, _ in list(self._works.works):
+            with suppress(RuntimeError):  # this wait's own timeout leaves the operation running
+                work.wait(_SLOW)
+            return bool(work.is_completed())
+        return True
