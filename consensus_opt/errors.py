@@ -79,12 +79,6 @@ def integer_field(config: object, field: str, example: str, minimum: int = 1) ->
     object.__setattr__(config, field, number)
 
 
-def refuse_none(switch: object, name: str) -> None:
-    """Raise ``TypeError`` if a switch that is on by default is None, which would turn it off."""
-    if switch is None:
-        raise TypeError(f"{name} is None; it must be True or False; write {name}=True, the default")
-
-
 def switch_fields(config: object, *fields: str) -> None:
     """Make fields of a frozen dataclass plain bools; None is False, which is their default."""
     for field in fields:

@@ -12,7 +12,7 @@ from benchmarks.common.shapes import values
 from benchmarks.common.store import Run
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.backends.gradient_buckets import fill
+from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.cli import estimates
 from consensus_opt.transports import HierarchicalTransport
 from tests.support.simulated_cluster import (

@@ -12,7 +12,7 @@ import torch
 from typing_extensions import Unpack
 
 from consensus_opt.deprecation import moved
-from consensus_opt.errors import integer, not_negative, refuse_none
+from consensus_opt.errors import integer, not_negative
 from consensus_opt.methods import tuning
 from consensus_opt.methods.averaging import (
     AllReduce,
@@ -121,7 +121,6 @@ def streaming(
             through all phases of a time-varying one.
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
-    refuse_none(translate, "translate")
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
     pull = _streamed_pull(average, compress) if pull is tuning.PULL else pull  # unless given
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
-from consensus_opt.errors import integer, refuse_none, seconds
+from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer.arguments import (
@@ -118,7 +118,6 @@ class ConsensusOptimizer(Connection):
                 "middle of training after optimizer.synchronize()"
             )
         check_kinds(optimizer, method, model, transport, shards, replica_size)
-        refuse_none(broadcast, "broadcast")
         if method.state == "quasi_global":
             check_momentum(optimizer.param_groups)
         self._set_up(

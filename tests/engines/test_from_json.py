@@ -160,7 +160,8 @@ def test_null_and_none_mean_the_default_or_are_refused_at_once(name: str) -> Non
     keys = {*parameters, *(Options.__annotations__ if "options" in parameters else ())}
     default = RECIPES[name](**needed)
     for key in keys - {"options", "compress"}:  # None is a value of compress
-        for make in RECIPES[name], lambda **given: method_from_json({"method": name} | given):
+        from_json = lambda **given: method_from_json({"method": name} | given)  # noqa: E731
+        for make in [from_json] if key == "translate" else [from_json, RECIPES[name]]:
             try:
                 assert repr(make(**needed | {key: None})) == repr(default), key
             except (TypeError, ValueError) as error:
@@ -168,12 +169,17 @@ def test_null_and_none_mean_the_default_or_are_refused_at_once(name: str) -> Non
                 assert "; write " in said, key
 
 
-def test_broadcast_is_not_turned_off_by_null_or_none() -> None:
+def test_broadcast_is_not_turned_off_by_null() -> None:
     with pytest.raises(ValueError, match='"broadcast": null: it must be true or false'):
         block.consensus({"consensus": {"method": "dppf", "broadcast": None}})
-    inner = torch.optim.SGD([torch.zeros(1)])
-    with pytest.raises(TypeError, match="broadcast is None"):
-        co.ConsensusOptimizer(inner, co.dppf(), broadcast=None)  # type: ignore[arg-type]
+
+
+def test_in_python_none_turns_a_switch_off_as_in_every_release() -> None:
+    assert co.streaming(translate=None) == co.streaming(translate=False)
+    weights = torch.arange(2.0).view(2, 1).requires_grad_()
+    inner, two = torch.optim.SGD([weights]), co.StackedTransport(2)
+    co.ConsensusOptimizer(inner, co.local_sgd(2), transport=two, broadcast=None)
+    assert weights.tolist() == [[0.0], [1.0]]
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from consensus_opt.errors import integer, refuse_none, seconds
+from consensus_opt.errors import integer, seconds
 from consensus_opt.integrations import from_json
 from consensus_opt.integrations.from_json import BLOCK as BLOCK
 from consensus_opt.integrations.from_json import RECIPES as RECIPES
@@ -155,7 +155,6 @@ def _build(workers: int | None, recipe: Recipe, values: Settings) -> tuple[Metho
     for key in ("replica_size", "total_steps", "timeout"):
         if (value := options.get(key)) not in (None, "node"):
             seconds(value) if key == "timeout" else integer(value, key)
-    refuse_none(options.get("broadcast", True), "broadcast")
     _check_state(values.get("state", "local"))
     method = from_json.make(recipe, values)
     _check_state(method.state)
