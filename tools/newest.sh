@@ -16,7 +16,20 @@ if ! [[ -e $stamp && $(<"$stamp") == "$wanted" ]]; then
     mkdir -p "${stamp%/*}" && echo "$wanted" >"$stamp"
 fi
 
-versions=$(pip list --format freeze | grep -E '^(torch|deepspeed|transformers|accelerate|lightning)==' | xargs)
-trap 'say "with $versions"' EXIT
-say "testing with $versions"
+releases=$(pip list --format freeze | grep -E '^(torch|deepspeed|transformers|accelerate|lightning)==' | xargs)
+summary="with $releases"
+for release in $releases; do
+    name=${release%==*} version=${release#*==}
+    # Unlike pip install, pip index obeys no constraint.
+    newest=$(pip index versions "$name" 2>/dev/null | sed -n '1s/.*(\(.*\))$/\1/p') || true
+    if [[ -z $newest ]]; then
+        summary+=$'\n'"  The package index did not say which release of $name is the newest."
+    elif [[ ${version%+*} != "${newest%+*}" ]]; then
+        summary+=$'\n'"  $name $version is NOT the newest release, which is $newest. A constraint has kept pip from it:"
+        summary+=" look at 'pip config list' and PIP_CONSTRAINT, or at what the other packages require."
+        rm -f "$stamp" # the next run tries again
+    fi
+done
+trap 'say "tested $summary"' EXIT
+say "testing $summary"
 "$@" -o testpaths="tests/engines tests/frameworks"
