@@ -14,6 +14,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import SGD, Optimizer
 
+from consensus_opt.backends.stores import serve_store
+
 FRAGMENTS = 4
 OVERLAP = 0.75
 """Of the steps between two fragments, the share during which one travels."""
@@ -78,7 +80,7 @@ def _manager(address: str) -> Iterator[Any]:
             stack.callback(lighthouse.shutdown)
             url = [f"http://{address}:{lighthouse.address().rpartition(':')[2]}"]
         dist.broadcast_object_list(url)
-        store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+        store = serve_store(address, 0, _PATIENCE)
         group = ProcessGroupGloo(_PATIENCE)
         stack.callback(group.shutdown)
         manager = Manager(

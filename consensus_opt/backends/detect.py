@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from typing import NamedTuple, NoReturn
@@ -9,7 +10,14 @@ from typing import NamedTuple, NoReturn
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt.backends.launcher import LaunchInfo, local_rank, place, warn_of_idle_tasks
+from consensus_opt.backends.launcher import (
+    UNSET,
+    LaunchInfo,
+    disagreement,
+    local_rank,
+    place,
+    warn_of_idle_tasks,
+)
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.transports import SoloTransport, Transport
@@ -48,7 +56,8 @@ def find_transport(
     6. A single worker.
 
     If several of the first three hold, they must agree on rank and size. A backend that reports a
-    size of 1 is an error if a launcher started several processes.
+    size of 1 is an error if a launcher started several processes. Of nested launchers the innermost
+    counts; it is an error if neither their variables nor a backend tell which one that is.
 
     Args:
         timeout: Seconds to wait for a peer; the job's own timeout if None.
@@ -57,7 +66,7 @@ def find_transport(
         replica_size: Number of ranks that are one worker, or "node"; 1 if not given.
 
     Raises:
-        RuntimeError: If backends disagree, or several processes were started and not connected.
+        RuntimeError: If backends or launchers disagree, or several processes are not connected.
         ImportError: If mpirun started this process, and mpi4py is missing.
     """
     running = [each for each in (_torch(), _horovod(), _mpi()) if each is not None]
@@ -69,6 +78,8 @@ def find_transport(
                 f"{other.backend} that it is rank {other.rank} of {other.size}; choose the "
                 f"backend: pass transport={one.transport}() or transport={other.transport}()"
             )
+    if all(each.size == 1 for each in running) and (doubt := disagreement()):
+        raise RuntimeError(doubt)
     launch = place()
     several = any(each is not None and each.size > 1 for each in (*running, launch))
     if not several:
@@ -89,6 +100,24 @@ def find_transport(
     return _over_all_ranks(running, launch, timeout)
 
 
+def refuse_to_train_alone() -> None:
+    """Raise if torch.distributed has one rank because ``WORLD_SIZE=1`` may be inherited.
+
+    It is for adapters that make their own transports.
+    """
+    if dist.get_world_size() > 1 or "WORLD_SIZE" not in os.environ:
+        return
+    if doubt := disagreement():
+        raise RuntimeError(doubt)
+    if (launch := place()) is not None and launch.size > 1 and launch.variable != "WORLD_SIZE":
+        raise RuntimeError(
+            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and "
+            "torch.distributed sees only this one, because it has read an inherited WORLD_SIZE; "
+            f"write '{UNSET}' before the launcher, or {_OVER_TORCH} first. If each process is "
+            f"meant to train alone, write 'unset {launch.variable}' in each"
+        )
+
+
 def _over_all_ranks(
     running: list[Candidate], launch: LaunchInfo | None, timeout: float | None
 ) -> Transport:
@@ -97,6 +126,8 @@ def _over_all_ranks(
     if not running:
         return _over_mpi(launch, timeout) if launch.mpi else _not_connected(launch)
     found = running[0]
+    if found.module == "torch_distributed":
+        refuse_to_train_alone()
     if found.size == 1 and launch.variable != "HOROVOD_SIZE":  # elastic jobs shrink to one
         raise RuntimeError(
             f"{launch.launcher} started {launch.size} processes ({launch.variable}), and "

@@ -24,7 +24,7 @@ class GlooTransport(TorchTransport):
         rank: This rank's place in ``job_ranks``.
         job_ranks: The ranks in the whole job.
         timeout: Seconds to wait for a peer.
-        host: The address on which this rank listens.
+        host: The address on which this rank listens; None if all ranks are on this node.
         bucket_bytes: Size of a message.
     """
 
@@ -37,7 +37,7 @@ class GlooTransport(TorchTransport):
         rank: int,
         job_ranks: list[int],
         timeout: float,
-        host: str,
+        host: str | None,
         bucket_bytes: int,
     ) -> None:
         BackendTransport.__init__(self, timeout, bucket_bytes)

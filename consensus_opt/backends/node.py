@@ -64,7 +64,7 @@ class NodeTransport(GlooTransport):
     """
 
     def __init__(self, store: Any, rank: int, job_ranks: list[int], timeout: float) -> None:
-        super().__init__(store, rank, job_ranks, timeout, LOOPBACK, _BUCKET_BYTES)
+        super().__init__(store, rank, job_ranks, timeout, None, _BUCKET_BYTES)
         self._gpu: torch.device | None = None
 
     def _needs_host(self, tensor: Tensor) -> bool:

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from consensus_opt.backends.launcher import local_rank, local_size
+from consensus_opt.backends.stores import LOOPBACK
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.patching import patched, require
 
@@ -120,6 +121,10 @@ def gloo(place: Place, timeout: float, host: str) -> Any:
     """Make a gloo backend that listens on this address, unless the user names an interface."""
     if os.environ.get("GLOO_SOCKET_IFNAME"):
         return _DIST.ProcessGroupGloo(*place, timedelta(seconds=timeout))
+    return _gloo_on(place, timeout, host)
+
+
+def _gloo_on(place: Place, timeout: float, host: str) -> Any:
     options = _DIST.ProcessGroupGloo._Options()
     options._devices = [_DIST.ProcessGroupGloo.create_device(hostname=host)]
     options._timeout = timedelta(seconds=timeout)
@@ -138,10 +143,14 @@ def nccl(group: Any, place: Place, timeout: float, device: torch.device, **confi
     return backend
 
 
-def detached(place: Place, timeout: float, host: str) -> Any:
-    """Create a gloo group that needs no default group, and leaves torch's state alone."""
+def detached(place: Place, timeout: float, host: str | None) -> Any:
+    """Create a gloo group that needs no default group, and leaves torch's state alone.
+
+    Without a ``host`` it listens on the loopback, whichever interface the user has named.
+    """
+    backend = _gloo_on(place, timeout, LOOPBACK) if host is None else gloo(place, timeout, host)
     group, kind = _DIST.ProcessGroup(*place), _DIST.ProcessGroup.BackendType.GLOO
-    group._register_backend(torch.device("cpu"), kind, gloo(place, timeout, host))
+    group._register_backend(torch.device("cpu"), kind, backend)
     group._set_default_backend(kind)
     _DETACHED[group] = None
     return group

@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import os
 import socket
+from contextlib import suppress
 from datetime import timedelta
 from importlib.util import find_spec
+from ipaddress import ip_address
+from typing import Any
 
 import torch.distributed as dist
 
-from consensus_opt.backends.launcher import LAUNCHERS, LaunchInfo, local_rank, local_size, place
+from consensus_opt.backends.launcher import (
+    LAUNCHERS,
+    LaunchInfo,
+    disagreement,
+    local_rank,
+    local_size,
+    place,
+)
+from consensus_opt.backends.stores import serve_store, to_listen_on
 from consensus_opt.errors import TIMEOUT, PeerError, seconds
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
@@ -20,28 +31,34 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
     Rank and size come from the launcher's variables. The address is ``MASTER_ADDR:MASTER_PORT``;
     under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set. Brackets
     around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
+    Rank 0 listens only on that address, if it can tell which of its own the others will use.
 
     Args:
         backend: As for ``torch.distributed.init_process_group``.
         timeout: Seconds to wait for other ranks, now and later: optimizers inherit it.
 
     Raises:
-        RuntimeError: If no launcher started this process, or the address is missing.
+        RuntimeError: If no launcher started this process, launchers disagree, or the address is
+            missing.
         PeerError: If the ranks do not meet in time. Names the address, the rank and the size.
     """
     timeout = seconds(timeout)
     if (launch := place()) is None:
-        known = ", ".join(size for *_, size in LAUNCHERS)
+        known = ", ".join(dict.fromkeys(each.size for each in LAUNCHERS))
         raise RuntimeError(
             f"no launcher started this process: none of {known} is set; start it with "
             "torchrun --nproc-per-node=4 train.py, mpirun -n 4 python train.py or, in sbatch and "
             "salloc, srun python train.py; or alone with RANK=0 WORLD_SIZE=1 python train.py"
         )
+    if (doubt := disagreement()) and launch.variable != "WORLD_SIZE":
+        raise RuntimeError(doubt)  # another rank may believe its RANK, and would never come
     host, port = _address(launch, timeout)
+    if (store := serve_meeting(launch, host.strip("[]"), port, timeout)) is not None:
+        port = store.port
     if ":" in host:  # IPv6
         host = f"[{host.strip('[]')}]"
     if backend != "gloo" and local_size():  # since 2.15, torch connects the GPU of this number
-        os.environ.setdefault("LOCAL_RANK", str(local_rank()))
+        os.environ["LOCAL_RANK"] = str(local_rank())
     try:
         dist.init_process_group(
             backend,
@@ -54,9 +71,26 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
         raise PeerError(
             f"rank {launch.rank} of {launch.size} did not meet the others at {host}:{port} within "
             f"{timeout:g} s; rank 0 has to run on {host}, with port {port} free and open to the "
-            "other nodes; set MASTER_ADDR and MASTER_PORT to its address, the same on all "
-            f"ranks. The backend said: {error}"
+            "other nodes; set MASTER_ADDR and MASTER_PORT to its IP address, the same on all "
+            f"ranks. {doubt and f'{doubt}. '}The backend said: {error}"
         ) from error
+
+
+def serve_meeting(launch: LaunchInfo, host: str, port: int, timeout: float) -> Any:
+    """On rank 0, host the job's store on one address; torch shares the server while it exists.
+
+    Returns:
+        The store; None if torchrun or another rank hosts it, or if that is left to torch.
+    """
+    if launch.rank or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+        return None
+    ranks_here = local_size()
+    address = to_listen_on(host, launch.size in (1, ranks_here))
+    # The first pod of a job may be given "localhost", and the other pods its real address.
+    if address and not (ip_address(address).is_loopback and 0 < (ranks_here or 0) < launch.size):
+        with suppress(OSError):  # torch shares a store of this process, or says what is wrong
+            return serve_store(address, port, timedelta(seconds=timeout), is_shared=True)
+    return None
 
 
 def _address(launch: LaunchInfo, timeout: float) -> tuple[str, int]:
@@ -80,9 +114,8 @@ def _address(launch: LaunchInfo, timeout: float) -> tuple[str, int]:
 def _chosen_by_rank_zero(timeout: float) -> tuple[str, int]:
     from consensus_opt.backends.mpi.transport import MPITransport
 
-    dual_stack = socket.has_dualstack_ipv6()  # torch listens on IPv4 and IPv6
-    family = socket.AF_INET6 if dual_stack else socket.AF_INET
-    with socket.create_server(("", 0), family=family, dualstack_ipv6=dual_stack) as probe:
+    with socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET) as probe:
+        probe.bind(("", 0))  # finds a port that is free on all addresses, and does not listen
         own = f"{socket.getfqdn()} {probe.getsockname()[1]}"
     texts = gather_texts(MPITransport(timeout=timeout), own)
     hosts, ports = zip(*(text.split() for text in texts), strict=True)

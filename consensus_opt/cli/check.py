@@ -15,7 +15,7 @@ from torch.torch_version import TorchVersion
 
 from consensus_opt import __version__
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.launcher import place
+from consensus_opt.backends.launcher import disagreement, place
 from consensus_opt.cli import tcp
 from consensus_opt.cli.link import PAUSE, Link, measure
 from consensus_opt.cli.meeting import Rendezvous
@@ -107,6 +107,8 @@ def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | Non
     ``pause`` is the seconds for which the link is silent between two rounds.
     """
     here = place()
+    if here and (doubt := disagreement()) and (here.size == 1 or here.variable != "WORLD_SIZE"):
+        raise ValueError(doubt)
     if here is None or here.size == 1:
         raise ValueError(
             "check needs several ranks, and this process is alone; start it with the launcher and "

@@ -6,7 +6,6 @@ import os
 import socket
 import sys
 from contextlib import suppress
-from ipaddress import ip_address
 
 _SETTINGS = (
     "GLOO_SOCKET_IFNAME",
@@ -58,21 +57,4 @@ def own_address_toward(host: str) -> str:
     with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))  # chooses a route, and sends nothing
         return str(probe.getsockname()[0])
-    return ""
-
-
-def to_listen_on(host: str, is_one_node: bool) -> str:
-    """Return this node's one address at which the ranks of a job look for ``host``.
-
-    It is empty if this node cannot know it: behind a NAT, or if its own name resolves to the
-    loopback here, as on Debian, and to another address on the other nodes.
-    """
-    with suppress(OSError):
-        found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-        family, *_, place = min(found, key=lambda each: each[0] != socket.AF_INET)
-        address = str(place[0])
-        with socket.socket(family) as probe:
-            probe.bind(place)  # raises for an address of another device
-        if is_one_node or host in (address, "localhost") or not ip_address(address).is_loopback:
-            return address
     return ""

@@ -21,9 +21,8 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.launcher import LaunchInfo, local_rank, local_size
-from consensus_opt.backends.rendezvous import init_process_group
-from consensus_opt.backends.stores import serve_store
+from consensus_opt.backends.launcher import LaunchInfo, local_rank
+from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
 
@@ -121,10 +120,8 @@ class Rendezvous:
         )
         with self.stage(f"meet the others at {host}:{port}", advice):
             deadline = time.monotonic() + self._timeout
-            address = interfaces.to_listen_on(host, local_size() == self._here.size)
-            if serves and address:
-                self._store = serve_store(address, int(port), limit, is_shared=True)
-            else:
+            self._store = serve_meeting(self._here, host, int(port), self._timeout)
+            if self._store is None:
                 self._store = _TORCH.TCPStore(
                     host, int(port), None, serves, limit, multi_tenant=True
                 )

@@ -40,6 +40,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Shard
 
+from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, model_state
 from consensus_opt.integrations import worker_checkpoints
@@ -109,6 +110,7 @@ def consensus(
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             _check(parameter, mesh[shard], shard)
+    refuse_to_train_alone()
     return ConsensusOptimizer(
         optimizer,
         method,

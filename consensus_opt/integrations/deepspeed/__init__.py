@@ -21,6 +21,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import _patches as patches
@@ -174,6 +175,7 @@ def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int 
         dist_backend=deepspeed.get_accelerator().communication_backend_name(),
         **{k: v for k, v in arguments.items() if k in ("distributed_port", "dist_init_required")},
     )
+    refuse_to_train_alone()
     world = dist.get_world_size()
     size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
     block.consensus(config, workers=world // size)  # raises if the topology does not fit

@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.common import launchers
+from consensus_opt.backends.stores import to_listen_on
 from consensus_opt.cli import interfaces, main, units
 from consensus_opt.cli.check import Findings, Rank
 from tests.benchmarks.test_network import as_root  # noqa: F401
@@ -137,7 +138,7 @@ def test_the_store_listens_on_all_addresses_only_if_the_right_one_is_unknown(
     known = {"localhost": "127.0.0.1", "debian": "127.0.1.1", "behind-a-nat": "192.0.2.77"}
     entry = socket.AF_INET, socket.SOCK_STREAM, 0, "", (known.get(host, host), 0)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [entry])
-    assert interfaces.to_listen_on(host, is_one_node) == address
+    assert to_listen_on(host, is_one_node) == address
 
 
 def test_a_peer_shows_the_interface_where_rank_0_has_a_name_of_the_loopback(

@@ -5,9 +5,14 @@ from __future__ import annotations
 import os
 import socket
 
+import psutil
 import pytest
+import torch
 import torch.distributed as dist
 
+from benchmarks.common.launchers import free_port
+from consensus_opt.backends.launcher import disagreement, local_size
+from consensus_opt.backends.node import inside_workers
 from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group, local_rank, place
 from consensus_opt.integrations.torch_distributed import TorchTransport
@@ -199,3 +204,184 @@ def test_the_innermost_launcher_gives_the_local_rank(monkeypatch: pytest.MonkeyP
     for rank, name in enumerate(("SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "LOCAL_RANK"), 1):
         os.environ[name] = str(rank)
         assert local_rank() == rank
+
+
+INSIDE = {
+    "Open MPI": ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    "MVAPICH": ("MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
+    "MPICH": ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    "horovodrun": ("HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE"),
+    "PMIx": ("SLURM_LOCALID", "SLURM_STEP_TASKS_PER_NODE"),
+    "srun": ("SLURM_LOCALID", "SLURM_STEP_TASKS_PER_NODE"),
+}
+"""Of each launcher the variables with the local rank and size."""
+
+
+def nest(monkeypatch: pytest.MonkeyPatch, launcher: str, rank: int, size: int, other: str) -> None:
+    """Be one of the processes that a launcher has started on one node, with other variables too."""
+    names = (*VARIABLES[launcher], *INSIDE[launcher])
+    own = dict(zip(names, map(str, (rank, size) * 2), strict=True))
+    monkeypatch.setattr(os, "environ", dict(each.split("=") for each in other.split()) | own)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+
+
+@pytest.mark.parametrize("launcher", INSIDE)
+@pytest.mark.parametrize(
+    "inherited",
+    [
+        "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0",
+        "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 LOCAL_WORLD_SIZE=1",
+        "RANK=1 WORLD_SIZE=2",
+        "RANK=1 WORLD_SIZE=4 LOCAL_RANK=0",
+        "RANK=0 WORLD_SIZE=6 LOCAL_RANK=0",
+        "LOCAL_RANK=0",
+        "RANK= WORLD_SIZE= LOCAL_RANK=",
+    ],
+)
+def test_R240_what_a_container_or_a_pod_has_exported_does_not_count(
+    monkeypatch: pytest.MonkeyPatch, launcher: str, inherited: str
+) -> None:
+    for rank in range(4):
+        nest(monkeypatch, launcher, rank, 4, inherited)
+        assert launcher in place().launcher
+        assert (place().rank, place().size, local_rank(), local_size()) == (rank, 4, rank, 4)
+        assert not disagreement()
+
+
+@pytest.mark.parametrize(
+    ("inner", "outer"),
+    [
+        ("horovodrun", "PMI_RANK=0 PMI_SIZE=1 MPI_LOCALRANKID=0"),
+        ("horovodrun", "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=1"),
+        ("horovodrun", "RANK=0 WORLD_SIZE=4 LOCAL_RANK=0"),
+        ("horovodrun", "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 LOCAL_SIZE=1 CROSS_RANK=0 CROSS_SIZE=1"),
+        ("Open MPI", "HOROVOD_RANK=0 HOROVOD_SIZE=1 HOROVOD_LOCAL_RANK=0"),
+        ("MPICH", "SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=4 SLURM_LOCALID=0"),
+    ],
+)
+def test_other_launchers_nest_too(monkeypatch: pytest.MonkeyPatch, inner: str, outer: str) -> None:
+    for rank in range(2):
+        nest(monkeypatch, inner, rank, 2, outer)
+        assert (place().rank, place().size, local_rank(), local_size()) == (rank, 2, rank, 2)
+        assert not disagreement()
+
+
+@pytest.mark.parametrize("outer", INSIDE)
+@pytest.mark.parametrize(
+    "own",
+    [
+        "TORCHELASTIC_RUN_ID=none GROUP_WORLD_SIZE=2 LOCAL_WORLD_SIZE=8",
+        "CROSS_RANK=1 CROSS_SIZE=2 LOCAL_SIZE=8",
+    ],
+    ids=["torchrun", "deepspeed"],
+)
+def test_one_launcher_for_each_node_counts_in_any_order_of_the_nodes(
+    monkeypatch: pytest.MonkeyPatch, outer: str, own: str
+) -> None:
+    for node in range(2):
+        nest(monkeypatch, outer, node, 2, f"RANK=11 WORLD_SIZE=16 LOCAL_RANK=3 {own}")
+        assert (place().rank, place().size, local_rank(), local_size()) == (11, 16, 3, 8)
+        assert not disagreement()
+
+
+def test_a_wrapper_script_may_choose_the_only_visible_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    nest(monkeypatch, "srun", 3, 4, "RANK=3 WORLD_SIZE=4 LOCAL_RANK=0")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    assert (place().rank, local_rank(), local_size()) == (3, 0, 4)
+
+
+@pytest.mark.parametrize("launcher", ["Open MPI", "MPICH", "srun"])
+@pytest.mark.parametrize(
+    "other",
+    [
+        "RANK=0 WORLD_SIZE=4 LOCAL_RANK=0",
+        "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 LOCAL_SIZE=1 CROSS_RANK=0 CROSS_SIZE=1",
+        "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 TORCHELASTIC_RUN_ID=none GROUP_WORLD_SIZE=1",
+    ],
+)
+def test_R240_in_doubt_all_ranks_say_what_to_unset(
+    monkeypatch: pytest.MonkeyPatch, launcher: str, other: str
+) -> None:
+    for rank in range(2):
+        nest(monkeypatch, launcher, rank, 2, other)
+        with pytest.raises(RuntimeError, match=f"unset RANK WORLD.*unset {VARIABLES[launcher][1]}"):
+            find_transport(1.0)
+
+
+def test_a_rank_outside_its_block_does_not_wait_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    nest(monkeypatch, "srun", 0, 2, "RANK=3 WORLD_SIZE=4")
+    with pytest.raises(RuntimeError, match="unset RANK WORLD_SIZE"):
+        init_process_group()
+
+
+def spawned_beside_idle_tasks(rank: int) -> tuple[int, int, int]:
+    os.environ.update(SLURM_PROCID="0", SLURM_STEP_NUM_TASKS="8", SLURM_LOCALID="0")
+    return place().size, local_rank(), find_transport(20).size
+
+
+def test_ranks_that_are_connected_settle_it() -> None:
+    assert run_ranks(2, spawned_beside_idle_tasks) == [(2, 0, 2), (2, 1, 2)]
+
+
+def test_torch_distributed_that_has_read_an_inherited_size_is_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        nest(monkeypatch, "Open MPI", 1, 2, "RANK=0 WORLD_SIZE=1")
+        with pytest.raises(RuntimeError, match="inherited WORLD_SIZE; write 'unset RANK"):
+            find_transport(1.0)
+    finally:
+        dist.destroy_process_group()
+
+
+def test_one_process_of_mpirun_among_several_tasks_says_that_it_is_alone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    nest(monkeypatch, "Open MPI", 0, 1, "SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=4")
+    with pytest.warns(UserWarning, match="srun started 4 processes, and this one trains alone"):
+        assert find_transport(1.0).size == 1
+
+
+def listening() -> set[tuple[str, int]]:
+    return {each.laddr for each in psutil.Process().net_connections() if each.status == "LISTEN"}
+
+
+def addresses_of_the_store(rank: int, host: str, port: int, ranks_here: int) -> set[str]:
+    dist.barrier()
+    dist.destroy_process_group()
+    os.environ.update(MASTER_ADDR=host, MASTER_PORT=str(port), LOCAL_WORLD_SIZE=str(ranks_here))
+    init_process_group(timeout=20)
+    return {address for address, number in listening() if number == port}
+
+
+@pytest.mark.parametrize(
+    ("host", "ranks_here", "allowed"),
+    [
+        ("127.0.0.2", 2, {"127.0.0.2"}),
+        ("localhost", 2, {"127.0.0.1"}),
+        ("localhost", 1, {"0.0.0.0", "::"}),
+    ],
+    ids=["address", "name", "other nodes need another address"],
+)
+def test_the_store_of_the_job_listens_where_the_ranks_look_for_it(
+    host: str, ranks_here: int, allowed: set[str]
+) -> None:
+    first, second = run_ranks(2, addresses_of_the_store, host, free_port(), ranks_here)
+    assert len(first) == 1
+    assert first <= allowed
+    assert not second
+
+
+def addresses_of_a_node(rank: int) -> set[str]:
+    world = TorchTransport(timeout=20)
+    os.environ["GLOO_SOCKET_IFNAME"] = max(psutil.net_if_addrs(), key=lambda name: name != "lo")
+    before = listening()
+    (node,) = inside_workers(world, [[0, 1]], 1)
+    found = {address for address, _ in listening() - before}
+    node.mean(torch.ones(1))
+    return found
+
+
+def test_the_ranks_of_a_node_listen_on_the_loopback_whichever_interface_the_job_has() -> None:
+    assert run_ranks(2, addresses_of_a_node) == [{"127.0.0.1"}] * 2

@@ -1,0 +1,40 @@
+"""Real launchers inside each other, and inside a container that has exported ``RANK``."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from benchmarks.common import launchers
+
+RANK = """
+import sys
+if "torch" in sys.argv:
+    from consensus_opt.integrations.environment import init_process_group
+    init_process_group(timeout=100)
+from consensus_opt.integrations import find_transport
+from consensus_opt.integrations.environment import local_rank
+local = local_rank()
+transport = find_transport(100)
+sys.stdout.write(f"rank {transport.rank} of {transport.size}, local rank {local}\\n")
+"""
+PYTHON = [sys.executable, "-c", RANK]
+pytestmark = pytest.mark.mpi
+
+
+@pytest.mark.parametrize("backend", ["mpi", "torch"])
+def test_R240_mpirun_in_a_container_starts_one_job(backend: str) -> None:
+    exported = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0"}
+    run = launchers.execute(["mpirun", "-n", "2", *PYTHON, backend], 150, exported).checked()
+    for rank in range(2):
+        assert f"rank {rank} of 2, local rank {rank}" in run.output
+
+
+def test_mpirun_starts_one_torchrun_for_each_node() -> None:
+    options = f"--nnodes=2 --master-addr=127.0.0.1 --master-port={launchers.free_port()}"
+    torchrun = f'exec "$0" -m torch.distributed.run {options} --node-rank=$OMPI_COMM_WORLD_RANK'
+    line = ["mpirun", "-n", "2", "sh", "-c", f'{torchrun} --no-python "$0" "$@"', *PYTHON, "torch"]
+    run = launchers.execute(line, 150).checked()
+    for rank in range(2):
+        assert f"rank {rank} of 2, local rank 0" in run.output
