@@ -4,12 +4,15 @@ Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the to
 
 - ``workers``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
 - ``node``: what an elastic job requires of each node.
-- ``handover``: sends the state of training to newcomers.
+- ``transfer``: sends the state to newcomers, a shard from each rank, and checks what arrives.
+- ``handover``: what that state is, and how it is loaded.
+- ``chain``: passes buckets from worker 0 through the newcomers.
 - ``job``: the vote that ends each collective call, and the rendezvous after a failure.
 - ``transport``: process groups over the members, which another thread can close.
 - ``membership``: the thread that sends heartbeats and reads those of the others.
 - ``roster``: the rules that decide who is a member, as pure functions.
 - ``store``: the keys in torch's ``TCPStore``.
+- ``schema``: checks JSON from the store or a peer against a type.
 - ``waiter``: makes torch's blocking calls interruptible.
 """
 

@@ -1,8 +1,7 @@
-"""Sends the state of training to newcomers: JSON and the bytes of tensors, never a pickle."""
+"""The state of training that a newcomer needs, as JSON data and tensors, and never a pickle."""
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -15,10 +14,10 @@ from torch import Tensor
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.transports.tensors import can_be_averaged, overwrite
-from consensus_opt.transports.transport import Transport
 
 _CONTAINERS = {kind.__name__: kind for kind in (Counter, dict, list, tuple, set, bytes)}
-_DTYPES = {str(each): each for each in vars(torch).values() if isinstance(each, torch.dtype)}
+PARTS = {"trainable": set, "groups": list, "order": dict, "optimizer": dict, "stateful": list}
+"""The types of what :func:`state_of` returns beside the model's tensors."""
 
 
 class Optimizer(Protocol):
@@ -55,7 +54,10 @@ def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
 
 @torch.no_grad()
 def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -> None:
-    """Load what :func:`state_of` returned on another node."""
+    """Load what :func:`state_of` returned on another node.
+
+    Its ``"tensors"`` are pairs of a name and values here, so that only one has to exist at a time.
+    """
     tensors = _tensors(optimizer.workers.inventory)
     for names in state["groups"][len(optimizer.param_groups) :]:
         if unknown := [name for name in names if name not in tensors]:
@@ -67,9 +69,9 @@ def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -
     for each, own in zip(stateful, state["stateful"], strict=True):
         each.load_state_dict(own)
     optimizer.load_state_dict(state["optimizer"])
-    for name, tensor in tensors.items():
-        values = state["tensors"].get(name)
-        if values is not None and values.shape == tensor.shape:  # other buffers are caches
+    for name, values in state["tensors"]:
+        tensor = tensors.get(name)
+        if tensor is not None and values.shape == tensor.shape:  # other buffers are caches
             overwrite(tensor, values)
             tensor.requires_grad_(name in state["trainable"])
     optimizer.train()  # a schedule-free optimizer was sent in its other mode
@@ -78,33 +80,6 @@ def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -
 def _tensors(inventory: Inventory) -> Named:
     found = inventory.shared() | inventory.untrained() | inventory.buffers()
     return {name: tensor for name, tensor in found.items() if can_be_averaged(tensor)}
-
-
-def broadcast(transport: Transport, state: Any, is_wanted: bool) -> Any:
-    """Return worker 0's state, on the CPU, where it is wanted; a collective call.
-
-    A state that cannot be sent arrives as ``{"error": why}``, so that only the newcomer raises.
-    """
-    tensors: list[Tensor] = []
-    try:
-        text = json.dumps(encode(state, tensors) if transport.rank == 0 else None).encode()
-    except TypeError as error:
-        text = json.dumps(encode({"error": str(error)}, [])).encode()
-    length = torch.tensor([len(text)], device="cpu")
-    transport.broadcast(length)
-    outline = bytearray(text.ljust(int(length)))
-    transport.broadcast(torch.frombuffer(outline, dtype=torch.uint8))
-    sent = iter(tensors)
-
-    def transfer(dtype: str, shape: list[int]) -> Tensor:
-        values = torch.empty(shape, dtype=_DTYPES[dtype], device="cpu")
-        if transport.rank == 0:
-            values.copy_(next(sent))
-        if values.numel():
-            transport.broadcast(values.view(-1))
-        return values if is_wanted else values.new_empty(0)
-
-    return decode(json.loads(outline), transfer)
 
 
 def encode(value: Any, tensors: list[Tensor]) -> Any:
@@ -117,7 +92,7 @@ def encode(value: Any, tensors: list[Tensor]) -> Any:
         return ["array", encode(torch.from_numpy(value.copy()), tensors)]
     if isinstance(value, Tensor):
         tensors.append(value.detach().to_dense())
-        return ["sparse" if value.is_sparse else "tensor", [str(value.dtype), list(value.shape)]]
+        return ["sparse" if value.is_sparse else "tensor", len(tensors) - 1]
     for name, kind in _CONTAINERS.items():
         if isinstance(value, kind):
             items: Any = value.items() if isinstance(value, dict) else value
@@ -129,16 +104,16 @@ def encode(value: Any, tensors: list[Tensor]) -> Any:
     )
 
 
-def decode(outline: Any, next_tensor: Callable[[str, list[int]], Tensor]) -> Any:
-    """Invert :func:`encode`; ``next_tensor`` is called for the tensors, in the same order."""
+def decode(outline: Any, tensor_at: Callable[[int], Tensor]) -> Any:
+    """Invert :func:`encode`; ``tensor_at`` returns the tensor at a position of its list."""
     if not isinstance(outline, list):
         return outline
     name, content = outline
     if name in ("tensor", "sparse"):
-        tensor = next_tensor(*content)
+        tensor = tensor_at(content)
         return tensor.to_sparse(1) if name == "sparse" else tensor
     if name == "array":
-        return decode(content, next_tensor).numpy()
+        return decode(content, tensor_at).numpy()
     kind: Any = _CONTAINERS[name]
-    items = [decode(each, next_tensor) for each in content]
+    items = [decode(each, tensor_at) for each in content]
     return kind(dict(items) if issubclass(kind, dict) else items)

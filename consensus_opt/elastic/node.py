@@ -16,6 +16,7 @@ from consensus_opt.backends.launcher import place
 from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.elastic import transfer
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import STORE
 from consensus_opt.errors import TIMEOUT
@@ -83,6 +84,12 @@ def device_of_messages(context: Context, job: Job) -> torch.device:
     return context.engine.parameters()[0].device
 
 
+def device_of_state(context: Context) -> torch.device:
+    """Return where a newcomer assembles tensors: on the parameters' device, if they have one."""
+    devices = {p.device for p in context.engine.parameters()}
+    return devices.pop() if len(devices) == 1 else torch.device("cpu")
+
+
 def description(context: Context, job: Job, stop: int, stateful: Sequence[Any]) -> dict[str, str]:
     """Return what must be identical on all nodes; a newcomer that differs is rejected."""
     inventory, optimizer = context.inventory, context.engine.optimizer
@@ -99,5 +106,6 @@ def description(context: Context, job: Job, stop: int, stateful: Sequence[Any]) 
         "total_steps": context.total_steps,
         "arguments of steps()": [stop, *(type(each).__name__ for each in stateful)],
         "by_time": context.timer.given is not None,
+        "format of the handover, which depends on the release": transfer.FORMAT,
     }
     return dict(json.loads(describe(same)))

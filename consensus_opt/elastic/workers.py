@@ -12,7 +12,8 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from consensus_opt.elastic import handover, node
+from consensus_opt.elastic import handover, node, transfer
+from consensus_opt.elastic.chain import Chain
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
@@ -101,7 +102,8 @@ class ElasticWorkers(FixedWorkers):
     def _enter(self, optimizer: handover.Optimizer, stop: int, stateful: Sequence[Any]) -> None:
         if self._has_entered:
             node.refuse("a second loop over steps()", "write one loop over all epochs")
-        handover.encode(handover.state_of(optimizer, stateful), [])  # it raises now, if ever
+        # A state that cannot be sent raises now, and not when a node joins.
+        self._most_bytes = transfer.most_bytes(handover.state_of(optimizer, stateful))
         context = self._rounds.context
         description = node.description(context, self._job, stop, stateful)
         device = node.device_of_messages(context, self._job)
@@ -141,15 +143,14 @@ class ElasticWorkers(FixedWorkers):
     ) -> bool:
         job = self._job
         rounds = self._rounds
-        received: dict[str, Any] = {}
-        across = job.transport.levels()[-1]
-        own = handover.state_of(optimizer, stateful)
-        is_complete = job.attempt(lambda: received.update(handover.broadcast(across, own, is_new)))
-        counts = job.commit(is_complete)
+        receiver = transfer.Receiver(job.local, self._most_bytes)
+        is_complete = self._transfer(optimizer, stateful, receiver)
+        if is_new and (refusal := receiver.refusal(is_complete)):
+            job.give_up(refusal)
+        counts = job.roster is not None and job.commit(is_complete)
         job.note(has_newcomers=False)
-        if counts and is_new and "error" in received:
-            job.give_up(TypeError(received["error"]))
-        elif counts and is_new:
+        if counts and is_new:
+            received = receiver.state(node.device_of_state(rounds.context))
             own_step = rounds.state.clock
             handover.load(received, optimizer, stateful)
             if own_step > rounds.state.clock:
@@ -163,6 +164,23 @@ class ElasticWorkers(FixedWorkers):
             rounds.begin_period(rounds.state.clock)
         self._follow()
         return counts
+
+    def _transfer(
+        self, optimizer: handover.Optimizer, stateful: Sequence[Any], receiver: transfer.Receiver
+    ) -> bool:
+        """Send, receive or stand by; tell whether that has completed on all ranks of this node."""
+        job, transport = self._job, self._job.transport
+        assert job.roster is not None
+        joining = job.roster.joining  # None at the start, when all take worker 0's state
+        newcomers = transport.size - 1 if joining is None else len(joining)
+        if not newcomers:
+            return job.attempt(lambda: None)
+        if transport.rank == 0:
+            state = handover.state_of(optimizer, stateful)
+            return job.attempt(lambda: transfer.send(transport, newcomers, state))
+        if transport.rank < transport.size - newcomers:
+            return job.attempt(Chain(transport, newcomers).stand_by)
+        return job.attempt(lambda: receiver.receive(transport, newcomers))
 
     # ------------------------------------------------------------------ a round
 
