@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
 from consensus_opt.backends.horovod import (
     ATTACHED,
     HorovodTransport,
@@ -22,6 +23,7 @@ from consensus_opt.backends.horovod import (
 _PAUSE = 0.005
 
 
+@in_scripts_call(Call.JOIN)
 def join(device: int = -1) -> int:
     """Wait until all ranks have run out of data, and return the rank that was last."""
     optimizers, answered = _by_port(), set()

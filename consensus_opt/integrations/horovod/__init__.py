@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import wraps
 from inspect import signature
 from typing import Any, Literal
@@ -17,6 +17,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.backends.horovod_gloo import BesideHorovod
 from consensus_opt.backends.horovod_join import join
@@ -41,6 +42,7 @@ __all__ = [
 _COLLECTIVE = re.compile(
     r"(grouped_)?(allreduce|allgather|broadcast|alltoall|reducescatter)(_async)?_?"
 )
+_OF_OBJECTS = ("barrier", "broadcast_object", "allgather_object")
 
 # With replica_size, HorovodTransport adds process sets, which need this variable in hvd.init().
 # It costs an allgather in each cycle, so it stays unset where replica_size is of no use.
@@ -53,7 +55,9 @@ def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
     found = getattr(hvd, name)
-    return _beside_rounds(found) if _COLLECTIVE.fullmatch(name) else found
+    if _COLLECTIVE.fullmatch(name):
+        return _beside_rounds(found if "_async" in name else _beside_passes(found))
+    return _beside_passes(found) if name in _OF_OBJECTS else found
 
 
 def shutdown() -> None:
@@ -61,6 +65,19 @@ def shutdown() -> None:
     finish_rounds(HorovodTransport.backend)
     finish_rounds(BesideHorovod.backend)
     hvd.shutdown()
+
+
+def _beside_passes(collective: Callable[..., Any]) -> Callable[..., Any]:
+    """A rank with fewer backward passes may block in this call, while the others wait for it."""
+
+    @wraps(collective)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        ranks = signature(collective).bind(*args, **kwargs).arguments.get("process_set")
+        is_global = ranks is None or ranks.process_set_id == 0
+        with in_scripts_call(Call.COLLECTIVE) if is_global else nullcontext():
+            return collective(*args, **kwargs)
+
+    return call
 
 
 def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
@@ -194,10 +211,15 @@ class DistributedOptimizer(ConsensusOptimizer):
             averager.synchronize()
         getattr(self.inner, "synchronize", lambda: None)()
 
-    def skip_synchronize(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def skip_synchronize(self) -> Iterator[None]:
         """Wrap ``step()`` in this after ``synchronize()``, as with Horovod's own optimizer."""
-        skip: AbstractContextManager[None] = getattr(self.inner, "skip_synchronize", nullcontext)()
-        return skip
+        averager = vars(self).get("_gradient_averager")
+        with (
+            getattr(averager, "skip_synchronize", nullcontext)(),
+            getattr(self.inner, "skip_synchronize", nullcontext)(),
+        ):
+            yield
 
     def synchronize_models(self, buffers: Buffers = "average") -> None:
         """Make all workers equal to the mean, parameters and floating-point buffers; collective."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from unittest import mock
 import pytest
 import torch
 
-from consensus_opt import ConsensusOptimizer, streaming
+from consensus_opt import ConsensusOptimizer, RankMismatchError, streaming
 from consensus_opt.backends import node
 from tests.engines import replicas
 from tests.engines.horovod.habits import assert_resumes
@@ -110,6 +111,61 @@ def test_unnamed_collectives_of_the_script_match_though_nodes_make_different_cal
         assert hvd.allreduce(torch.full((step + 1,), float(hvd.rank()))).mean() == 1.5
     optimizer.eval()
     hvd.broadcast_parameters([p.detach() for p in model.parameters()], 0)
+
+
+@on_ranks(FOUR)
+def test_a_rank_without_a_batch_may_reach_the_scripts_collective_first() -> None:
+    model, inner = usual()
+    optimizer, alone = in_pairs(inner), mlp()
+    loss_of(alone, hvd.rank() // 2, 0).backward()
+    for call in (
+        partial(hvd.allreduce, torch.ones(1)),
+        hvd.barrier,
+        partial(hvd.allgather_object, 1),
+    ):
+        model.load_state_dict(alone.state_dict())
+        optimizer.zero_grad()
+        if hvd.rank() % 2 == 0:
+            loss_of(model, hvd.rank() // 2, 0).backward()
+        call()
+        optimizer.step()
+        torch.testing.assert_close(model[0].bias.grad, alone[0].bias.grad / 2)
+
+
+@on_ranks(FOUR)
+def test_a_write_after_synchronize_is_averaged_unless_the_step_skips_that() -> None:
+    model, inner = usual()
+    optimizer = in_pairs(inner)
+    for context, expected in (nullcontext, 0.5), (optimizer.skip_synchronize, hvd.rank() % 2):
+        loss_of(model, hvd.rank(), 0).backward()
+        optimizer.synchronize()
+        model[0].bias.grad.fill_(hvd.rank() % 2)
+        with context():
+            optimizer.step()
+        assert set(model[0].bias.grad.tolist()) == {expected}
+
+
+@on_ranks(FOUR)
+def test_ranks_of_a_worker_may_validate_on_different_numbers_of_batches_and_join() -> None:
+    model, inner = usual()
+    optimizer = in_pairs(inner)
+    for _ in range(2):
+        train(model, optimizer, range(2), hvd.rank())
+        for _ in range(1 + hvd.rank() % 2):
+            hvd.allreduce(torch.ones(1), name="metric")
+        hvd.join()
+    rows = hvd.allgather_object(flat(model))
+    assert all(same(rows[0], row) for row in rows)
+
+
+@on_ranks(FOUR)
+def test_a_rank_that_trains_while_its_partner_has_joined_raises_at_once() -> None:
+    model, inner = usual()
+    in_pairs(inner)
+    if hvd.rank() % 2:
+        with pytest.raises(RankMismatchError, match="give the ranks of a worker equally many"):
+            loss_of(model, hvd.rank(), 0).backward()
+    hvd.join()
 
 
 @on_ranks(FOUR)
