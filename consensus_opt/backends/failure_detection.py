@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -17,6 +18,19 @@ _MAX_CHECK_SECONDS = 30.0
 _GRACE_SECONDS = 3.0
 _LAST_RANK_SECONDS = 2.0
 _FAILED = "failed"
+"""The status of a rank whose call has timed out."""
+_AT_ONCE = "failed at once: "
+"""Begins the status of a rank whose call has failed for another reason, which follows."""
+_TIMED_OUT = re.compile("(?<!connection )timed out|timeout", re.IGNORECASE)
+_LOST_PEER = re.compile(
+    "connection|closed|broken pipe|shut down|gave up|exited|(read|write) error", re.IGNORECASE
+)
+NCCL_ADVICE = (
+    "Inside a node NCCL needs shared memory: look at 'df -h /dev/shm', and give a container more "
+    "(docker run --shm-size=1g, or in a pod an emptyDir with medium Memory). Let each rank see all "
+    "GPUs of its node (--gpus-per-node, not --gpus-per-task). NCCL_DEBUG=INFO shows what fails; "
+    "NCCL_SHM_DISABLE=1 or NCCL_P2P_DISABLE=1 avoids that path, at a cost in speed"
+)
 
 
 class StatusStore(Protocol):
@@ -48,6 +62,7 @@ class LivenessCheck:
 
     Attributes:
         reason: The mismatch that a rank has reported; empty if none has.
+        statuses: What the ranks have reported otherwise, as far as this one knows.
     """
 
     reason = ""
@@ -60,6 +75,11 @@ class LivenessCheck:
         self._size = size
         self._seconds = min(timeout, _MAX_CHECK_SECONDS) + _GRACE_SECONDS
         self._absent: list[int] | None = None if keeper is None else [keeper]
+        self.statuses: dict[int, str] = {}
+
+    def note(self, cause: Exception) -> None:
+        """Remember why this rank's call has failed; later failures only follow from the first."""
+        self.statuses.setdefault(self._rank, _status(cause))
 
     def absent(self) -> list[int] | None:
         """Return the ranks that did not report.
@@ -72,7 +92,10 @@ class LivenessCheck:
     def leave(self, reason: str = "") -> None:
         """Report a failure or a mismatch, which other ranks will read in their liveness check."""
         self.reason = self.reason or reason
-        self._run(partial(self._report, self.reason or _FAILED), _GRACE_SECONDS)
+        self._run(partial(self._report, self.reason or self._own_status()), _GRACE_SECONDS)
+
+    def _own_status(self) -> str:
+        return self.statuses.get(self._rank, _FAILED)
 
     def _run(self, call: Callable[[], None], seconds: float) -> None:
         # In another thread, because a store's client blocks forever if the server is stopped.
@@ -88,7 +111,7 @@ class LivenessCheck:
         with suppress(RuntimeError):
             if self.reason:
                 return
-            self._store.set(str(self._rank), _FAILED)
+            self._store.set(str(self._rank), self._own_status())
             self._absent = self._wait_for_others()
 
     def _wait_for_others(self) -> list[int]:
@@ -103,16 +126,31 @@ class LivenessCheck:
             for rank in [rank for rank in absent if self._store.check([str(rank)])]:
                 absent.remove(rank)
                 text = self._store.get(str(rank)).decode(errors="replace")
-                if text != _FAILED:
+                if text != _FAILED and not text.startswith(_AT_ONCE):
                     self.reason = text
                     return absent
+                self.statuses[rank] = text
         return absent
+
+
+def brief(error: BaseException) -> str:
+    """Return a backend's message in one line, without its native stack trace."""
+    return " ".join(str(error).partition("Exception raised from")[0].split())
+
+
+def _status(cause: Exception) -> str:
+    """Tell a timeout from other failures; only their messages do, in all backends."""
+    text = brief(cause)
+    is_late = isinstance(cause, TimeoutError) and not _LOST_PEER.search(text)
+    return _FAILED if is_late or _TIMED_OUT.search(text) else _AT_ONCE + text
 
 
 def failure(
     transport: BackendTransport, peer: int | None, liveness: LivenessCheck | None, cause: Exception
 ) -> RuntimeError:
     """Run the liveness check and return the error to raise; without a result, blame ``peer``."""
+    if liveness is not None:
+        liveness.note(cause)
     if liveness is not None and is_in_background():
         liveness.leave()  # or ranks that check earlier would name this one too
         return DeferredError(cache(partial(failure, transport, peer, liveness, cause)))
@@ -120,6 +158,33 @@ def failure(
     if liveness is not None and liveness.reason:
         return RankMismatchError(liveness.reason)
     named = absent if absent is not None or peer is None else [peer]
+    statuses = {transport.rank: _status(cause)} if liveness is None else {**liveness.statuses}
+    text = _backend_fault(transport, statuses, named) or (
+        f"{_late_or_dead(transport, named, _FAILED in statuses.values())}; if a rank has fewer "
+        "batches or stops earlier, write 'with optimizer.join():' around the loop; and call "
+        "eval(), averaged() and checkpoint.save() on all ranks, outside 'if rank == 0'. The "
+        f"backend said: {cause}"
+    )
+    return transport.peer_error(text, tuple(named or ()))
+
+
+def _backend_fault(
+    transport: BackendTransport, statuses: dict[int, str], named: list[int] | None
+) -> str:
+    """Describe an error that neither a late nor a dead rank has caused; "" if there is none."""
+    reasons = {m: text.removeprefix(_AT_ONCE) for m, text in statuses.items() if text != _FAILED}
+    faults = [rank for rank, text in reasons.items() if not _LOST_PEER.search(text)]
+    if not faults and (named != [] or len(reasons) < len(statuses)):
+        return ""
+    rank = next(iter(faults or reasons))
+    text = f"the backend failed on rank {transport.job_ranks[rank]}: {reasons[rank]}"
+    if named:
+        ranks = [transport.job_ranks[each] for each in named]
+        text += f". Ranks {ranks} have reported nothing since; look at their logs too"
+    return f"{text}. {NCCL_ADVICE}" if "nccl" in reasons[rank].lower() else text
+
+
+def _late_or_dead(transport: BackendTransport, named: list[int] | None, timed_out: bool) -> str:
     seconds = f"{transport.timeout:g} s"
     own = transport.job_ranks[transport.rank]
     if named == []:
@@ -134,10 +199,9 @@ def failure(
             f"{who if named else 'a peer does'} not answer rank {own}: dead, stopped, "
             f"or not in the same call within {seconds}. Look at the log of that rank"
         )
-    return transport.peer_error(
+    if not timed_out:
+        return f"{text}; the connection was lost before that time, so a rank has probably ended"
+    return (
         f"{text}; if a rank is only slow, because it evaluates or saves alone, set a larger "
-        "timeout, for the job or the optimizer; if it has fewer batches or stops earlier, write "
-        "'with optimizer.join():' around the loop; and call eval(), averaged() and "
-        f"checkpoint.save() on all ranks, outside 'if rank == 0'. The backend said: {cause}",
-        tuple(named or ()),
+        "timeout, for the job or the optimizer"
     )

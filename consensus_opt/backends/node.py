@@ -7,7 +7,8 @@ These groups meet on the loopback interface, and exist beside torch's default gr
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.stores import LOOPBACK, machine, serve_store
 from consensus_opt.transports import Pending
@@ -27,6 +29,11 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_t
 _DIST: Any = dist
 _BUCKET_BYTES = 25 << 20
 """As in DistributedDataParallel."""
+_TRIAL_SECONDS = 60.0
+LOOPBACK_ADVICE = (
+    "The ranks of a node meet on arbitrary TCP ports of 127.0.0.1: look at 'ip address show lo', "
+    "at the firewall, and at 'ulimit -n'"
+)
 
 
 def inside_workers(
@@ -35,19 +42,42 @@ def inside_workers(
     """Return several independent transports over the ranks of this worker; collective.
 
     If a worker spans machines, they use the job's own backend, which knows the way between these.
+
+    Raises:
+        RuntimeError: On all ranks of the job, if those of a node cannot connect.
     """
     machines = gather_texts(world, machine())
     if not dist.is_available() or any(len({machines[r] for r in each}) > 1 for each in workers):
         return [world.split(workers) for _ in range(count)]
     ranks = next(each for each in workers if world.rank in each)
     rank = ranks.index(world.rank)
-    timeout = timedelta(seconds=world.timeout)
-    store = serve_store(LOOPBACK, 0, timeout) if rank == 0 else None
-    port = int(gather_numbers(world, [store.port if store else 0])[ranks[0]])
-    store = store or _DIST.TCPStore(LOOPBACK, port, timeout=timeout)
     job_ranks = [world.job_ranks[each] for each in ranks]
+    seconds = min(world.timeout / 2, _TRIAL_SECONDS)  # the other ranks wait for the outcome
+    with _connecting(world):
+        store = serve_store(LOOPBACK, 0, timedelta(seconds=seconds)) if rank == 0 else None
+    port = int(gather_numbers(world, [store.port if store else 0])[ranks[0]])
+    with _connecting(world):
+        store = store or _DIST.TCPStore(LOOPBACK, port, timeout=timedelta(seconds=seconds))
+        trial = NodeTransport(_DIST.PrefixStore("trial", store), rank, job_ranks, seconds)
+        trial.mean(torch.zeros(1, device="cpu"))
+    trial.abandon()
+    store.set_timeout(timedelta(seconds=world.timeout))
     stores = (_DIST.PrefixStore(str(number), store) for number in range(count))
     return [NodeTransport(each, rank, job_ranks, world.timeout) for each in stores]
+
+
+@contextmanager
+def _connecting(world: BackendTransport) -> Iterator[None]:
+    """Raise on all ranks if the block fails on one, with each reason that a rank has."""
+    problem = ""
+    try:
+        yield
+    except (RuntimeError, OSError, ValueError) as error:
+        problem = brief(error.__cause__ or error)
+    found = {text: rank for rank, text in enumerate(gather_texts(world, problem)) if text}
+    if found:
+        reasons = "; ".join(f"rank {world.job_ranks[rank]}: {text}" for text, rank in found.items())
+        raise RuntimeError(f"the ranks of a node cannot connect: {reasons}. {LOOPBACK_ADVICE}")
 
 
 class NodeTransport(GlooTransport):
@@ -75,13 +105,22 @@ class NodeTransport(GlooTransport):
         return not (self.waits_on_device and tensor.device == self._gpu)
 
     def _connect_nccl(self, device: torch.device) -> None:
-        """Add NCCL to the group, unless ranks share a GPU, which it refuses; collective."""
+        """Add NCCL to the group and try it, unless ranks share a GPU, which it refuses."""
         self._gpu = device
         gpus = gather_texts(self, str(torch.cuda.get_device_properties(device).uuid))
-        if len(set(gpus)) == self.size:
+        if len(set(gpus)) < self.size:
+            return
+        try:
             process_groups.add_nccl(self._group, self._place, self.timeout, device)
-            self.waits_on_device = True
-            self._finalizer.detach()  # closing may block on other ranks
+            dist.all_reduce(torch.zeros(1, device=device), group=self._group)
+        except (RuntimeError, ValueError) as error:
+            self.give_up(
+                f"NCCL failed on rank {self.job_ranks[self.rank]}: {brief(error)}. So the ranks "
+                f"{self.job_ranks} of its node cannot connect. {NCCL_ADVICE}"
+            )
+        gather_numbers(self, [0])  # raises with the reason of a rank that has given up
+        self.waits_on_device = True
+        self._finalizer.detach()  # closing may block on other ranks
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         raise NotImplementedError("the ranks of a worker do not gossip; use the outer transport")

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -15,7 +12,9 @@ from torch.torch_version import TorchVersion
 
 from consensus_opt import __version__
 from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.launch_order import is_ordered
 from consensus_opt.backends.launcher import disagreement, place
+from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
 from consensus_opt.cli.link import PAUSE, Link, measure
 from consensus_opt.cli.meeting import Rendezvous
@@ -42,11 +41,15 @@ class Rank(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The ranks of each node, and the link if there are several nodes."""
+    """The ranks of each node, and the link if there are several nodes.
+
+    ``inside`` is the backend that has connected the ranks of a node; empty if each has one rank.
+    """
 
     backend: str
     nodes: list[list[Rank]]
     link: Link | None
+    inside: str = ""
 
     def describe(self) -> str:
         """Return a line for each node, for the link and for each fault; then what to set."""
@@ -55,6 +58,8 @@ class Findings(NamedTuple):
             gpus = len({each.gpu for each in ranks} - {""})
             numbers = [each.rank for each in ranks]
             lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
+        if self.inside:
+            lines += [f"Inside a node: an all-reduce over {self.inside} works."]
         advice = ""
         if self.link is not None:
             lines += [self.link.describe()]
@@ -119,15 +124,17 @@ def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | Non
     transport = rendezvous.connect()
     with rendezvous.stage("exchange tensors", rendezvous.advice):
         nodes = _nodes(transport)
-        gpus = {each.gpu for ranks in nodes for each in ranks} - {""}
-        device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
+    numbers = [[each.rank for each in ranks] for ranks in nodes]
+    gpus = {each.gpu for ranks in nodes for each in ranks} - {""}
+    device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
+    inside = rendezvous.try_nodes(transport, numbers, device) if len(nodes) < here.size else ""
+    with rendezvous.stage("exchange tensors", rendezvous.advice):
         transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
     with rendezvous.stage("measure the link", rendezvous.advice, _MEASURING):
-        numbers = [[each.rank for each in ranks] for ranks in nodes]
         link = measure(transport, numbers, device, pause) if len(nodes) > 1 else None
         gather_numbers(transport, [0])  # a barrier
         rendezvous.close()
-    return Findings(rendezvous.backend, nodes, link) if here.rank == 0 else None
+    return Findings(rendezvous.backend, nodes, link, inside) if here.rank == 0 else None
 
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:
@@ -137,20 +144,11 @@ def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     cuda = (torch.version.cuda or "") if gpu else ""
     named = {"torch": torch.__version__, "NCCL": nccl, "CUDA": cuda, "consensus-opt": __version__}
     versions = ", ".join(f"{name} {version}" for name, version in named.items() if version)
-    ordered = os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1"
     host = socket.gethostname()
-    own = Rank(transport.rank, host, _node_id(), str(gpu), versions, ordered, nccl, cuda)
+    own = Rank(transport.rank, host, machine(), str(gpu), versions, is_ordered(), nccl, cuda)
     own = own._replace(settings=tcp.settings())
     nodes: dict[str, list[Rank]] = {}
     for text in gather_texts(transport, json.dumps(own)):
         each = Rank(*json.loads(text))
         nodes.setdefault(each.node, []).append(each)
     return [*nodes.values()]
-
-
-def _node_id() -> str:
-    """Identify this kernel and network stack: nodes from one image may have one host name."""
-    with suppress(OSError):
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
-        return boot + os.readlink("/proc/self/ns/net")
-    return socket.gethostname()

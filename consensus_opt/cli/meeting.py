@@ -20,11 +20,15 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.launcher import LaunchInfo, local_rank
+from consensus_opt.backends.node import LOOPBACK_ADVICE, inside_workers
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _TORCH: Any = dist
 _GRACE = 3.0
@@ -73,6 +77,21 @@ class Rendezvous:
             )
         return transport
 
+    def try_nodes(self, world: BackendTransport, nodes: list[list[int]], device: str) -> str:
+        """All-reduce inside each node, as ``replica_size`` would; return the backend's name."""
+        is_beside = self._engine in ("horovod", "mpi")
+        over_gloo = LOOPBACK_ADVICE if is_beside else self.advice
+        with self.stage("connect inside its node", NCCL_ADVICE if device == "cuda" else over_gloo):
+            if is_beside:
+                (node,) = inside_workers(world, nodes, 1)
+            else:
+                own = next(ranks for ranks in nodes if world.rank in ranks)
+                node = TorchTransport(process_groups.make(own, self._timeout)[0], self._timeout)
+            node.mean(values := torch.ones(node.size, device=device))
+            values.cpu()  # waits for the GPU
+            gather_numbers(world, [0])  # no rank closes its group while another uses it
+        return "nccl" if node.waits_on_device and device == "cuda" else "gloo"
+
     @contextmanager
     def stage(self, task: str, advice: str, busy: float = 0.0) -> Iterator[None]:
         """End the process with status 1 and this advice if the block fails or takes too long.
@@ -82,7 +101,8 @@ class Rendezvous:
 
         def fail(cause: object) -> NoReturn:
             who = f"rank {self._here.rank} on {socket.gethostname()}"
-            sys.stderr.write(f"\nconsensus-opt: {who} could not {task}: {cause}\n{advice}\n\n")
+            reason = str(cause).removesuffix(advice)
+            sys.stderr.write(f"\nconsensus-opt: {who} could not {task}: {reason}\n{advice}\n\n")
             sys.stderr.flush()
             time.sleep(_GRACE)  # the launcher ends the other ranks, which may know the cause
             os._exit(1)
@@ -98,7 +118,7 @@ class Rendezvous:
             raise ValueError(str(error)) from error
         except (RuntimeError, OSError, ValueError) as error:
             timer.cancel()
-            fail(str(error.__cause__ or error).partition("\n")[0])
+            fail(brief(error.__cause__ or error))
         finally:
             timer.cancel()
             faulthandler.cancel_dump_traceback_later()

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
@@ -136,6 +137,7 @@ class ConsensusOptimizer(Connection):
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
         warn_of_sync_batch_norm(self.models)
+        warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
         if (carried := state_dicts.take_carried(optimizer)) is not None:
@@ -285,7 +287,9 @@ class ConsensusOptimizer(Connection):
             raise RuntimeError(
                 "step() was called while a CUDA graph is captured: replays would repeat the local "
                 "step, and no round would come; capture forward and backward alone, and call "
-                "optimizer.step() after graph.replay()"
+                "optimizer.step() after graph.replay(). Write torch.cuda.graph(graph, "
+                'capture_error_mode="thread_local"), so that a round in the background does not '
+                "spoil the capture"
             )
         self._connect()
         if self._ddp is not None:

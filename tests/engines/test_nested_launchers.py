@@ -10,25 +10,26 @@ from benchmarks.common import launchers
 
 RANK = """
 import sys
-if "torch" in sys.argv:
-    from consensus_opt.integrations.environment import init_process_group
-    init_process_group(timeout=100)
 from consensus_opt.integrations import find_transport
-from consensus_opt.integrations.environment import local_rank
+from consensus_opt.integrations.environment import init_process_group, local_rank
+
 local = local_rank()
-transport = find_transport(100)
-sys.stdout.write(f"rank {transport.rank} of {transport.size}, local rank {local}\\n")
+for backend in sys.argv[1:]:
+    if backend == "torch":
+        init_process_group(timeout=100)
+    found = find_transport(100)
+    sys.stdout.write(f"{backend}: rank {found.rank} of {found.size}, local rank {local}\\n")
 """
 PYTHON = [sys.executable, "-c", RANK]
 pytestmark = pytest.mark.mpi
 
 
-@pytest.mark.parametrize("backend", ["mpi", "torch"])
-def test_R240_mpirun_in_a_container_starts_one_job(backend: str) -> None:
+def test_R240_mpirun_in_a_container_starts_one_job() -> None:
     exported = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0"}
-    run = launchers.execute(["mpirun", "-n", "2", *PYTHON, backend], 150, exported).checked()
+    run = launchers.execute(["mpirun", "-n", "2", *PYTHON, "mpi", "torch"], 150, exported).checked()
     for rank in range(2):
-        assert f"rank {rank} of 2, local rank {rank}" in run.output
+        assert f"mpi: rank {rank} of 2, local rank {rank}" in run.output
+        assert f"torch: rank {rank} of 2, local rank {rank}" in run.output
 
 
 def test_mpirun_starts_one_torchrun_for_each_node() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -53,6 +54,7 @@ class Cluster:
         self.gpu, self.bandwidth, self._last_start = gpu, bandwidth, 0.0
         self._communicators: dict[Any, tuple[Stream, float, float]] = {}
         self._has_nccl = "nccl" in backend
+        os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
         dist.Backend.register_backend(backend, _create_fake_pg, extended_api=True, devices=["cuda"])
         join_fake_job(nodes, f"cpu:fake,cuda:{backend}")
         gathers = "all_gather_single", "all_gather_into_tensor"

@@ -430,8 +430,9 @@ def on_simulated_gpus(rank: int) -> dict[str, tuple[int, int]]:
         vars(torch.cuda)["get_device_properties"] = lambda _, u=uuid: SimpleNamespace(uuid=u)
         transport, flat = connect(), torch.empty(64, device=DEVICE)
         transport.starts_in_thread = transport.takes_threads = True
-        found[f"{name}: mean"] = count(partial(transport.gradients.mean, flat))
-        found[f"{name}: gather"] = count(partial(transport.put_together, flat))
+        for first in "first ", "":  # the first call also tries the connection
+            found[f"{name}: {first}mean"] = count(partial(transport.gradients.mean, flat))
+            found[f"{name}: {first}gather"] = count(partial(transport.put_together, flat))
         found[f"{name}: background"] = count(gather_in_background)
     return found
 
@@ -439,4 +440,5 @@ def on_simulated_gpus(rank: int) -> dict[str, tuple[int, int]]:
 def test_on_simulated_gpus_only_the_training_thread_calls_nccl() -> None:
     for found in run_ranks(2, on_simulated_gpus):
         assert found.pop("own GPU: mean") == found.pop("own GPU: gather") == (1, 0)
+        assert found.pop("own GPU: first mean") == found.pop("own GPU: first gather") == (2, 0)
         assert set(found.values()) == {(0, 1)}

@@ -34,6 +34,18 @@ link.gather_numbers = late
 sys.exit(main(["check", "{PATIENT}"]))
 """
 """`check` on busy nodes: the second rank of each leaves every barrier late."""
+NO_NODE = f"""
+import sys
+from consensus_opt.backends import process_groups
+from consensus_opt.cli import main
+
+def refuse(*_):
+    raise RuntimeError("no socket")
+
+process_groups.detached = refuse
+sys.exit(main(["check", "--engine=mpi", "{PATIENT}"]))
+"""
+"""`check` on a node whose gloo groups fail."""
 LISTENING = """
 import psutil
 from consensus_opt.backends.launcher import place
@@ -73,6 +85,7 @@ def test_each_launcher_starts_it(launcher: str, arguments: str, backend: str) ->
     shown = launchers.run(launcher, 2, "consensus_opt", line, 200).checked().output
     assert shown.count(f"All 2 ranks met, over {backend}.") == 1
     assert "ranks [0, 1]" in shown
+    assert "Inside a node: an all-reduce over gloo works." in shown
     assert "Between nodes" not in shown
 
 
@@ -164,6 +177,14 @@ def test_a_wrong_interface_is_named_with_its_cure() -> None:
         assert run.status == 1
         assert "Chosen: GLOO_SOCKET_IFNAME=none0" in run.output
         assert "export GLOO_SOCKET_IFNAME=" in run.output
+
+
+@pytest.mark.mpi
+def test_a_node_that_cannot_connect_is_named_with_its_cure() -> None:
+    run = launchers.execute(["mpirun", "-n", "2", sys.executable, "-c", NO_NODE], 200)
+    assert run.status == 1
+    assert run.output.count("inside its node: the ranks of a node cannot connect: rank 1: no") == 2
+    assert run.output.count("ulimit -n") == 2
 
 
 def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> None:
