@@ -140,6 +140,8 @@ class ConsensusOptimizer(Connection):
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
+        if context.ranks_per_node > 1 and not context.is_elastic:
+            self._rounds.checks.start([])  # so the node can tell whether all its ranks have loaded
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._rounds)

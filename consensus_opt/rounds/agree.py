@@ -19,7 +19,7 @@ from consensus_opt.rounds.check import Check, neighbourhood
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.handshake import FILE_CALLS, Agreement, Call, agreement, describe
+from consensus_opt.rounds.handshake import CALLS, FILE_CALLS, Agreement, Call, agreement, describe
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.resets import without_shared_state
 from consensus_opt.rounds.state import Period, State
@@ -42,6 +42,9 @@ class Owner(Protocol):
     def sends(self, at: State) -> list[list[Tensor]]: ...
     def gather_in_node(self) -> None: ...
     def drop_flight(self) -> None: ...
+    def begin_call(self) -> None: ...
+    def open_roll_call(self) -> None: ...
+    def restart_roll_call(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -60,6 +63,7 @@ class Checks:
         deferred: The check that was sent with the round in flight, and that round.
         to_broadcast: New parameters, to which the next round gives rank 0's values.
         has_agreed: Whether this rank's clock is known to equal the others'.
+        lead: Steps by which its next check moves all clocks on: it has loaded a later step alone.
         last_call: The call of this rank's last check.
     """
 
@@ -68,6 +72,7 @@ class Checks:
         self.deferred: tuple[Check, Flight] | None = None
         self.to_broadcast: list[Tensor] = []
         self.has_agreed = False
+        self.lead = 0
         self.last_call = Call.START
         self._knows_replicated = False  # whether shards were compared after some training
 
@@ -81,6 +86,7 @@ class Checks:
             return
         with context.guard.hold():
             agreed = self.before_call(Call.START, alignment.layouts(context, "start value", named))
+            owner.open_roll_call()
             if not agreed.clocks_match or owner.state.period == Period():
                 owner.begin_period(agreed.clock, agreed.lr)
             if named and not context.inventory.is_named:
@@ -97,6 +103,7 @@ class Checks:
 
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Agree on a call other than a round; ``extra`` describes what else must be identical."""
+        self._owner.begin_call()
         self._resolve_deferred()
         self._owner.gather_in_node()
         at = self._owner.state
@@ -120,7 +127,7 @@ class Checks:
         x = parameters.x
         self.last_call = call
         is_routine = call is Call.STEP and self.has_agreed
-        is_routine &= not (self.to_broadcast or self._must_find_replicated)
+        is_routine &= not (self.to_broadcast or self._must_find_replicated or self.lead)
         if may_go_ahead and is_routine and ahead.can_go_ahead(context, at, x):
             check = Check(context, at, call, parameters, _sizes(at, sends), sends, lr, True)
             check.on_end = owner.workers.after_payload
@@ -155,7 +162,7 @@ class Checks:
         if check.is_void():
             self._discard_round()
             self._owner.assign(period=check.period)  # so the round is due again
-        agreed = check.result()
+        agreed = self._result(check)
         self._adopt(agreed, check.own.clock)
         if not agreed.is_void:
             flight.note(agreed)
@@ -166,6 +173,9 @@ class Checks:
         self, call: Call, at: State, extra: str, sends: list[list[Tensor]], lr: float
     ) -> Check:
         context = self._owner.context
+        if self.lead and call not in FILE_CALLS:
+            at = at._replace(clock=at.clock + self.lead)
+            self.lead = 0
         return Check(context, at, call, context.participants(at.moved), extra, sends, lr)
 
     def _compare(self, check: Check, at: State) -> Agreement:
@@ -181,13 +191,24 @@ class Checks:
                 self._discard_round()
                 ahead.send_filler(context, check.headers)
             check.end()
-            agreed = check.result()
+            agreed = self._result(check)
         if check.call not in FILE_CALLS:
             self._adopt(agreed, at.clock)
             # Only a round shows whose turn it is: another worker may hold one that this one lost.
             knows_turn = agreed.call is Call.STEP or not context.method.adds_differences
             self.has_agreed = (self.has_agreed or knows_turn) and not agreed.is_void
         return agreed
+
+    def _result(self, check: Check) -> Agreement:
+        """Return a check's agreement. If it raises or data has ended, ranks are out of step."""
+        is_in_step = False
+        try:
+            agreed = check.result()
+            is_in_step = all(CALLS[int(each.call)] is not Call.ENDED for each in check.headers)
+            return agreed
+        finally:
+            if not is_in_step:
+                self._owner.restart_roll_call()
 
     def _discard_round(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""

@@ -23,8 +23,10 @@ def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
 
 def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
     """Leave out parameters for which some rank has no optimizer state yet."""
-    counts = gather_numbers(context.transport, [len(each) for each in sends])
-    matches = (counts == counts[0]).all(0)
+    low = high = gather_numbers(context.transport.levels()[-1], [len(each) for each in sends])
+    for level in context.transport.levels()[:-1]:
+        low, high = level.gather(low.amin(0)), level.gather(high.amax(0))
+    matches = low.amin(0) == high.amax(0)
     return [each for each, is_match in zip(sends, matches, strict=True) if is_match]
 
 

@@ -187,13 +187,11 @@ class Check:
         if len(set(map(_DECIDES_ON_PAYLOAD, self.headers))) == 1:
             return False
         has_state = bool(self._context.transport.agreed.compressors)
-        for workers in self._by_rank():
-            agreed = agreement(workers)
+        for agreed in map(self._agreement, range(self._context.shards.size)):
             fits = agreed.extras_match and agreed.exchanges == ahead.exchanges
-            is_finite = len({header.not_finite for header in workers}) == 1
-            if not (fits and is_finite) or (has_state and not agreed.clocks_match):
+            if not fits or (has_state and not agreed.clocks_match):
                 return True
-        return False
+        return any(len({each.not_finite for each in workers}) > 1 for workers in self._by_rank())
 
     def result(self) -> Agreement:
         """Return the agreement of all ranks; this sends no message.
@@ -205,9 +203,8 @@ class Check:
         if self._difference is not None:
             raise explain(self._difference, self.headers, self._their_texts)
         by_rank = self._by_rank()
-        # The ranks of a node follow its first one, and each shard decides for itself.
-        workers = by_rank[self._context.shards.rank * len(by_rank) // self._context.shards.size]
-        agreed = agreement(workers)._replace(is_void=self.is_void())
+        workers = by_rank[self._context.shards.rank * self._context.ranks_per_node]
+        agreed = self._agreement(self._context.shards.rank)._replace(is_void=self.is_void())
         if self._measurement is not None:
             shape = self._context.shards.size, -1, len(workers), meter.WIDTH
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
@@ -244,6 +241,22 @@ class Check:
         finite.check(self._context, {transport.rank: own} | headers, self._x, all_know=False)
         self._monitor(headers)
         return agreement([own])
+
+    def _agreement(self, shard: int) -> Agreement:
+        """Return what a shard decides: nodes follow their first rank, but any rank may be off."""
+        workers = self._context.transport.size
+        ranks = workers * self._context.ranks_per_node
+        headers = self.headers[shard * ranks : (shard + 1) * ranks]
+        agreed = agreement(headers[:workers])
+        if ranks == workers:
+            return agreed
+        of_all = agreement(headers)
+        return agreed._replace(
+            clock=of_all.clock,
+            exchanges=of_all.exchanges,
+            clocks_match=of_all.clocks_match,
+            extras_match=(of_all if agreed.call is Call.STEP else agreed).extras_match,
+        )
 
     def _by_rank(self) -> list[list[Header]]:
         """Return for each rank of a worker the headers of that rank in all workers."""

@@ -22,7 +22,7 @@ from consensus_opt.rounds.probes import Probes
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
-from consensus_opt.rounds.write_back import AddChange, Overwrite, WriteBack
+from consensus_opt.rounds.write_back import AddChange, KeepWrites, Overwrite, WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
 from consensus_opt.transports.tensors import addresses, distinct, layout
@@ -117,7 +117,17 @@ class Context:
     @cached_property
     def write_back(self) -> type[WriteBack]:
         """How the method's rounds write their result, outside of ``join()``."""
-        return write_back_of(self.method, self.method.overlap or self.method.delay > 0)
+        return self.write_back_of(self.method.overlap or self.method.delay > 0)
+
+    def write_back_of(self, background: bool) -> type[WriteBack]:
+        """Return how a round of the method writes its result."""
+        if self.method.adds_differences:
+            return AddDecoded if model_compressor(self.method.compress) else AddDifference
+        if not background:
+            return WriteBack
+        if self.method.delay > 1:
+            return AddChange
+        return KeepWrites if self.ranks_per_node > 1 else Overwrite
 
     @cached_property
     def ranks_per_node(self) -> int:
@@ -240,15 +250,6 @@ class Context:
                 f"{what} was called inside 'with optimizer.join():', where a worker that has run "
                 "out of data cannot take part in it; leave the block first"
             )
-
-
-def write_back_of(method: Method, background: bool) -> type[WriteBack]:
-    """Return how a round of this method writes its result."""
-    if method.adds_differences:
-        return AddDecoded if model_compressor(method.compress) else AddDifference
-    if not background:
-        return WriteBack
-    return AddChange if method.delay > 1 else Overwrite
 
 
 def _is_sharded(tensor: Tensor) -> bool | None:

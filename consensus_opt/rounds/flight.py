@@ -122,12 +122,16 @@ class Flight:
         return is_one_bit and has_two_phases and context.shards.size > 1
 
     def note(self, agreed: Agreement) -> None:
-        """Keep what the headers of a streamed round have measured, until it is applied."""
+        """Keep what the headers of a streamed round say, until it is applied.
+
+        A round that went ahead was planned with this rank's own learning rate.
+        """
         if agreed.measurements is not None:
             measured = meter.read(
                 agreed, self.context.method, parts.cycle(self.context, self.start)
             )
-            self.plan = self.plan._replace(measured=measured)
+            changes = self.plan.changes | {"peak_lr": max(self.start.peak_lr, agreed.lr)}
+            self.plan = self.plan._replace(measured=measured, lr=agreed.lr, changes=changes)
 
     def _count_bytes(self) -> None:
         """Stop counting: other calls may send between a round's last bucket and its write-back."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -19,64 +18,41 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.methods import Method
-from consensus_opt.rounds import resets, statistics
+from consensus_opt.rounds import statistics
 from consensus_opt.rounds.agree import Checks, Start
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.context import Context, write_back_of
-from consensus_opt.rounds.extensions import control_variates, extensions_of
+from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan
 from consensus_opt.rounds.state import Period, State
-from consensus_opt.rounds.state_dict.format import from_dict, to_dict
 from consensus_opt.rounds.streaming import ahead, feedback
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
-from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import check_transport
 from consensus_opt.transports.tensors import without_autocast
-from consensus_opt.transports.transport import SoloTransport, Transport
 
 
-class Rounds:
-    """The steps and rounds of one worker, which is alone until :meth:`connect`.
+class Rounds(Keeper):
+    """The steps and rounds of one worker.
 
     Attributes:
-        context: Method, tensors and transports.
-        state: All that a checkpoint holds.
-        checks: Compares the ranks before each collective call.
-        workers: Runs each collective call; an elastic job substitutes its own implementation.
         monitor: Writes records, log lines and warnings.
     """
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
-        solo = SoloTransport()
-        self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
-        self.state = State(BufferStore())
+        super().__init__(inventory, method)
         self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
-        self.workers = FixedWorkers()
         self.monitor = Monitor()
         self._extensions = extensions_of(method)
-        self._flight: Flight | None = None
         self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
-        self._has_stepped = False  # since the start or the last load
         self._needs_gradient_norm = False  # this step's gradients are yet to be measured
         self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
-
-    def assign(self, **changes: Any) -> None:
-        """Replace fields of the state."""
-        self.state = self.state._replace(**changes)
-
-    def configure(self, **settings: Any) -> None:
-        """Replace fields of the context."""
-        self.context = replace(self.context, **settings)
 
     # ------------------------------------------------------------------ a step
 
@@ -85,6 +61,7 @@ class Rounds:
         """Apply a background round that is due; with ``mix_first``, run this step's round."""
         method = self.context.method
         self.workers.check(Call.STEP)
+        self.begin_call()
         self.monitor.log.note_gradients(self.context)
         if not self._has_stepped:
             self._first_step()
@@ -276,7 +253,7 @@ class Rounds:
         """Plan the round that begins from ``at``, and send its first buckets."""
         context = self.context
         agreed, x, sends, check = start
-        write_back = write_back_of(context.method, background)(x, snapshot, self._scratch)
+        write_back = context.write_back_of(background)(x, snapshot, self._scratch)
         if context.is_elastic and not write_back.in_background:
             self._back_up(x, sends)
         sent = context.traffic()[0]
@@ -326,7 +303,7 @@ class Rounds:
             return
         self._flight = None
         self.assign(launched=None)
-        flight.write_back.check_unchanged(flight.plan.clock)
+        flight.write_back.check_unchanged(flight.plan.clock, self.context.transport)
         with self._in_round():
             flight.wait()
             self._apply(flight, before_step)
@@ -350,21 +327,11 @@ class Rounds:
             self._launch(at, start, True, snapshot)
             self.assign(gradients=now.gradients, loss=now.loss)  # keep the sums since the launch
 
-    def drain(self) -> None:
-        """Wait for the messages of the background round, and raise if its check has failed."""
-        self.workers.commit(self.checks.wait, background=True)
-
     def gather_in_node(self) -> None:
         """Complete the round in flight, as a rank of this node does that is in ``step()``."""
         if self._flight is not None:
             with self.workers.applying(self._flight.context.transport):
                 self._flight.gather_in_node()
-
-    def drop_flight(self) -> None:
-        """Drop the background round and the last sketches: parameters were replaced."""
-        self._flight = None
-        self.state = resets.without_flight(self.context, self.state)
-        self.checks.has_agreed &= not self.context.method.adds_differences  # a part is skipped
 
     def accept_writes(self) -> None:
         """Tell the background round that ``averaged()`` has restored the parameters."""
@@ -373,6 +340,7 @@ class Rounds:
 
     def answer(self) -> Call:
         """In ``join()``, shadow the other ranks' next handshake and round; return their call."""
+        self.begin_call()
         if not self._has_stepped:
             self._first_step()
         context = self.context
@@ -382,64 +350,6 @@ class Rounds:
         if call is Call.STEP and is_early:
             self.assign(clock=self.state.clock - 1)  # the others have not taken that step yet
         return call
-
-    # ------------------------------------------------------------------ other workers or weights
-
-    def connect(
-        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
-    ) -> None:
-        """Switch to this transport; ``shards`` stays unchanged if None."""
-        method = self.context.method
-        shards = shards or self.context.shards
-        self.workers.check(transport)
-        method.validate(transport.size)
-        check_transport(transport, method.compress, method.topology is not None)
-        self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
-        if restarted:
-            self._reset_workers("the workers were restarted")
-            self.assign(period=Period())
-        self._set_rank(transport.size, transport.rank)
-
-    def save(self) -> dict[str, Any]:
-        """Return the state for a checkpoint; other ranks need not call it."""
-        if self.checks.deferred is not None and self.checks.deferred[0].not_finite():
-            self.drain()  # it raises, before NaN replaces the last good checkpoint
-        launched = self.state.launched
-        if self._flight is not None and launched is not None:
-            launched = self._flight.saved(launched)
-        return to_dict(self.context, self.state._replace(launched=launched))
-
-    def load(self, state: dict[str, Any]) -> None:
-        """Resume from what :meth:`save` returned, in this release or an earlier one."""
-        before = self.state
-        self.state = from_dict(self.context, state)
-        self._flight = self.checks.deferred = None
-        self._has_stepped = False
-        self.context.inventory.announce()
-        if self.state.clock != before.clock:
-            self.context.diagnostics.watch(None)
-        if before.workers is not None:
-            self._set_rank(before.workers, before.worker)
-
-    def reset_memory(self) -> None:
-        """Drop the state tied to the old weights, after new ones were loaded without any state."""
-        self.drop_flight()
-        self.assign(buffers=BufferStore(), outer=None, compressors=(), writes=Writes())
-        control_variates.reset(self.context.engine.state)
-        self._has_stepped = False
-
-    def _set_rank(self, workers: int, worker: int | None) -> None:
-        """Set world size and rank in the state; reset what another size or rank invalidates."""
-        if self.state.workers not in (None, workers):
-            self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
-        elif self.state.worker != worker and self.context.method.remembers_others:
-            self.assign(exchanges=0)  # the next handshake shows it, and all ranks reset
-        self.assign(workers=workers, worker=worker)
-        self.checks.has_agreed = False
-
-    def _reset_workers(self, why: str) -> None:
-        self.state = resets.for_other_workers(self.context, self.state, why)
-        self._flight = self.checks.deferred = None
 
     # ------------------------------------------------------------------ for elastic jobs
 

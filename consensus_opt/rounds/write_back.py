@@ -100,8 +100,8 @@ class WriteBack:
     def accept_writes(self) -> None:
         """Treat the parameters as unchanged: ``averaged()`` has restored their values."""
 
-    def check_unchanged(self, clock: int) -> None:
-        """Raise ``RuntimeError`` if the result would overwrite what the script has written."""
+    def check_unchanged(self, clock: int, transport: Transport) -> None:
+        """Make all ranks raise if the result would overwrite what the script has written."""
 
     @contextmanager
     def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
@@ -135,9 +135,9 @@ class Overwrite(WriteBack):
     def accept_writes(self) -> None:
         self._versions = [tensor._version for tensor in self.parameters.tensors]
 
-    def check_unchanged(self, clock: int) -> None:
+    def check_unchanged(self, clock: int, transport: Transport) -> None:
         if self._versions != [tensor._version for tensor in self.parameters.tensors]:
-            raise RuntimeError(
+            transport.give_up(
                 f"parameters were changed after step {clock - 1}, while a round was in flight that "
                 "would overwrite them; load models before optimizer.step(), or use a delay of 2 "
                 "in place of overlap, which adds what a round has changed"
@@ -147,10 +147,36 @@ class Overwrite(WriteBack):
         parameters.copy_(self.x)
 
 
+class KeepWrites(Overwrite):
+    """The same in a node of several ranks, where it adds what the script has written meanwhile.
+
+    No rank can know whether the others have written, so none may drop the round or raise. Without
+    a write the result is bitwise that of ``Overwrite``. Memory: one more model.
+    """
+
+    def stage(self, staging: Staging) -> None:
+        super().stage(staging)
+        self._sent = self.scratch.flat("sent", [[row] for row in self.parameters.rows])
+        if self._sent.views:
+            torch._foreach_copy_(self._sent.views, self.parameters.rows)
+
+    def check_unchanged(self, clock: int, transport: Transport) -> None:
+        """Allow writes."""
+
+    def _update(self, parameters: Buckets) -> None:
+        if not parameters.rows:
+            return
+        torch._foreach_sub_(self._sent.views, parameters.rows)
+        for buffer in self._sent.buffers:
+            buffer.nan_to_num_(0.0, 0.0, 0.0)  # a mask may hold -inf
+        parameters.copy_(self.x)
+        torch._foreach_sub_(parameters.rows, self._sent.views)
+
+
 class AddChange(Overwrite):
     """Averages a snapshot, and computes ``x <- (x - snapshot) + result``: for a longer delay."""
 
-    def check_unchanged(self, clock: int) -> None:
+    def check_unchanged(self, clock: int, transport: Transport) -> None:
         """Allow writes: local steps go on, and nothing is overwritten."""
 
     @contextmanager

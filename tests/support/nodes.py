@@ -88,3 +88,7 @@ class Node:
         self.rows = own.new_empty(4, len(own))
         dist.all_to_all_single(self.rows, own.repeat(4, 1))
         return float((self.rows[::2] - self.rows[1::2]).abs().max())
+
+
+def on(ranks: tuple[int, ...], action: Callable[[Node], object]) -> Callable[[Node], object]:
+    return lambda node: node.rank in ranks and action(node)

@@ -85,6 +85,7 @@ class EngineOptimizer(ConsensusOptimizer):
         dtypes = {weight.dtype for weight in inner.engine.parameters() if weight.requires_grad}
         writes = written.find(min(dtypes or [torch.float32], key=lambda dtype: dtype.itemsize))
         if self.method.delay:  # applied later, the round would be undone with the writes
+            self._rounds.begin_call()
             self._rounds.apply_flight()
         return written.in_masters(writes, keep)
 

@@ -161,6 +161,7 @@ class MeanModel:
             context.check_outside_join(f"buffers={buffers!r}")
         check_buffers(buffers, self.models)
         if context.method.delay:
+            rounds.begin_call()
             rounds.apply_flight()
         with context.guard.hold():
             untrained = self._frozen() if call is Call.DISTANCE else self._untrained()

@@ -11,7 +11,7 @@ Source: Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Feder
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
@@ -23,6 +23,8 @@ from consensus_opt.rounds.state import Changes, State
 from consensus_opt.transports.buckets import Buckets
 
 VARIATE, MEAN, STEPS = "control_variate", "gradient_mean", "gradient_steps"
+Variates: TypeAlias = dict[Tensor, dict[str, Any]]
+"""For each parameter, the entries that this extension has in the optimizer's state."""
 
 
 class ControlVariates(Extension):
@@ -97,6 +99,19 @@ def prepare(parameter: Tensor, held: dict[str, Any]) -> None:
     for name in (VARIATE, MEAN):
         held.setdefault(name, torch.zeros_like(parameter))
     held.setdefault(STEPS, 0)
+
+
+def of(state: Mapping[Any, Any]) -> Variates:
+    """Return the variates in an optimizer's state, without copying their tensors."""
+    found = {p: held for p, held in state.items() if isinstance(held, dict) and VARIATE in held}
+    return {p: {name: held[name] for name in (VARIATE, MEAN, STEPS)} for p, held in found.items()}
+
+
+def restore(state: Mapping[Any, Any], variates: Variates) -> None:
+    """Put variates back, for the parameters that have a state."""
+    for parameter, values in variates.items():
+        if parameter in state:
+            state[parameter].update(values)
 
 
 def reset(state: Mapping[Any, Any]) -> None:

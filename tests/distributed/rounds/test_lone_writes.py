@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,7 +13,7 @@ from torch import nn
 from consensus_opt import ConsensusOptimizer, controlled_streaming, streaming
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
-from tests.support.nodes import STREAMED, Node
+from tests.support.nodes import PERIODIC, STREAMED, Node, on
 from tests.support.problems import random_rows
 from tests.support.thoroughness import crossed
 
@@ -30,10 +29,6 @@ def last_bits(node: Node) -> None:
 def through_data(node: Node) -> None:
     for p in node.model.parameters():
         p.data = p.data.nextafter(p.data + 1)
-
-
-def on(ranks: tuple[int, ...], write: Callable[[Node], object]) -> Callable[[Node], object]:
-    return lambda node: node.rank in ranks and write(node)
 
 
 def once_on_the_first_rank(node: Node) -> None:
@@ -79,6 +74,37 @@ CASES = [
 ]
 
 
+@torch.no_grad()
+def swap_and_back(node: Node) -> None:
+    for p in node.model.parameters():
+        own = p.clone()
+        p.zero_().copy_(own)
+
+
+def weights_that_are_swapped_back_change_no_bit(name: str) -> None:
+    swapped = Node(name).train(9, on((0,), swap_and_back))
+    assert torch.equal(swapped.values(), Node(name).train(9).values())
+
+
+def a_write_in_every_step_grows_into_no_gap(name: str) -> None:
+    assert max(Node(name).train(9, on((0, 3), last_bits)).gaps) < LAST_BITS
+
+
+def a_round_in_flight_keeps_what_was_written(name: str) -> None:
+    """Rank 0 writes in place, and the others through ``.data``, which changes no version."""
+    ends = []
+    for change in 0, 5:
+        node = Node(name).train(4)
+        bias = node.model[2].bias
+        with torch.no_grad():
+            (bias.data if node.rank else bias).add_(change)
+        node.optimizer.zero_grad()
+        node.optimizer.step()
+        assert node.gap() == 0
+        ends.append(bias.detach())
+    torch.testing.assert_close(ends[1], ends[0] + 5)
+
+
 def a_replicated_tensor_stays_the_same_on_all_shards(method: Any) -> None:
     lists = [[0, 1], [2, 3]], [[0, 2], [1, 3]]
     shards, across = (TorchTransport(dist.new_subgroups_by_enumeration(x)[0], 30) for x in lists)
@@ -104,6 +130,11 @@ def run_cases(rank: int) -> None:
             case(Node(name).train(6))
         except BaseException as error:
             raise AssertionError(f"{case.__name__}, {name}") from error
+    cases = weights_that_are_swapped_back_change_no_bit, a_write_in_every_step_grows_into_no_gap
+    for name, periodic_case in crossed(PERIODIC, cases, whole=1):
+        periodic_case(name)
+    for name in "overlap", "delay of 1":
+        a_round_in_flight_keeps_what_was_written(name)
     for method in controlled_streaming(share=1), streaming(1):
         a_replicated_tensor_stays_the_same_on_all_shards(method)
 

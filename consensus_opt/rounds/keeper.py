@@ -1,0 +1,210 @@
+"""``Keeper`` holds a worker's state, and replaces it after a load or a change of the workers.
+
+The method's state belongs to a node, whose ranks share each message and have to apply the same
+rounds. So a load or a reset of that state counts only if all ranks of the node make it before their
+next collective call. Otherwise the rank takes it back there, and new weights are a write like any
+other. Its inner optimizer keeps what was loaded, as under DistributedDataParallel.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from consensus_opt.methods import Method
+from consensus_opt.rounds import resets
+from consensus_opt.rounds.agree import Checks
+from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.rounds.check import Check
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions import control_variates
+from consensus_opt.rounds.fixed_workers import FixedWorkers
+from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.state import Period, State
+from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
+from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.transports.compressors import check_transport
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.roll_call import RollCall, roll_call
+from consensus_opt.transports.transport import SoloTransport, Transport
+
+
+class _Replaced(NamedTuple):
+    """What a load or a reset has replaced, and the other ranks of the node may still have."""
+
+    state: State
+    flight: Flight | None
+    deferred: tuple[Check, Flight] | None
+    has_agreed: bool
+    has_stepped: bool
+    watched: int | None
+    variates: control_variates.Variates
+
+
+class Keeper:
+    """The state of one worker, which is alone until :meth:`connect`.
+
+    Attributes:
+        context: Method, tensors and transports.
+        state: All that a checkpoint holds.
+        checks: Compares the ranks before each collective call.
+        workers: Runs each collective call; an elastic job substitutes its own implementation.
+    """
+
+    checks: Checks
+
+    def __init__(self, inventory: Inventory, method: Method) -> None:
+        solo = SoloTransport()
+        self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
+        self.state = State(BufferStore())
+        self.workers = FixedWorkers()
+        self._flight: Flight | None = None
+        self._has_stepped = False  # since the start or the last load
+        self._roll_call: RollCall | None = None
+        self._replaced: _Replaced | None = None
+
+    def assign(self, **changes: Any) -> None:
+        """Replace fields of the state."""
+        self.state = self.state._replace(**changes)
+
+    def configure(self, **settings: Any) -> None:
+        """Replace fields of the context."""
+        self.context = replace(self.context, **settings)
+
+    # ------------------------------------------------------------------ other weights
+
+    def save(self) -> dict[str, Any]:
+        """Return the state for a checkpoint; other ranks need not call it."""
+        if self.checks.deferred is not None and self.checks.deferred[0].not_finite():
+            self.drain()  # it raises, before NaN replaces the last good checkpoint
+        launched = self.state.launched
+        if self._flight is not None and launched is not None:
+            launched = self._flight.saved(launched)
+        return to_dict(self.context, self.state._replace(launched=launched))
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Resume from what :meth:`save` returned, in this release or an earlier one."""
+        before = self.state
+        loaded = from_dict(self.context, state)
+        self._keep_replaced()
+        self.state = loaded
+        self._flight = self.checks.deferred = None
+        self._has_stepped = False
+        self.context.inventory.announce()
+        if self.state.clock != before.clock:
+            self.context.diagnostics.watch(None)
+        if before.workers is not None:
+            self._set_rank(before.workers, before.worker)
+
+    def reset_memory(self) -> None:
+        """Drop the state tied to the old weights, after new ones were loaded without any state."""
+        self._keep_replaced()
+        self.assign(buffers=BufferStore(), outer=None, compressors=(), writes=Writes())
+        self.drop_flight()
+        control_variates.reset(self.context.engine.state)
+        self._has_stepped = False
+
+    def drain(self) -> None:
+        """Wait for the messages of the background round, and raise if its check has failed."""
+        self.workers.commit(self.checks.wait, background=True)
+
+    def drop_flight(self) -> None:
+        """Drop the background round and the last sketches: parameters were replaced."""
+        self._flight = None
+        self.state = resets.without_flight(self.context, self.state)
+        self.checks.has_agreed &= not self.context.method.adds_differences  # a part is skipped
+
+    # ------------------------------------------------------------------ the ranks of a node
+
+    def open_roll_call(self) -> None:
+        """Let the ranks of this node tell from now on whether all have loaded; collective."""
+        context = self.context
+        if self._roll_call is None and context.ranks_per_node > 1 and not context.is_elastic:
+            self._roll_call = roll_call(context.transport.levels()[0])
+
+    def restart_roll_call(self) -> None:
+        """Count calls anew: all ranks have learned that they have not made the same ones."""
+        if self._roll_call is not None:
+            self._roll_call.restart()
+
+    def begin_call(self) -> None:
+        """Begin a step or another collective call; take back a load that the node has not made."""
+        replaced = self._replaced
+        self._replaced = None
+        if self._roll_call is None:
+            return
+        if replaced is None:
+            self._roll_call.attend()
+        elif not (self._roll_call.do_all_ask() and self._have_all_the_same_round()):
+            self._take_back(replaced)
+
+    def _keep_replaced(self) -> None:
+        if self._roll_call is not None and self._replaced is None:
+            self._replaced = _Replaced(
+                self.state,
+                self._flight,
+                self.checks.deferred,
+                self.checks.has_agreed,
+                self._has_stepped,
+                self.context.diagnostics.watched,
+                control_variates.of(self.context.engine.state),
+            )
+
+    def _have_all_the_same_round(self) -> bool:
+        """Tell whether the ranks of this node have loaded one step, or have all reset."""
+        state = self.state
+        transport = self.context.transport
+        transport.wait_for_round()
+        own: list[float] = [state.clock, state.exchanges, state.launched is not None]
+        rows = gather_numbers(transport.levels()[0], own)
+        return bool((rows == rows[0]).all())
+
+    def _take_back(self, replaced: _Replaced) -> None:
+        loaded = self.state.clock
+        self.state = replaced.state
+        self._flight = replaced.flight
+        self.checks.deferred = replaced.deferred
+        self.checks.has_agreed = replaced.has_agreed
+        self._has_stepped = replaced.has_stepped
+        self.context.diagnostics.watched = replaced.watched
+        control_variates.restore(self.context.engine.state, replaced.variates)
+        self.checks.lead = max(self.checks.lead, loaded - self.state.clock)
+        if loaded != self.state.clock:
+            warn_of_loss(
+                f"the method's state of step {loaded}",
+                "not all ranks of this node have loaded it, and they share that state; call "
+                "optimizer.load_state_dict() on all ranks, with the same step",
+            )
+
+    # ------------------------------------------------------------------ other workers
+
+    def connect(
+        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
+    ) -> None:
+        """Switch to this transport; ``shards`` stays unchanged if None."""
+        method = self.context.method
+        shards = shards or self.context.shards
+        self.workers.check(transport)
+        method.validate(transport.size)
+        check_transport(transport, method.compress, method.topology is not None)
+        self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
+        self._roll_call = self._replaced = None
+        if restarted:
+            self._reset_workers("the workers were restarted")
+            self.assign(period=Period())
+        self._set_rank(transport.size, transport.rank)
+
+    def _set_rank(self, workers: int, worker: int | None) -> None:
+        """Set world size and rank in the state; reset what another size or rank invalidates."""
+        if self.state.workers not in (None, workers):
+            self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
+        elif self.state.worker != worker and self.context.method.remembers_others:
+            self.assign(exchanges=0)  # the next handshake shows it, and all ranks reset
+        self.assign(workers=workers, worker=worker)
+        self.checks.has_agreed = False
+
+    def _reset_workers(self, why: str) -> None:
+        self.state = resets.for_other_workers(self.context, self.state, why)
+        self._flight = self.checks.deferred = None
