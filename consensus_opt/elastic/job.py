@@ -23,8 +23,9 @@ from typing import Any
 
 import torch
 
+from consensus_opt.elastic import schema
 from consensus_opt.elastic.membership import LOG, Membership
-from consensus_opt.elastic.roster import Progress, Record, Roster, Wish, read_roster
+from consensus_opt.elastic.roster import Progress, Record, Roster, Wish
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
@@ -37,6 +38,10 @@ from consensus_opt.transports.transport import SoloTransport, Transport
 _ATTEMPTS = 5
 """Failures in a row among the same living nodes, after which the network counts as broken."""
 _SAVE = "This node's state is intact: catch PeerError, and checkpoint.save() writes it"
+_RESTART = (
+    "Start consensus-opt store again on an address that no other program uses, and run the same "
+    "release on all nodes"
+)
 
 
 class Job:
@@ -184,7 +189,8 @@ class Job:
         self._close()
         (kind, content), before = answer, self.roster
         self.roster, self.transport = None, self._alone
-        if kind == "roster" and (roster := read_roster(content)):
+        if kind == "roster":
+            roster = schema.parse(Roster, content.encode())
             self._log_changes(before, roster)
             self._connect(roster)
         elif kind == "left out":
@@ -208,15 +214,17 @@ class Job:
             return "left", None
         membership.changed.wait(0.5)
         membership.changed.clear()
+        if obstacle := membership.obstacle:
+            return "error", f"in the store at {self.address}, {obstacle}. {_RESTART}"
         if view := membership.view:
             roster = view.roster
             if self._run not in ("", roster.run):
                 return "error", f"another job has taken the store at {self.address}. {_SAVE}"
             if roster.fingerprint != membership.record.fingerprint:
-                return "mismatch", _mismatch(where, membership.description, membership.expected)
+                return "mismatch", _mismatch(where, membership)
             is_listed = roster.members.get(self.name) == membership.record.ticket
             if is_listed or (self.roster and self.roster.key != roster.key):
-                answer = ("roster", roster) if is_listed else ("left out", None)
+                answer = ("roster", json.dumps(roster)) if is_listed else ("left out", None)
                 return self._count_failure(view.records.keys() - view.silent) or answer
             if not self.roster and view.has_ended():
                 return "error", f"{where} has ended; for a new job start consensus-opt store again"
@@ -242,6 +250,9 @@ class Job:
         store = f"the store at {self.address} within {self._timeout:g} s"
         if not self.membership.has_store:
             return f"there was no answer from {store}; start consensus-opt store {self.address}"
+        faults = self.membership.faults
+        if fault := faults.get("settings") or faults.get("roster"):
+            return f"no roster came from {store}, where {fault}. {_RESTART}"
         if self.membership.view or self._run:
             return (
                 f"too few nodes that have the job's state came to {store}; start the store and "
@@ -298,10 +309,15 @@ def _abandon(levels: list[MemberTransport]) -> None:
         level.abandon()
 
 
-def _mismatch(where: str, own: dict[str, str], expected: dict[str, str]) -> str:
-    name = next(name for name in expected | own if own.get(name) != expected.get(name))
+def _mismatch(where: str, membership: Membership) -> str:
+    own, expected = membership.description, membership.expected
+    if expected is None or expected == own:
+        faults = (text for key, text in membership.faults.items() if key.startswith("description/"))
+        how = f"the store cannot tell why, because {next(faults, 'it has a wrong description')}"
+    else:
+        name = next(name for name in expected | own if own.get(name) != expected.get(name))
+        how = f"it has '{name}: {own.get(name)}' instead of '{name}: {expected.get(name)}'"
     return (
-        f"this node does not belong to {where}: it has '{name}: {own.get(name)}' instead of "
-        f"'{name}: {expected.get(name)}'; start the same script with the same arguments on all "
-        "nodes, and give each job a store of its own"
+        f"this node does not belong to {where}: {how}; start the same script with the same "
+        "arguments on all nodes, and give each job a store of its own"
     )

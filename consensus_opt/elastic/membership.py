@@ -39,7 +39,9 @@ class Membership:
 
     Attributes:
         view: What the store held at the last heartbeat; None without a store or a roster.
-        expected: The description of the job in the store.
+        expected: The description of the job in the store; None if it cannot be read.
+        faults: What is wrong with each key that was malformed or missing at the last heartbeat.
+        obstacle: One of these that keeps this node from joining, and that no node will repair.
         changed: Set after each heartbeat.
     """
 
@@ -52,7 +54,10 @@ class Membership:
         timeout: float,
     ) -> None:
         self.address, self.name, self.record, self._timeout = address, name, record, timeout
-        self.expected = self.description = description
+        self.description = description
+        self.expected: dict[str, str] | None = description
+        self.faults: dict[str, str] = {}
+        self.obstacle, self._has_settings = "", False
         self.settings, self.has_store = Settings(), True
         self.view: View | None = None
         self._backup: Roster | None = None
@@ -133,22 +138,26 @@ class Membership:
         while True:
             self._wake.clear()
             record, watched, begun = self.record, self._watched, time.monotonic()
-            self.settings, roster, records = run(self._beat, client, record)
+            settings, roster, records = run(self._beat, client, record)
+            self.settings = settings or self.settings._replace(is_settled=False)
+            self._has_settings |= settings is not None
             if record.has_left:
                 self._interrupt()
                 return
             silent = self._silent(records)
             if roster and roster.fingerprint != record.fingerprint:
-                (self.expected,) = run(client.read, f"description/{roster.fingerprint}")
+                self.expected = run(client.read_description, roster.fingerprint)
+            living = {name: each for name, each in records.items() if name not in silent}
+            self._note_faults(client, living)
             view = View(roster, records, silent) if roster else None
             self._publish(view, watched, begun)
             if self.name and record.has_stopped and view and view.has_passed(record.position):
                 self.report(has_left=True)
                 continue
-            if self.name:
+            if self.name and not client.is_empty:
                 run(client.update_names, self.name, silent - {*(roster.members if roster else ())})
-                if proposal := self._propose({n: r for n, r in records.items() if n not in silent}):
-                    run(client.replace, "roster", roster, proposal)
+                if proposal := self._propose(living):
+                    run(client.replace, "roster", proposal)
                     continue
             self._wake.wait(_SHORTEST_PAUSE if self._is_asking else self._pause())
 
@@ -172,6 +181,21 @@ class Membership:
         self._ages = ages
         self._asked += passed
         return {name for name, (_, age) in ages.items() if age > silence or records[name].has_left}
+
+    def _note_faults(self, client: Client, living: dict[str, Record]) -> None:
+        """Warn of new faults. Members keep their settings, and restore a roster from a backup."""
+        faults = {**client.faults}
+        if self.name and not client.is_empty:
+            for key in faults.keys() - self.faults.keys():
+                LOG.warning("consensus_opt: in the store at %s, %s", self.address, faults[key])
+        self.faults = faults
+        if client.is_empty:
+            self.obstacle = ""
+        elif not self._has_settings:
+            self.obstacle = faults["settings"]
+        else:
+            has_backup = self._backup or any(record.key for record in living.values())
+            self.obstacle = "" if has_backup else faults.get("roster", "")
 
     def _publish(
         self, view: View | None, watched: tuple[Roster, Callable[[], None]] | None, begun: float
@@ -197,7 +221,8 @@ class Membership:
             return rules.following(view, self._asked > self._timeout) if is_asking else None
         if self._backup:
             return rules.restored(living, self.settings.is_settled)
-        return rules.first(living, self.settings.nodes) if self.settings.is_settled else None
+        is_new = self.settings.is_settled and "roster" not in self.faults
+        return rules.first(living, self.settings.nodes) if is_new else None
 
     def _warn_of_dead_job(self) -> None:
         if not self._has_warned:

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import secrets
 from collections import Counter
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
+from consensus_opt.elastic.schema import require
+
+_MOST_NODES, _LONGEST_NAME = 10_000, 512
 Wish = Literal["join", "admit", "repair"]
 """Why a node asks for a roster: it is no member, it is between two steps, or a call failed."""
 
@@ -49,6 +52,15 @@ class Roster(NamedTuple):
     joining: list[str] | None = None
     progress: Progress = Progress()
 
+    def check(self) -> None:
+        """Raise ``Malformed`` unless worker 0 has the state, and newcomers have the last ranks."""
+        members, joining = list(self.members), self.joining or []
+        check_names("the field key", [self.key])
+        check_names("the field members", members)
+        require(members, "the field members", self.members, "at least one node")
+        is_last = len(joining) < len(members) and joining == members[len(members) - len(joining) :]
+        require(is_last, "the field joining", joining, "the last members, and not all of them")
+
 
 class Record(NamedTuple):
     """What a node reports with each heartbeat.
@@ -83,16 +95,12 @@ class Record(NamedTuple):
     has_left: bool = False
 
 
-def read_roster(fields: Any) -> Roster | None:
-    """Return a roster from its JSON list."""
-    return Roster(*fields)._replace(progress=Progress(*fields[-1])) if fields else None
-
-
-def read_record(fields: Any) -> Record:
-    """Return a record from its JSON list."""
-    record = Record(*fields)
-    record = record._replace(position=(record.position[0], record.position[1]))
-    return record._replace(backup=read_roster(record.backup), progress=Progress(*record.progress))
+def check_names(what: str, names: list[str]) -> None:
+    """Raise ``Malformed`` unless these can be parts of keys, which the store limits in length."""
+    require(len(names) <= _MOST_NODES, what, names, f"a list of at most {_MOST_NODES} names")
+    for name in names:
+        is_name = 0 < len(name) <= _LONGEST_NAME and name.isprintable()
+        require(is_name, f"a name in {what}", name, f"1 to {_LONGEST_NAME} printable characters")
 
 
 class View(NamedTuple):

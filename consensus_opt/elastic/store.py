@@ -2,6 +2,9 @@
 
 Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are read),
 ``record/NAME`` and ``description/FINGERPRINT``. Nodes fill a restarted store again.
+
+Every value is checked when it is read. One that is malformed or missing is noted as a fault of
+its key and passed over; it never raises, because that would look like a lost connection.
 """
 
 from __future__ import annotations
@@ -15,12 +18,15 @@ import weakref
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import torch.distributed as dist
 
-from consensus_opt.elastic.roster import Record, Roster, read_record, read_roster
+from consensus_opt.backends.stores import LOOPBACK, serve_store
+from consensus_opt.elastic import schema
+from consensus_opt.elastic.roster import Record, Roster, check_names
 
 STORE = "CONSENSUS_OPT_STORE"
 """The environment variable that makes a job elastic: the address of its store."""
@@ -53,7 +59,7 @@ class Address(NamedTuple):
                 f"the store's address is {text!r}; it must be HOST or HOST:PORT; write for "
                 f"example 10.0.0.1:{PORT}, or [fd00::1]:{PORT}"
             ) from None
-        return cls(parts.hostname or "127.0.0.1", port, parts.path.strip("/"))
+        return cls(parts.hostname or LOOPBACK, port, parts.path.strip("/"))
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -72,23 +78,26 @@ class Settings(NamedTuple):
     silence: float = 5.0
     is_settled: bool = False
 
+    def check(self) -> None:
+        """Raise ``Malformed`` unless nodes can wait for so many, and for so long."""
+        schema.require(self.nodes, "the field nodes", self.nodes, "at least 1")
+        is_duration = 0 < self.silence <= 1e9
+        schema.require(is_duration, "the field silence", self.silence, "above 0, and at most 1e9")
+
 
 def serve(address: Address, settings: Settings, announce: Callable[[Address], object]) -> None:
-    """Hold a store until the process is ended; torch alone would listen on all interfaces."""
+    """Hold a store that listens on this address alone, until the process is ended."""
     try:
-        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        listener = socket.create_server(address[:2], family=family)
+        # A name stands for its IPv4 address, also if it has one of IPv6, as "localhost" may.
+        host = address.host if ":" in address.host else socket.gethostbyname(address.host)
+        store = serve_store(host, address.port, timedelta(seconds=300))
     except OSError as error:
         raise ValueError(
             f"the store cannot listen on {address} ({error.strerror}); give an address of this "
             "node and a free port, or end the store that runs there"
         ) from error
-    host, port = listener.getsockname()[:2]
-    store = _DIST.TCPStore(
-        host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
-    )
     store.multi_set(["roster", "names", "settings"], ["null", "[]", json.dumps(settings)])
-    announce(address._replace(port=port))
+    announce(address._replace(port=store.port))
     time.sleep(2 * settings.silence)
     store.set("settings", json.dumps(settings._replace(is_settled=True)))
     threading.Event().wait()
@@ -105,14 +114,21 @@ def connect(address: Address, seconds: float) -> tuple[Any, str]:
 
 
 class Client:
-    """One connection to the store. Each of its calls may block for ever."""
+    """One connection to the store. Each of its calls may block for ever.
+
+    Attributes:
+        faults: For each key whose last value was malformed or missing, what was found.
+    """
 
     def __init__(self, address: Address, seconds: float) -> None:
         self._probe = socket.create_connection(address[:2], seconds)
         self._probe.setblocking(False)
         weakref.finalize(self, self._probe.close)
         self._client, _ = connect(address, seconds)
+        self.faults: dict[str, str] = {}
         self._names: list[str] = []
+        self._records: dict[str, Record] = {}
+        self._values: dict[str, bytes] = {}  # as they were last read
 
     @property
     def _store(self) -> Any:
@@ -126,26 +142,65 @@ class Client:
         """Set a key."""
         self._store.set(key, json.dumps(value))
 
-    def read(self, *keys: str) -> list[Any]:
-        """Return the values that these keys have at one moment."""
-        return [json.loads(value) for value in self._store.multi_get(list(keys))]
+    def replace(self, key: str, new: object) -> None:
+        """Set a key, unless another node has changed it since it was read."""
+        self._store.compare_set(key, self._values[key], json.dumps(new))
 
-    def replace(self, key: str, old: object, new: object) -> None:
-        """Set a key, unless another node has changed it first."""
-        self._store.compare_set(key, json.dumps(old), json.dumps(new))
+    @property
+    def is_empty(self) -> bool:
+        """Whether the last read found a store that its command has not filled yet."""
+        return not (self._values["settings"] or self._values["roster"])
 
-    def read_all(self) -> tuple[Settings, Roster | None, dict[str, Record]]:
-        """Return the settings, the roster, and the records of the listed nodes."""
+    def read_description(self, fingerprint: int) -> dict[str, str] | None:
+        """Return the description of a job; None if it is malformed or missing."""
+        self._values |= self._get([key := f"description/{fingerprint}"])
+        description: dict[str, str] | None = self._parse(key, dict[str, str])
+        return description
+
+    def read_all(self) -> tuple[Settings | None, Roster | None, dict[str, Record]]:
+        """Return the settings, the roster, and the records of the listed nodes, at one moment.
+
+        Malformed settings and rosters are None. A malformed record counts as a missed heartbeat:
+        a living node overwrites it, and any other goes silent.
+        """
         while True:
-            keys = [f"record/{name}" for name in self._names]
-            settings, roster, names, *records = self.read("settings", "roster", "names", *keys)
+            keys = {name: f"record/{name}" for name in self._names}
+            self._values = self._get(["settings", "roster", "names", *keys.values()])
+            self.faults = {}
+            roster = self._parse("roster", Roster | None)
+            names = self._parse("names", list[str], partial(check_names, "the value"))
+            if names is None:
+                names = [*dict.fromkeys([*self._names, *(roster.members if roster else ())])]
             if names == self._names:
-                found = dict(zip(names, map(read_record, records), strict=True))
-                return Settings(*settings), read_roster(roster), found
+                break
             self._names = names
+        self._records = {
+            name: self._parse(key, Record) or self._records.get(name, Record(0, 0))
+            for name, key in keys.items()
+        }
+        return self._parse("settings", Settings), roster, self._records
 
     def update_names(self, own: str, dead: Collection[str]) -> None:
         """List this node, whose record is written, and remove dead nodes from the list."""
         names = [name for name in dict.fromkeys([*self._names, own]) if name not in dead]
-        if names != self._names:
-            self.replace("names", self._names, names)
+        if names != self._names or "names" in self.faults:
+            self.replace("names", names)
+
+    def _get(self, keys: list[str]) -> dict[str, bytes]:
+        """Return the values that these keys have at one moment; a missing one is made empty."""
+        if not self._store.check(keys):  # torch would wait for it
+            for key in keys:
+                self._store.append(key, "")  # it changes no value, and awaits no answer
+        return dict(zip(keys, self._store.multi_get(keys), strict=True))
+
+    def _parse(self, key: str, kind: Any, check: Callable[[Any], None] = lambda _: None) -> Any:
+        """Return a value that was read; or note its fault, and return None."""
+        if not self._values[key]:
+            self.faults[key] = f"the key {key!r} is missing or empty"
+            return None
+        try:
+            check(value := schema.parse(kind, self._values[key]))
+        except schema.Malformed as error:
+            self.faults[key] = f"the key {key!r} is malformed: {error}"
+            return None
+        return value
