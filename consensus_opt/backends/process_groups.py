@@ -132,12 +132,22 @@ def _gloo_on(place: Place, timeout: float, host: str) -> Any:
 
 
 def nccl(group: Any, place: Place, timeout: float, device: torch.device, **config: int) -> Any:
-    """Give a group an NCCL backend for this GPU, and return the backend."""
+    """Give a group an NCCL backend for this GPU, and return it; it connects in its first call.
+
+    With ``blocking=0``, torch 2.16 polls that connection up to the timeout, and then aborts it.
+    Unlike the earlier backend, it cannot be aborted by another thread before that.
+    """
     options = _DIST.ProcessGroupNCCL.Options()
     options._timeout = timedelta(seconds=timeout)
     for name, value in config.items():
         setattr(options.config, name, value)
-    backend = _DIST.ProcessGroupNCCL(_DIST.PrefixStore("nccl", place[0]), *place[1:], options)
+    if hasattr(options, "lazy_init"):  # torch 2.16 would connect in the constructor
+        options.lazy_init = True
+    arguments = _DIST.PrefixStore("nccl", place[0]), *place[1:], options
+    try:
+        backend = _DIST.ProcessGroupNCCL(*arguments, device_id=device)  # or it guesses the GPU
+    except TypeError:  # the earlier backend takes no device
+        backend = _DIST.ProcessGroupNCCL(*arguments)
     group.bound_device_id = device  # the backend takes it over when it is registered
     group._register_backend(torch.device("cuda"), _DIST.ProcessGroup.BackendType.NCCL, backend)
     return backend
