@@ -44,6 +44,7 @@ from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports.compressors.self_check import has_kernels
+from consensus_opt.transports.quantized import self_check as quantized
 
 TIME = 1200.0
 """Seconds for all checks together."""
@@ -201,7 +202,7 @@ def kernels(worker: Worker) -> Findings:
     if worker.device.type == "cpu":
         return {"left out": "the kernels need a GPU"}
     warnings.filterwarnings("error", "the fused kernels")  # that warning says what is wrong
-    return {"they work": has_kernels(worker.device)}
+    return {"they work": has_kernels(worker.device) and quantized.has_kernels(worker.device)}
 
 
 def waits(worker: Worker) -> Findings:

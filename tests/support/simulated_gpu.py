@@ -29,7 +29,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from consensus_opt.rounds import check
 from consensus_opt.transports import pipeline
 from consensus_opt.transports.compressors import fused, self_check
+from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
+from consensus_opt.transports.quantized import fused as quantized_fused
+from consensus_opt.transports.quantized import self_check as quantized_check
 
 DEVICE = torch.device("cuda", 3)
 LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9
@@ -164,6 +167,8 @@ class SimulatedGPU:
         Tensor.numpy = lambda tensor, real=Tensor.numpy: real(self.read_on_host(tensor))
         vars(self_check)["has_kernels"] = lambda _: self.has_kernels
         vars(fused)["launch"] = self._launch_fused
+        vars(quantized_check)["has_kernels"] = lambda _: self.has_kernels
+        vars(quantized_fused)["launch"] = self._launch_quantized
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
@@ -224,6 +229,16 @@ class SimulatedGPU:
         size, written = KERNELS[name]
         values = programs * fused.ROWS * BLOCK
         self.launch(size * values, _leaves(given.values()), _leaves(map(given.get, written)))
+
+    def _launch_quantized(self, name: str, programs: int, given: Any) -> None:
+        """Such a kernel passes once over its tensors, and in ``flat`` only over the runs."""
+        written = {"flat"} if name == "decode" else {"residual", "message", "sums"}
+        sizes = {key: value.nbytes for key, value in given.items() if isinstance(value, Tensor)}
+        if "flat" in sizes:
+            rows = given["received"].shape[1] if name == "decode" else len(given["message"])
+            sizes["flat"] = rows * quantized_fused.BLOCK * ADDRESSABLE[given["kind"]].itemsize
+        size = sum(sizes.values()) + sizes.get("residual", 0)
+        self.launch(size, given.values(), map(given.get, written))
 
     def _access(self, stream: Stream, tensor: Tensor, is_write: bool) -> None:
         storage, span = _memory(tensor)

@@ -32,16 +32,22 @@ _kernel = triton.jit(do_not_specialize=["ranges", "group", "senders", "stride", 
 
 
 @triton.jit
-def _locate(table, ranges, tile, ROWS: tl.constexpr):
-    """Return a tile's groups, their rows, which of them exist, the rows of a bit, and the bits."""
+def entry_of(table, ranges, tile, WIDTH: tl.constexpr):
+    """Return a pointer to a tile's range in a table whose entries begin with their first tile."""
     low = ranges * 0
     high = ranges
     while high - low > 1:
         middle = (low + high) // 2
-        has_begun = tl.load(table + 6 * middle) <= tile
+        has_begun = tl.load(table + WIDTH * middle) <= tile
         low = tl.where(has_begun, middle, low)
         high = tl.where(has_begun, high, middle)
-    entry = table + 6 * low
+    return table + WIDTH * low
+
+
+@triton.jit
+def _locate(table, ranges, tile, ROWS: tl.constexpr):
+    """Return a tile's groups, their rows, which of them exist, the rows of a bit, and the bits."""
+    entry = entry_of(table, ranges, tile, 6)
     offsets = (tile - tl.load(entry)) * ROWS + tl.arange(0, ROWS)
     groups = tl.load(entry + 1) + offsets
     exists = offsets < tl.load(entry + 2)
@@ -68,7 +74,8 @@ def _bf16_bits(values):
 
 
 @triton.jit
-def _from_bf16_bits(bits):
+def from_bf16_bits(bits):
+    """Return in fp32 the bf16 that has these bits."""
     return (bits.to(tl.int32) << 16).to(tl.float32, bitcast=True)
 
 
@@ -80,10 +87,17 @@ def _parameters(addresses, blocks, exists, dtype: tl.constexpr):
 
 
 @triton.jit
-def _widened(kind, full, half):
+def widened(kind, full, half):
     """Return ``full``, or in fp32 the number whose bits are ``half``."""
     fp16 = half.to(tl.float16, bitcast=True).to(tl.float32)
-    return tl.where(kind == FP32, full, tl.where(kind == BF16, _from_bf16_bits(half), fp16))
+    return tl.where(kind == FP32, full, tl.where(kind == BF16, from_bf16_bits(half), fp16))
+
+
+@triton.jit
+def narrowed(kind, full):
+    """Return the bits of the nearest fp16 if that is the kind, or else of the nearest bf16."""
+    fp16 = full.to(tl.float16).to(tl.int16, bitcast=True)
+    return tl.where(kind == FP16, fp16, _bf16_bits(full).to(tl.int16))
 
 
 @triton.jit
@@ -92,7 +106,7 @@ def _read(addresses, blocks, exists, held):
     kind = tl.load(addresses + 2 * blocks + 1, exists, 0)[:, None]
     full = tl.load(_parameters(addresses, blocks, exists, tl.float32), held & (kind == FP32), 0.0)
     half = tl.load(_parameters(addresses, blocks, exists, tl.int16), held & (kind != FP32), 0)
-    return _widened(kind, full, half)
+    return widened(kind, full, half)
 
 
 @triton.jit
@@ -101,8 +115,7 @@ def _add(addresses, lengths, blocks, exists, change):
     held = _is_held(tl.load(lengths + blocks, exists, 0.0))
     kind = tl.load(addresses + 2 * blocks + 1, exists, 0)[:, None]
     full = _read(addresses, blocks, exists, held) + change
-    fp16 = full.to(tl.float16).to(tl.int16, bitcast=True)
-    half = tl.where(kind == FP16, fp16, _bf16_bits(full).to(tl.int16))
+    half = narrowed(kind, full)
     tl.store(_parameters(addresses, blocks, exists, tl.float32), full, held & (kind == FP32))
     tl.store(_parameters(addresses, blocks, exists, tl.int16), half, held & (kind != FP32))
 
@@ -115,7 +128,7 @@ def _words(message, rows):
 @triton.jit
 def _levels(is_set, code):
     """Return what the bits of some blocks stand for."""
-    scale = _from_bf16_bits(code & -2)
+    scale = from_bf16_bits(code & -2)
     unset = scale * ((code & 1) - 1).to(tl.float32)
     return tl.where(is_set, scale[:, None], unset[:, None])
 
@@ -183,7 +196,7 @@ def sample(addresses, weights, count, masked, out, ROWS: tl.constexpr):
     kind = tl.load(addresses + 2 * at + 1, at < count, 0)
     full = tl.load(address.to(tl.pointer_type(tl.float32)), (address != 0) & (kind == FP32), 0.0)
     half = tl.load(address.to(tl.pointer_type(tl.int16)), kind != FP32, 0)
-    values = _widened(kind, full, half)
+    values = widened(kind, full, half)
     values = tl.where(tl.abs(values) < masked, values, 0.0)
     tl.store(out + at, values * tl.load(weights + at, at < count, 0.0), at < count)
 
@@ -238,7 +251,7 @@ def average(
     mean = tl.where(_is_held(length), tl.div_rn(total, senders.to(tl.float32)) + error, 0.0)
     first_gain = gain * tl.load(gains + bits - 1)
     sent = _encode(mean, length, is_dense, first_gain, message, rows, exists, next_bit, bits, ROWS)
-    tl.store(_values(residual, rows), _from_bf16_bits(_bf16_bits(mean - sent)), exists[:, None])
+    tl.store(_values(residual, rows), from_bf16_bits(_bf16_bits(mean - sent)), exists[:, None])
 
 
 @_kernel

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
+from collections.abc import Callable
 from functools import cache, partial
 
 import numpy as np
@@ -42,7 +43,19 @@ def _is_served(device: torch.device) -> bool:
 
 @cache
 def has_kernels(device: torch.device) -> bool:
-    """Tell whether the kernels are wanted, and work on this device; warn if they do not work.
+    """Tell whether one-bit messages use the kernels on this device."""
+    return check_kernels("one-bit messages", _difference, device)
+
+
+def check_kernels(
+    purpose: str, difference: Callable[[torch.device], str], device: torch.device
+) -> bool:
+    """Tell whether some kernels are wanted, and work on this device; warn if they do not work.
+
+    Args:
+        purpose: What the kernels are for, in the words of the warning.
+        difference: Names a result in which they differ from the plain operations, if there is one.
+        device: Where they are to run.
 
     Raises:
         ValueError: If the environment variable that turns them off has an unknown value.
@@ -55,12 +68,13 @@ def has_kernels(device: torch.device) -> bool:
     if switch == "0":
         return False
     try:
-        fault = _difference(device)
+        name = difference(device)
+        fault = name and f"they give another {name} than the plain operations"
     except Exception as error:  # of Triton's import, its compiler, a C compiler or the driver
         fault = f"{type(error).__name__}: {str(error).strip()[-300:]}"
     if fault:
         warnings.warn(
-            f"the fused kernels for one-bit messages do not work on {device} ({fault}). The run "
+            f"the fused kernels for {purpose} do not work on {device} ({fault}). The run "
             "goes on with plain operations, which take longer. The kernels need the Triton that "
             f"comes with torch, and a C compiler; {_SWITCH}=0 does not try them",
             stacklevel=1,
@@ -74,7 +88,7 @@ def _difference(device: torch.device) -> str:
         fused = _results(FusedOperations, FusedSample, device, group)
         for name, expected in _results(Operations, Sample, device, group).items():
             if not torch.equal(fused[name], expected):
-                return f"they give another {name} than the plain operations"
+                return name
     return ""
 
 
@@ -88,10 +102,10 @@ def _results(
     message = reference.new_empty(operations.rows, BLOCK_BYTES, dtype=torch.uint8)
     operations.pack(reference, 1.5, message)
     runs = [(i, 2 * BLOCK - 1, 2 * BLOCK + 9) for i in range(len(ADDRESSABLE))]
-    weights = _noise(random, device, 7 * BLOCK)
+    weights = noise(random, device, 7 * BLOCK)
     found = {"message": message, "sample": sample(blocks.x, runs, weights).read()}
     received = message.roll(3, 0).view(group, -1, BLOCK_BYTES)
-    state = _noise(random, device, blocks.count // group, BLOCK).mul_(0.01)
+    state = noise(random, device, blocks.count // group, BLOCK).mul_(0.01)
     if group == 1:
         neighbours = torch.stack([message.roll(1, 0), message.roll(2, 0)])
         operations.apply_gossip(reference, message, neighbours, [[0.3], [0.2]], state, 0.5, None)
@@ -114,7 +128,7 @@ def _model(
     """Return parameters of each dtype, unaligned and with each kind of block, and a reference."""
     rows = []
     for dtype in ADDRESSABLE:
-        row = _noise(random, device, 10 * BLOCK + 78).to(dtype)[1:]
+        row = noise(random, device, 10 * BLOCK + 78).to(dtype)[1:]
         row[:BLOCK:5] = 0
         row[BLOCK : 2 * BLOCK] = 0
         row[2 * BLOCK] = -3e4
@@ -122,11 +136,12 @@ def _model(
         row[4 * BLOCK] = torch.nan
         rows.append(row)
     blocks = Blocks(Buckets(rows), group)
-    reference = _noise(random, device, blocks.count, BLOCK).mul_(0.1)
+    reference = noise(random, device, blocks.count, BLOCK).mul_(0.1)
     for start in blocks.starts:
         reference[start : start + 2] = 0
     return blocks, reference
 
 
-def _noise(random: np.random.RandomState, device: torch.device, *shape: int) -> Tensor:
+def noise(random: np.random.RandomState, device: torch.device, *shape: int) -> Tensor:
+    """Return normal values in fp32, which are the same on every device."""
     return torch.from_numpy(random.standard_normal(shape)).to(device, torch.float32)

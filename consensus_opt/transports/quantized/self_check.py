@@ -3,12 +3,70 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from itertools import product
 
+import numpy as np
 import torch
+from torch import Tensor
 
-from consensus_opt.transports.quantized.codec import Codec
+from consensus_opt.transports.compressors.blocks import ADDRESSABLE
+from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
+from consensus_opt.transports.quantized.codec import BLOCK, MAX_SCALES, Codec, row_bytes
+from consensus_opt.transports.quantized.fused import FusedCodec
+
+_RUNS = (19 * BLOCK + 3, 7), (0, 18 * BLOCK + 9)
 
 
 def codec_for(bits: int, runs: Sequence[tuple[int, int]], device: torch.device) -> Codec:
-    """Return the fastest codec that works on this device."""
-    return Codec(bits, runs, device)
+    """Return the fastest codec that works on this device; only its first call waits for a GPU."""
+    is_fused = device.type == DEVICE_TYPE and has_kernels(device)
+    return (FusedCodec if is_fused else Codec)(bits, runs, device)
+
+
+@cache
+def has_kernels(device: torch.device) -> bool:
+    """Tell whether quantized gradients use the kernels on this device."""
+    return check_kernels("quantized gradients", _difference, device)
+
+
+def _difference(device: torch.device) -> str:
+    """Name the first result in which the kernels differ from the plain operations, if any."""
+    for bits, dtype in product(MAX_SCALES, ADDRESSABLE):
+        fused, fused_sums = _results(FusedCodec(bits, _RUNS, device), dtype, device)
+        plain, plain_sums = _results(Codec(bits, _RUNS, device), dtype, device)
+        for name, expected in plain.items():
+            if not torch.equal(fused[name].view(torch.uint8), expected.view(torch.uint8)):
+                return name
+        if not torch.allclose(fused_sums, plain_sums, rtol=1e-4):
+            return "quantization error"
+    return ""
+
+
+def _results(
+    codec: Codec, dtype: torch.dtype, device: torch.device
+) -> tuple[dict[str, Tensor], Tensor]:
+    """Encode three gradients, average them and decode. Return what is exact, and the sums."""
+    random = np.random.RandomState(0)  # a stream that is frozen, and not the script's
+    residual = noise(random, device, codec.rows, BLOCK).mul_(0.1)
+    sums = residual.new_zeros(2, dtype=torch.float64)
+    messages = residual.new_zeros(4, codec.rows + 1, row_bytes(codec.bits), dtype=torch.uint8)
+    received, mean = messages[:3, 1:], messages[3, 1:]
+    for sender, message in enumerate(received):
+        flat = _gradient(random, dtype, device)
+        codec.encode(flat, residual, message, sums if sender else None)
+    codec.average(received, owners := residual.clone(), mean)
+    codec.decode(received, flat)
+    flat.nan_to_num_(0.5, torch.inf, -torch.inf)  # the payload of a NaN is not defined
+    return {"message": messages, "residual": torch.cat([residual, owners]), "gradient": flat}, sums
+
+
+def _gradient(random: np.random.RandomState, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return unaligned values with each kind of block."""
+    flat = noise(random, device, 20 * BLOCK + 1).to(dtype)[1:]
+    blocks, limits = flat.view(-1, BLOCK), torch.finfo(dtype)
+    blocks[0, ::5] = blocks[1] = 0
+    blocks[2, 0], blocks[3, 1] = torch.inf, torch.nan
+    blocks[4, 2], blocks[5, 3] = limits.max, limits.min
+    blocks[6] *= limits.tiny
+    return flat
