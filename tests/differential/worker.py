@@ -1,0 +1,57 @@
+"""What each of four ranks runs: every script with us, and then with the plain library.
+
+mpirun -n 4 python -m tests.differential.worker mpirun SEED...
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import warnings
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from tests.differential.libraries import LIBRARIES
+from tests.differential.scripts import Script, draw
+from tests.differential.training import Training
+from tests.support.launchers import report
+
+
+class Result(NamedTuple):
+    """A rank's gradients in each step from the same weights, and its last weights."""
+
+    gradients: list[Tensor | None]
+    plain_gradients: list[Tensor | None]
+    weights: Tensor
+    plain_weights: Tensor
+
+
+def compare(script: Script, library: Any) -> Result:
+    ours = Training(script, library, is_ours=True).run()
+    plain = following = Training(script, library, is_ours=False).run(ours.weights)
+    if script.event in ("last bit", "write"):  # the plain library's ranks differ too
+        plain = Training(script, library, is_ours=False).run()
+    last = plain.values() if plain is not following else torch.zeros(())
+    return Result(ours.gradients, following.gradients, ours.values(), last)
+
+
+def main(launcher: str, seeds: list[int]) -> None:
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")
+    library, results = LIBRARIES[launcher](), {}
+    gc.freeze()
+    for seed in seeds:
+        script = draw(seed, launcher)
+        if library.rank == 0:  # the last line names the script that hangs or raises
+            print(script.habits(), flush=True)
+        results[seed] = tuple(compare(script, library))
+        library.mean(torch.zeros(()))
+        gc.collect()  # the groups of earlier optimizers have threads that poll
+    report(library.rank, results)
+    library.mean(torch.zeros(()))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], [int(seed) for seed in sys.argv[2:]])
