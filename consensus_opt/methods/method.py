@@ -58,9 +58,10 @@ class Method:
         mix_first: Run a due round before the local update instead of after it:
             ``x <- mix(x) - update(x)``.
         overlap: Run that round while the step's gradients are computed. It implies ``mix_first``,
-            and the result is bitwise identical. Memory: one more model.
+            and the result is bitwise identical. Memory: one more model; two in nodes of several
+            ranks.
         delay: Keep a round in flight for this many local steps, at most the period, and then add
-            the change that it computed. Memory: one more model, or two if ``delay`` is above 1.
+            the change that it computed. Memory: as for ``overlap``; above 1, two more models.
         compress: Send "bf16", "fp16", "int8" or, with ``parts``, "1bit" instead of fp32. Over a
             graph, workers agree only up to the rounding error: with "bf16", about 0.1 % of the
             parameters' norm.

@@ -86,9 +86,11 @@ class Checks:
             return
         with context.guard.hold():
             agreed = self.before_call(Call.START, alignment.layouts(context, "start value", named))
-            owner.open_roll_call()
+            if not agreed.clocks_match and owner.state.launched is not None:
+                owner.drop_flight()  # other workers have not loaded it, and would not send it
             if not agreed.clocks_match or owner.state.period == Period():
                 owner.begin_period(agreed.clock, agreed.lr)
+            owner.open_roll_call()
             if named and not context.inventory.is_named:
                 alignment.check_order(context)
             if if_resumed or agreed.clock == 0:
@@ -103,7 +105,8 @@ class Checks:
 
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Agree on a call other than a round; ``extra`` describes what else must be identical."""
-        self._owner.begin_call()
+        if call is not Call.START:  # the other ranks may still load before the first step
+            self._owner.begin_call()
         self._resolve_deferred()
         self._owner.gather_in_node()
         at = self._owner.state
@@ -132,8 +135,11 @@ class Checks:
             check = Check(context, at, call, parameters, _sizes(at, sends), sends, lr, True)
             check.on_end = owner.workers.after_payload
             x.load()
-            return Start(agreement([check.own]), x, check=check)
-        agreed = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)
+            return Start(agreement([check.own]), x, check=check.as_launch(True))
+        check = self._check(call, at, _sizes(at, sends), sends, lr).as_launch(may_go_ahead)
+        agreed = self._compare(check, at)
+        if agreed.is_resent_alone and check.own.is_resent:
+            return Start(agreed, x)
         while agreed.is_void and not may_go_ahead:
             at = self._after_void(at, agreed)
             agreed = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)

@@ -124,10 +124,16 @@ class Check:
             buffers=diagnostics.learning_buffers[1],
             parts=self.part.size,
             groups=groups,
+            is_resent=is_step and state.launched is not None and context.method.adds_differences,
             fingerprint=fingerprint(parameters.text),
             extra=fingerprint(extra),
             replica=fingerprint(self._texts["replica"]),
         )
+
+    def as_launch(self, is_launch: bool) -> Check:
+        """Say in the header whether the round will run in the background."""
+        self.own = self.own._replace(is_launch=is_launch)
+        return self
 
     def _own_row(self) -> Tensor:
         self.own = self.own._replace(not_finite=self.not_finite())
@@ -179,6 +185,8 @@ class Check:
 
     def is_void(self) -> bool:
         """Tell, after ``wait``, whether a payload that was sent ahead has to be discarded."""
+        if self._is_resent_alone():
+            return True
         ahead = next((header for header in self.headers if header.is_ahead), None)
         if ahead is None:
             return False
@@ -193,6 +201,11 @@ class Check:
                 return True
         return any(len({each.not_finite for each in workers}) > 1 for workers in self._by_rank())
 
+    def _is_resent_alone(self) -> bool:
+        """Tell whether some workers send a loaded round again, while others launch the next one."""
+        is_resent = any(header.is_resent for header in self.headers)
+        return is_resent and any(header.is_launch for header in self.headers)
+
     def result(self) -> Agreement:
         """Return the agreement of all ranks; this sends no message.
 
@@ -204,7 +217,8 @@ class Check:
             raise explain(self._difference, self.headers, self._their_texts)
         by_rank = self._by_rank()
         workers = by_rank[self._context.shards.rank * self._context.ranks_per_node]
-        agreed = self._agreement(self._context.shards.rank)._replace(is_void=self.is_void())
+        agreed = self._agreement(self._context.shards.rank)
+        agreed = agreed._replace(is_void=self.is_void(), is_resent_alone=self._is_resent_alone())
         if self._measurement is not None:
             shape = self._context.shards.size, -1, len(workers), meter.WIDTH
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)

@@ -67,6 +67,8 @@ class Header(NamedTuple):
         buffers: Checksum of the buffers that change in training, for the diagnostics.
         parts: The number of parts in the payload that was sent ahead.
         groups: Its size in groups of one-bit blocks, if it has no range of parts; else -1.
+        is_resent: Whether this is a loaded streamed round, which is sent again before an update.
+        is_launch: Whether this is a background round, which is launched after an update.
     """
 
     fingerprint: int
@@ -83,6 +85,8 @@ class Header(NamedTuple):
     buffers: int = 0
     parts: int = 0
     groups: int = -1
+    is_resent: bool = False
+    is_launch: bool = False
 
 
 class Agreement(NamedTuple):
@@ -97,6 +101,7 @@ class Agreement(NamedTuple):
         ended: The workers without more data.
         extras_match: Whether all workers send the same extra tensors with the parameters.
         is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
+        is_resent_alone: Whether it is void because only some workers have loaded a state.
         measurements: Of a streamed method, shape ``(workers, shards, ranks of a node, k)``.
     """
 
@@ -108,6 +113,7 @@ class Agreement(NamedTuple):
     ended: tuple[int, ...] = ()
     extras_match: bool = True
     is_void: bool = False
+    is_resent_alone: bool = False
     measurements: Matrix | None = None
 
 

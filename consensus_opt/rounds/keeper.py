@@ -87,6 +87,7 @@ class Keeper:
     def load(self, state: dict[str, Any]) -> None:
         """Resume from what :meth:`save` returned, in this release or an earlier one."""
         before = self.state
+        has_agreed = self.checks.has_agreed
         loaded = from_dict(self.context, state)
         self._keep_replaced()
         self.state = loaded
@@ -97,6 +98,9 @@ class Keeper:
             self.context.diagnostics.watch(None)
         if before.workers is not None:
             self._set_rank(before.workers, before.worker)
+        if _turn(self.state) == _turn(before) and not self.context.method.remembers_others:
+            # Workers that have not loaded go on to compare headers with their neighbours only.
+            self.checks.has_agreed = has_agreed and not self.context.method.adds_differences
 
     def reset_memory(self) -> None:
         """Drop the state tied to the old weights, after new ones were loaded without any state."""
@@ -119,8 +123,14 @@ class Keeper:
     # ------------------------------------------------------------------ the ranks of a node
 
     def open_roll_call(self) -> None:
-        """Let the ranks of this node tell from now on whether all have loaded; collective."""
+        """Let the ranks of this node tell from now on whether all have loaded; collective.
+
+        This follows a check at the start. Ranks that have not loaded have adopted the clock in it.
+        """
         context = self.context
+        if (replaced := self._replaced) is not None:
+            adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
+            self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
         if self._roll_call is None and context.ranks_per_node > 1 and not context.is_elastic:
             self._roll_call = roll_call(context.transport.levels()[0])
 
@@ -154,11 +164,9 @@ class Keeper:
 
     def _have_all_the_same_round(self) -> bool:
         """Tell whether the ranks of this node have loaded one step, or have all reset."""
-        state = self.state
         transport = self.context.transport
         transport.wait_for_round()
-        own: list[float] = [state.clock, state.exchanges, state.launched is not None]
-        rows = gather_numbers(transport.levels()[0], own)
+        rows = gather_numbers(transport.levels()[0], _turn(self.state))
         return bool((rows == rows[0]).all())
 
     def _take_back(self, replaced: _Replaced) -> None:
@@ -208,3 +216,8 @@ class Keeper:
     def _reset_workers(self, why: str) -> None:
         self.state = resets.for_other_workers(self.context, self.state, why)
         self._flight = self.checks.deferred = None
+
+
+def _turn(state: State) -> list[float]:
+    """Return what decides on the next messages."""
+    return [state.clock, state.exchanges, state.launched is not None]

@@ -51,6 +51,7 @@ class Rounds(Keeper):
         self._extensions = extensions_of(method)
         self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
+        self._has_launched = False  # whether the next step's round has had its check already
         self._needs_gradient_norm = False  # this step's gradients are yet to be measured
         self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
 
@@ -109,8 +110,9 @@ class Rounds(Keeper):
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()
-        elif context.method.overlap and is_due(context, self.state):
+        elif context.method.overlap and is_due(context, self.state) and not self._has_launched:
             self._run_ahead()
+        self._has_launched = False
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
         self._note_values()
@@ -319,6 +321,9 @@ class Rounds(Keeper):
             at_launch = {name: getattr(launched, name) for name in names}
             at = self.state._replace(**at_launch, clock=launched.clock)
             start = self.checks.before_round(Call.STEP, at, launched.period.agreed_lr, False)
+            if start.agreed.is_resent_alone:
+                self._catch_up()
+                return
             now = self.state
             at_launch["period"] = launched.period._replace(agreed_lr=start.agreed.lr)
             at = now._replace(**at_launch, clock=start.agreed.clock, launched=None)
@@ -326,6 +331,15 @@ class Rounds(Keeper):
             snapshot = now.buffers.get("snapshot", start.x) if has_snapshot else None
             self._launch(at, start, True, snapshot)
             self.assign(gradients=now.gradients, loss=now.loss)  # keep the sums since the launch
+
+    def _catch_up(self) -> None:
+        """Follow workers that have not loaded: they were at the end of this step in that check.
+
+        They discard their round and repeat it in the next step, so this one has no other round.
+        """
+        clock = self.state.clock
+        self.assign(clock=clock - 1, period=self.state.period._replace(last_round=clock))
+        self._has_launched = True
 
     def gather_in_node(self) -> None:
         """Complete the round in flight, as a rank of this node does that is in ``step()``."""

@@ -38,6 +38,7 @@ STREAMED: dict[str, tuple[Method, Any]] = {
 }
 PERIODIC: dict[str, tuple[Method, Any]] = {
     "overlap": (gossip_sgd("ring", overlap=True), SGD),
+    "state": (local_sgd(4, state="average"), ADAM),
     "local SGD": (local_sgd(4), ADAM),
     "delayed DiLoCo": (diloco(4, delay=3), ADAM),
     "delay of 1": (local_sgd(4, delay=1, compress="int8"), ADAM),
@@ -58,7 +59,7 @@ def _connection() -> tuple[Any, HierarchicalTransport]:
 class Node:
     """This rank's part of a training whose script has a collective call of its own in each step."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, inner_state: Any = None) -> None:
         method, make = METHODS[name]
         group, transport = _connection()
         self.rank = dist.get_rank()
@@ -66,6 +67,8 @@ class Node:
         self.ddp = nn.parallel.DistributedDataParallel(self.model, process_group=group)
         local_gradients(self.ddp, group)
         inner = make(self.model.parameters())
+        if inner_state is not None:
+            inner.load_state_dict(inner_state)
         self.optimizer = ConsensusOptimizer(inner, method, model=self.ddp, transport=transport)
         self.gaps: list[float] = []  # after each step, between the ranks of a node
         self.rows = torch.empty(0)

@@ -56,8 +56,9 @@ def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
 
 def send_filler(context: Context, headers: Sequence[Header]) -> None:
     """Send a dummy payload that matches the messages of the ranks that sent ahead."""
+    if (ahead := next((header for header in headers if header.is_ahead), None)) is None:
+        return
     method, x, compressors = context.transport.agreed
-    ahead = next(header for header in headers if header.is_ahead)
     context = replace(context, method=method)
     state = State(BufferStore(), exchanges=int(ahead.exchanges), compressors=compressors)
     write_back = context.write_back(x, None, BufferStore())

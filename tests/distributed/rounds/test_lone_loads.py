@@ -16,9 +16,17 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt import RankMismatchError
+from consensus_opt import (
+    ConsensusOptimizer,
+    Method,
+    RankMismatchError,
+    controlled_streaming,
+    gossip_sgd,
+    local_sgd,
+)
 from tests.support.harness import run_ranks
-from tests.support.nodes import METHODS, Node, on
+from tests.support.nodes import ADAM, METHODS, STREAMED, Node, on
+from tests.support.problems import mlp, train
 from tests.support.thoroughness import LONG
 
 
@@ -95,6 +103,26 @@ def a_resume_moves_all_clocks(name: str) -> None:
     assert node.optimizer.clock == 14
 
 
+def a_resume_before_the_optimizer_is_wrapped(name: str) -> None:
+    state = saved(Node(name).train(4))[1] | {"state": {}}
+    node = Node(name, None if dist.get_rank() else state)
+    assert max(node.train(5).gaps) == 0
+    assert node.optimizer.clock == 9
+
+
+def a_whole_node_stays_in_step_with_the_others(name: str) -> None:
+    """A periodic method has no message in which the other nodes could learn of it in time."""
+    if name not in STREAMED:
+        return
+    node = Node(name).train(2)
+    earlier = saved(node)
+    node.train(2).train(3, on((0, 1), reload)).train(2)
+    on((2, 3), lambda node: load(node, earlier))(node)
+    assert max(node.train(4).gaps) == 0
+    assert node.optimizer.clock == 13
+    assert node.optimizer.consensus_distance() < 1
+
+
 def a_load_on_all_ranks_counts_after_an_error(name: str) -> None:
     node = Node(name).train(5)
     checkpoint = saved(node)
@@ -128,22 +156,54 @@ CASES = [
     an_evaluation_may_follow,
     an_earlier_step_leaves_the_clock,
     a_resume_moves_all_clocks,
+    a_resume_before_the_optimizer_is_wrapped,
+    a_whole_node_stays_in_step_with_the_others,
     a_load_on_all_ranks_counts_after_an_error,
     a_rate_on_the_second_ranks_leaves_all_in_step,
     a_cleared_optimizer_leaves_all_in_step,
 ]
 
 
+def one_of_four_workers_reloads(method: Method) -> None:
+    model = mlp()
+    optimizer = ConsensusOptimizer(ADAM(model.parameters()), method, model=model, timeout=30)
+    for step in range(8):
+        train(model, optimizer, [step], dist.get_rank())
+        if step in (3, 4) and dist.get_rank() == 0:
+            optimizer.load_state_dict(optimizer.state_dict())
+        dist.barrier()
+    assert optimizer.mean_of(optimizer.clock) == 8
+
+
+def one_of_four_workers_resumes_before_it_is_wrapped(method: Method) -> None:
+    state = None
+    for clock in 4, 8:
+        model = mlp()
+        inner = ADAM(model.parameters())
+        if state and dist.get_rank() == 0:
+            inner.load_state_dict(state)
+        optimizer = ConsensusOptimizer(inner, method, model=model, timeout=30)
+        for step in range(4):
+            train(model, optimizer, [step], dist.get_rank())
+            dist.barrier()
+        state = optimizer.state_dict()
+        assert optimizer.mean_of(optimizer.clock) == clock
+
+
 def run_cases(rank: int) -> None:
     warnings.simplefilter("ignore")
     for (i, name), (j, case) in product(enumerate(METHODS), enumerate(CASES)):
-        if i and (i + j) % 4 and not LONG:  # the recommended method meets all cases
+        if i and (i + j) % 6 and not LONG:  # the recommended method meets all cases
             continue
         try:
             case(name)
         except BaseException as error:
             raise AssertionError(f"{case.__name__}, {name}") from error
+    for method in controlled_streaming(), gossip_sgd("ring"):
+        one_of_four_workers_reloads(method)
+    for method in controlled_streaming(), local_sgd(2, delay=1):
+        one_of_four_workers_resumes_before_it_is_wrapped(method)
 
 
-def test_a_load_on_one_rank_splits_no_node() -> None:
+def test_R261_a_load_on_one_rank_splits_no_node() -> None:
     run_ranks(4, run_cases, timeout=240)

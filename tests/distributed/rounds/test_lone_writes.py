@@ -139,5 +139,5 @@ def run_cases(rank: int) -> None:
         a_replicated_tensor_stays_the_same_on_all_shards(method)
 
 
-def test_a_write_on_one_rank_splits_no_node() -> None:
+def test_R260_a_write_on_one_rank_splits_no_node() -> None:
     run_ranks(4, run_cases, timeout=240)
