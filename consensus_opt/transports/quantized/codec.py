@@ -64,7 +64,10 @@ class _Chunk(NamedTuple):
         return blocks
 
     def write(self, blocks: Tensor, flat: Tensor) -> None:
-        torch._foreach_copy_(*self._runs(flat, blocks.to(flat.dtype).view(-1)))
+        if (view := self.view(flat)) is None:
+            torch._foreach_copy_(*self._runs(flat, blocks.to(flat.dtype).view(-1)))
+        else:
+            view.copy_(blocks)
 
     def _runs(self, flat: Tensor, values: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         return [flat[at] for at, _ in self.places], [values[at] for _, at in self.places]
@@ -110,17 +113,18 @@ class Codec:
     def decode(self, received: Tensor, flat: Tensor) -> None:
         """Write the mean of the messages that are stacked in ``received`` to the runs."""
         for chunk in self._chunks:
-            mean = _mean(received[:, chunk.rows], self.bits)
+            in_place = chunk.view(flat) if flat.dtype == torch.float32 else None
+            mean = _mean(received[:, chunk.rows], self.bits, in_place)
             if flat.dtype == torch.float16:  # a scale was rounded up
                 mean.clamp_(torch.finfo(flat.dtype).min, torch.finfo(flat.dtype).max)
-            chunk.write(mean, flat)
+            if in_place is None:
+                chunk.write(mean, flat)
 
 
 def _chunks(runs: Sequence[tuple[int, int]], most: int) -> Iterator[_Chunk]:
     """Cut the runs into chunks of ``most`` blocks, and a smaller last one."""
     first, filled, places = 0, 0, list[tuple[slice, slice]]()
-    for start, length in runs:
-        stop = start + length
+    for start, stop in _joined(runs):
         while start < stop:
             size = min(stop - start, (most - filled) * BLOCK)
             places.append((slice(start, start + size), slice(at := filled * BLOCK, at + size)))
@@ -130,6 +134,15 @@ def _chunks(runs: Sequence[tuple[int, int]], most: int) -> Iterator[_Chunk]:
                 first, filled, places = first + most, 0, []
     if places:
         yield _Chunk(slice(first, first + filled), places)
+
+
+def _joined(runs: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return the starts and stops. A run that directly follows whole blocks is joined to them."""
+    joined: list[tuple[int, int]] = []
+    for start, length in runs:
+        follows = joined and joined[-1][1] == start and (start - joined[-1][0]) % BLOCK == 0
+        joined.append((joined.pop()[0] if follows else start, start + length))
+    return joined
 
 
 def _in_fp32(values: Tensor) -> Tensor:
@@ -169,12 +182,13 @@ def _squared_norm(levels: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
     return torch.sum(norms.square_())
 
 
-def _mean(received: Tensor, bits: int) -> Tensor:
+def _mean(received: Tensor, bits: int, out: Tensor | None = None) -> Tensor:
     """Decode messages, and add them in their order."""
     before, after = mean_factors(len(received))
     scales = received[..., -2:].view(torch.bfloat16).float().mul_(before)
     codes = received[..., :-2].view(torch.int8)
-    total = _unpack(codes[0], bits).mul_(scales[0])
+    first = _unpack(codes[0], bits)
+    total = torch.mul(first, scales[0], out=first if out is None else out)
     for sender in range(1, len(received)):
         total.addcmul_(_unpack(codes[sender], bits), scales[sender])
     return total if after == 1 else total.mul_(after)

@@ -119,6 +119,10 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     fused.ROWS = 512  # the interpreter's time goes with the number of programs
     for bits, (dtype, senders) in product((4, 8), zip(ADDRESSABLE, (3, 2, 2), strict=True)):
         compare(bits, [(0, SIZE)], dtype, senders)
+    from consensus_opt.transports.quantized import kernels
+
+    kernels.ROUNDER = 0.0  # as if a compiler had simplified the rounding away
+    assert self_check._difference(CPU) == "message"
 
 
 @needs_triton

@@ -84,6 +84,12 @@ def test_a_message_holds_the_codes_in_order_and_then_the_scale(bits: int) -> Non
     assert row == codes + [0] * (8 * bits - len(codes)) + [0x00, 0x40]
 
 
+def test_runs_that_follow_each_other_keep_their_own_blocks(bits: int) -> None:
+    runs, flat = [(1, 64), (65, 0), (65, 70), (135, 58), (193, 128), (322, 64)], noise(400)
+    expected = torch.cat([Sender(bits, run).encode(flat) for run in runs])
+    assert torch.equal(Sender(bits, *runs).encode(flat), expected)
+
+
 def test_no_runs_are_no_work(bits: int) -> None:
     sender = Sender(bits)
     assert sender.decode(noise(3), sender.average(sender.encode(noise(3)))).tolist() == [5] * 3
