@@ -264,7 +264,7 @@ def test_a_dead_job_resumes_from_a_checkpoint_and_a_later_one_is_not_dropped_sil
             process.kill()
             process.join()
         with pytest.raises(ConnectionError):  # and not torch's error, with a C++ stack trace
-            client.read("roster")
+            client.read_all()
         site.store = None
         site.start_store(1, SILENCE)
         fresh = site.start(resume, "empty")
