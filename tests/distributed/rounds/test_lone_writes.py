@@ -10,11 +10,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt import ConsensusOptimizer, controlled_streaming, streaming
+from consensus_opt import ConsensusOptimizer, controlled_streaming, gossip_sgd, streaming
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
-from tests.support.nodes import PERIODIC, STREAMED, Node, on
-from tests.support.problems import random_rows
+from tests.support.nodes import PERIODIC, SGD, STREAMED, Node, on
+from tests.support.problems import mlp, random_rows, train
 from tests.support.thoroughness import crossed
 
 LAST_BITS = 1e-5
@@ -105,6 +105,26 @@ def a_round_in_flight_keeps_what_was_written(name: str) -> None:
     torch.testing.assert_close(ends[1], ends[0] + 5)
 
 
+def a_mask_of_infinities_stays() -> None:
+    node = Node("overlap")
+    node.model[0].bias.data[0] = -torch.inf  # tanh makes it -1
+    assert node.train(3).model[0].bias[0] == -torch.inf
+
+
+def all_raise_where_a_worker_of_one_rank_would_lose_its_write() -> None:
+    model = mlp()
+    method = gossip_sgd("ring", overlap=True)
+    optimizer = ConsensusOptimizer(SGD(model.parameters()), method, timeout=30)
+    train(model, optimizer, range(2), dist.get_rank())
+    optimizer.connect()
+    dist.barrier()
+    if dist.get_rank() == 0:
+        nn.init.zeros_(model[0].bias)
+    with pytest.raises(RuntimeError, match=r"changed after step 2.*delay of 2"):
+        train(model, optimizer, range(2, 8), dist.get_rank())
+    dist.barrier()
+
+
 def a_replicated_tensor_stays_the_same_on_all_shards(method: Any) -> None:
     lists = [[0, 1], [2, 3]], [[0, 2], [1, 3]]
     shards, across = (TorchTransport(dist.new_subgroups_by_enumeration(x)[0], 30) for x in lists)
@@ -137,6 +157,8 @@ def run_cases(rank: int) -> None:
         a_round_in_flight_keeps_what_was_written(name)
     for method in controlled_streaming(share=1), streaming(1):
         a_replicated_tensor_stays_the_same_on_all_shards(method)
+    a_mask_of_infinities_stays()
+    all_raise_where_a_worker_of_one_rank_would_lose_its_write()
 
 
 def test_R260_a_write_on_one_rank_splits_no_node() -> None:
