@@ -23,6 +23,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Methods:
       - Choosing a method: choosing.md
+      - Quantized gradients: methods/quantized.md
       - Streaming: methods/streaming.md
       - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
       - Gossip: methods/gossip.md

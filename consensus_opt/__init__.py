@@ -28,6 +28,7 @@ from consensus_opt.methods.recipes import (
     mgrawa,
     post_local,
     quadratic_sync,
+    quantized_gradients,
     slowmo,
     streaming,
 )
@@ -84,6 +85,7 @@ __all__ = [
     "mgrawa",
     "post_local",
     "quadratic_sync",
+    "quantized_gradients",
     "sharpness",
     "slowmo",
     "streaming",

@@ -66,6 +66,7 @@ class DDPWatch:
         group: The ranks of this worker; None if it is one rank.
         parameters: Returns the optimizer's parameters.
         models: The optimizer's models.
+        quantize: Is called with each DDP and its number, in place of limiting it.
     """
 
     def __init__(
@@ -73,11 +74,17 @@ class DDPWatch:
         group: dist.ProcessGroup | None,
         parameters: Callable[[], list[Tensor]],
         models: list[nn.Module],
+        quantize: Callable[[DDP, int], None] | None = None,
     ) -> None:
+        self._quantize = quantize
         self._group = group
         self._parameters = parameters
         self._models = models
-        self._found = WeakSet(each for model in models[:1] for each in ddp.find(model))
+        given = [each for model in models[:1] for each in ddp.find(model)]
+        self._found = WeakSet(given)
+        if quantize is not None:
+            for number, each in enumerate(given):
+                quantize(each, number)
         self._pending: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # with their hooks
         self._has_stepped = self._has_warned = False
         self._hooks = ExitStack()
@@ -117,6 +124,9 @@ class DDPWatch:
             if each in self._found or not _ids(each.parameters()) & own:
                 continue
             self._found.add(each)
+            if self._quantize is not None:  # it goes on averaging, also for plain optimizers
+                self._quantize(each, len(self._found) - 1)
+                continue
             claimed = _CLAIMED[each] = _CLAIMED.get(each, set()) | own
             if _ids(each.parameters()) <= claimed:
                 ddp.limit_to_worker(each, owner, self._group)
@@ -134,6 +144,12 @@ class DDPWatch:
     def _end_search(self) -> None:
         for module in list(self._pending):  # the script has called forward() itself, or not yet
             self._on_forward(module)
+        if self._quantize is not None and not self._found:
+            raise ValueError(
+                "no DistributedDataParallel holds the optimizer's parameters in its first step; "
+                "under torch.distributed, quantized_gradients() sends the gradients from DDP's "
+                "communication hook; write model=DDP(model)"
+            )
         if self._group is not None and not self._found:
             raise ValueError(
                 f"replica_size is {self._group.size()}, and no DistributedDataParallel holds the "

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import count
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
@@ -45,7 +47,17 @@ class GlooTransport(TorchTransport):
         self.size = len(job_ranks)
         self.job_ranks = job_ranks
         self._place = store, rank, self.size
+        self._host = host
+        self._duplicates = count()
         self._adopt(process_groups.detached(self._place, timeout, host), store, keeper=0)
+
+    def duplicate(self) -> GlooTransport:
+        store = distributed_c10d.PrefixStore(f"duplicate {next(self._duplicates)}", self._place[0])
+        twin = GlooTransport(
+            store, self.rank, self.job_ranks, self.timeout, self._host, self.bucket_bytes
+        )
+        twin.peer_error = self.peer_error
+        return twin
 
     def start_sum(self, flat: Tensor) -> Pending:
         host = HostStaging([flat], [flat], self._needs_host)

@@ -120,6 +120,11 @@ class HorovodTransport(BackendTransport):
         sets = [_process_set(sorted(ranks)) for ranks in groups]
         return HorovodTransport(next(each for each in sets if each.included()), self.timeout)
 
+    def duplicate(self) -> HorovodTransport:
+        twin = HorovodTransport(self.process_set, self.timeout, self.bucket_bytes)
+        twin.beside_nccl = self.beside_nccl
+        return twin
+
     def attach(self, optimizer: Any) -> None:
         ATTACHED[optimizer] = None
         self.device = next((p.device for p in optimizer.workers.engine.parameters()), self.device)

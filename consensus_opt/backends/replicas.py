@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.gradients import GradientAverager
+from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.node import NodeTransport, inside_workers
 from consensus_opt.backends.replica_size import ReplicaSize, divide
@@ -23,7 +23,9 @@ def group_into_workers(world: Transport, replica_size: ReplicaSize, local_rank: 
     across = world.split([*zip(*workers, strict=True)])
     inside, gradients, requests = inside_workers(world, workers, 3)
     across.beside_nccl = isinstance(inside, NodeTransport)
-    return ReplicaTransport(inside, across, gradients, requests)
+    transport = ReplicaTransport(inside, across, gradients, requests)
+    transport.world = world
+    return transport
 
 
 class ReplicaTransport(HierarchicalTransport):
@@ -32,7 +34,10 @@ class ReplicaTransport(HierarchicalTransport):
     Attributes:
         gradients: A transport of their own, because a background round may be using ``inside``.
         requests: Over the same ranks; on it they negotiate which gradients to average.
+        world: Over all ranks of the job, if this transport was split from it.
     """
+
+    world: BackendTransport | None = None
 
     def __init__(
         self, inside: Transport, across: Transport, gradients: Transport, requests: BackendTransport
@@ -43,9 +48,8 @@ class ReplicaTransport(HierarchicalTransport):
         self._coordinator, self._keys = Coordinator.connect(requests)
 
     def attach(self, optimizer: Any) -> None:
-        if "_gradient_averager" not in vars(optimizer):
-            optimizer._gradient_averager = GradientAverager(optimizer)
-        optimizer._gradient_averager.use(self.gradients, self._coordinator, self._keys)
+        if not optimizer.method.gradient_bits:  # those are averaged over the whole job
+            averager_of(optimizer).use(self.gradients, self._coordinator, self._keys)
         self.across.attach(optimizer)
 
     def give_up(self, reason: str) -> NoReturn:

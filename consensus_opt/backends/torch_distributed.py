@@ -99,6 +99,9 @@ class TorchTransport(BackendTransport):
         statuses = distributed_c10d.PrefixStore("liveness", store)
         self._liveness = LivenessCheck(statuses, self.rank, self.size, self.timeout, keeper)
 
+    def duplicate(self) -> TorchTransport:
+        return TorchTransport(self.group, self.timeout, self.bucket_bytes)
+
     def start_sum(self, flat: Tensor) -> Pending:
         with self.naming():
             work = dist.all_reduce(flat, group=self._group, async_op=True)

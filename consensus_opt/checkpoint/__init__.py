@@ -237,12 +237,13 @@ def _extra_parameters(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.Par
 def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, int]:
     """Return the index of this rank's file, and the number of files; a collective call.
 
-    The ranks of a worker share one, unless they have tensors of their own.
+    The ranks of a worker share one, unless they have tensors or residuals of their own.
     """
     transport = optimizer.transport
+    has_own = _has_private(model, optimizer) or bool(optimizer.method.gradient_bits)
     number, files = transport.rank, 1 if transport.batch else transport.size
     for inside in transport.levels()[:-1]:
-        in_worker = bool(gather_numbers(inside, [_has_private(model, optimizer)]).any())
+        in_worker = bool(gather_numbers(inside, [has_own]).any())
         if gather_numbers(transport, [in_worker]).any():
             number, files = number * inside.size + inside.rank, files * inside.size
     return number, files

@@ -61,6 +61,8 @@ class FullyShardedEngine(Engine):
         model: The module, which may hold all-gathered parameters.
     """
 
+    has_plain_gradients = False
+
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
         super().__init__(optimizer)
         self._model = model

@@ -71,6 +71,8 @@ class Method:
             with "1bit" one more model.
         translate: Rescale the hyperparameters of Adam and AdamW from the global batch size to that
             of one worker, for the duration of each update.
+        gradient_bits: Keep the workers identical, by averaging their gradients in 4 or 8 bits.
+            There are no rounds then, so all other fields keep their defaults.
     """
 
     timing: Timing = Every(1)
@@ -85,6 +87,7 @@ class Method:
     outer: Outer | None = None
     parts: Parts | None = None
     translate: bool = False
+    gradient_bits: int | None = None
 
     @property
     def takes_plain_mean(self) -> bool:
@@ -166,6 +169,8 @@ class Method:
     @property
     def name(self) -> str:
         """The recipe that makes methods of this kind."""
+        if self.gradient_bits:
+            return "quantized_gradients"
         if self.pushes:
             return "dppf"
         if self.parts is not None:
@@ -215,6 +220,23 @@ class Method:
             )
         self._check_background()
         self._check_parts()
+        self._check_gradient_bits()
+
+    def _check_gradient_bits(self) -> None:
+        if (bits := self.gradient_bits) is None:
+            return
+        if bits not in (4, 8):
+            raise ValueError(
+                f"bits is {bits!r}; it must be 4 or 8; write quantized_gradients(bits=4)"
+            )
+        object.__setattr__(self, "gradient_bits", int(bits))
+        others = (each.name for each in fields(self) if each.name != "gradient_bits")
+        if given := [name for name in others if getattr(self, name) != getattr(Method, name)]:
+            raise ValueError(
+                f"{given[0]} is {getattr(self, given[0])!r}, which describes rounds, and with "
+                "quantized gradients all workers average in every step; leave it out, or write "
+                "controlled_streaming(), which also takes a topology"
+            )
 
     def _check_background(self) -> None:
         if self.overlap:

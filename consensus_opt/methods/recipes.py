@@ -85,10 +85,31 @@ def controlled_streaming(
         tolerance: A factor on the default target. Above 1, steps send and wait less, and the loss
             rises; ``consensus-opt plan`` says which is fastest behind your link.
     """
+    if tolerance == 0:
+        raise ValueError(
+            f"tolerance is {tolerance!r}; it must be above 0, and for identical workers there is "
+            "the method quantized_gradients; write quantized_gradients()"
+        )
     method = streaming(tuning.PARTS, translate=translate, compress="1bit", topology=topology)
     assert method.parts is not None
     control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance)
     return replace(method, control=control, parts=replace(method.parts, delay=delay))
+
+
+def quantized_gradients(bits: int = 4) -> Method:
+    """Keep the workers identical, as DDP does, and send gradients between nodes in 4 or 8 bits.
+
+    A node averages its gradients in full precision. During the backward pass each of its ranks
+    sends one shard, in blocks of 64 values with one scale, and keeps the rounding error for the
+    next step (error feedback). All ranks get bitwise identical gradients, so the rest of a script
+    works as it did.
+
+    Args:
+        bits: 4 sends 1/7.5 of DDP's bytes in fp32, and 8 sends 1/3.9.
+    """
+    if bits is None:
+        raise TypeError("bits is None; it must be 4 or 8; write quantized_gradients(bits=4)")
+    return Method(gradient_bits=bits)
 
 
 def streaming(

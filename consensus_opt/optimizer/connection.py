@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
 from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.optimizer.arguments import check_quantized
 from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.self_check import has_kernels
 from consensus_opt.transports.transport import Transport
 
 if TYPE_CHECKING:
@@ -55,11 +59,16 @@ class Connection(Collectives):
     ) -> None:
         rounds = self._rounds
         if transport is not None:
+            if rounds.context.exchange is not None:
+                check_quantized(transport, shards, rounds.context.engine)
             rounds.connect(transport, shards)
             self._is_connected = True
             self._shards = rounds.context.shards.size
             transport.attach(self)
-            self._ddp = self._ddp or self._watch_ddp(transport, is_default)
+            if rounds.context.exchange is not None:
+                self._hook_gradients(transport, rounds.context.exchange)
+            else:
+                self._ddp = self._ddp or self._watch_ddp(transport, is_default)
         elif (new := rounds.context.engine.new_transport()) is not None:
             rounds.connect(new, restarted=True)
             rounds.checks.start([])
@@ -75,8 +84,25 @@ class Connection(Collectives):
     def _find_transport(self) -> Transport:
         if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
             return own
-        model = next(iter(self.mean_model.models), None)
+        keeps_ddp = self._rounds.context.exchange is not None
+        model = None if keeps_ddp else next(iter(self.mean_model.models), None)
         return find_transport(self._timeout, model, self._replica_size)
+
+    def _hook_gradients(self, transport: Transport, exchange: Exchange) -> None:
+        """Give the exchange the gradients of each backward pass; stacked workers have none."""
+        if exchange.ranks == 1 or transport.batch:
+            return
+        from consensus_opt.backends import ddp_watch, quantized
+
+        context = self._rounds.context
+        for device in {p.device for p in context.engine.parameters() if p.is_cuda}:
+            has_kernels(device)  # the first call waits for the GPU, which no backward pass should
+        if not hasattr(transport.levels()[-1], "group"):  # which is one of torch.distributed
+            quantized.hook_optimizer(self, transport, exchange)
+        elif self._ddp is None:
+            hook = partial(quantized.hook_ddp, exchange)
+            parameters, models = context.engine.parameters, context.inventory.models
+            self._ddp = ddp_watch.DDPWatch(None, parameters, models, hook)
 
     def _watch_ddp(self, transport: Transport, is_default: bool) -> DDPWatch | None:
         context = self._rounds.context

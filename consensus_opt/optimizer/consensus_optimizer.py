@@ -136,7 +136,8 @@ class ConsensusOptimizer(Connection):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
-        warn_of_sync_batch_norm(self.models)
+        if context.exchange is None:  # otherwise the ranks wait for each other anyway
+            warn_of_sync_batch_norm(self.models)
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
@@ -240,7 +241,8 @@ class ConsensusOptimizer(Connection):
         - ``gradient_bytes``, only if the script still averages gradients between workers: the
           ``ddp_bytes`` of those steps, which ``bytes_sent`` includes
         - ``wait_share``: the fraction of the time spent waiting for rounds
-        - the latest ``distance``, ``target`` and ``push``, if the method has them
+        - the latest ``distance``, ``target``, ``push`` and ``quantization_error``, if the method
+          has them
         """
         return self._rounds.monitor.log.figures()
 
@@ -296,6 +298,8 @@ class ConsensusOptimizer(Connection):
         self._connect()
         if self._ddp is not None:
             self._ddp.before_step()
+        if self._rounds.state.is_apart:
+            self.mean_model.make_identical()
         if self._rounds.context.join == "stop":
             stop_with_others(self._rounds)
         self._overwritten.values.clear()
@@ -366,7 +370,7 @@ class ConsensusOptimizer(Connection):
             self._rounds.load(state_dicts.unpacked(own, carried, self._rounds))
             if self.clock:
                 self._overwritten.restore()
-        else:
+        elif self._rounds.context.exchange is None:  # quantized gradients need no state
             self._rounds.reset_memory()
             warnings.warn(
                 f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "

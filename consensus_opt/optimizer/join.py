@@ -36,6 +36,11 @@ def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
             "loop. With several optimizers a rank without data would not know whose round is next: "
             "give all ranks equally many batches, DistributedSampler(dataset, drop_last=True)"
         )
+    if rounds.context.exchange is not None and rounds.context.transport.size > 1:
+        raise RuntimeError(
+            "join() lets a worker without data take part in rounds, and quantized_gradients() has "
+            "none; write 'with ddp_model.join():', or give all ranks equally many batches"
+        )
     rounds.workers.check(Call.ENDED)
     _OPEN.block = True
     rounds.configure(join=uneven)

@@ -95,7 +95,7 @@ class Checks:
                 alignment.check_order(context)
             if if_resumed or agreed.clock == 0:
                 self._broadcast(named)
-            if not context.transport.batch:
+            if not context.transport.batch and context.exchange is None:
                 context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
             context.refresh()
 

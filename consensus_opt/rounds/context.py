@@ -25,6 +25,7 @@ from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
 from consensus_opt.rounds.write_back import AddChange, KeepWrites, Overwrite, WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
+from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.tensors import addresses, distinct, layout
 from consensus_opt.transports.transport import Transport
 
@@ -78,6 +79,7 @@ class Context:
         replicated: Names of plain tensors that are identical on all shards of the replica.
         is_elastic: Whether workers come and go; a single one then has rounds too.
         shards_overlap: Whether any shard of the replica ``has_replicated``.
+        exchange: Averages the gradients, if the method quantizes them in place of rounds.
     """
 
     engine: Engine
@@ -94,6 +96,7 @@ class Context:
     replicated: Sequence[str] = ()
     is_elastic: bool = False
     shards_overlap: bool = False
+    exchange: Exchange | None = None
     _cache: _Cache = field(default_factory=_Cache, init=False)
 
     @cached_property
@@ -140,13 +143,24 @@ class Context:
         return not any(level.rank for level in (*self.transport.levels(), self.shards))
 
     @cached_property
+    def job_rank(self) -> int | None:
+        """The number of this process, counted worker by worker; None for stacked workers."""
+        if self.transport.batch:
+            return None
+        rank = 0
+        *inside, across = self.transport.levels()
+        for level in across, *inside, self.shards:
+            rank = rank * level.size + level.rank
+        return rank
+
+    @cached_property
     def _weight_itemsize(self) -> int | None:
         return min((weight.itemsize for weight in self.engine.weights()), default=None)
 
     @property
     def has_rounds(self) -> bool:
-        """Whether there are, or may come, other workers to average with."""
-        return self.transport.size > 1 or self.is_elastic
+        """Whether there are, or may come, other workers to average parameters with."""
+        return (self.transport.size > 1 or self.is_elastic) and self.exchange is None
 
     def gradient_bytes(self, x: Buckets) -> int:
         """Return the size of the parameters' gradients, which have the dtype of the weights."""

@@ -27,8 +27,10 @@ class Engine:
 
     Attributes:
         optimizer: Any optimizer, or an object with the same attributes.
+        has_plain_gradients: False if the engine reduces the gradients itself.
     """
 
+    has_plain_gradients = True
     _lr_cache: tuple[list[tuple[int, int]], float] = [], 0.0
     """The versions of learning rates on a GPU, and their maximum."""
 

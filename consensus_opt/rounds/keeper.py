@@ -26,6 +26,7 @@ from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.compressors import check_transport
+from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.roll_call import RollCall, roll_call
 from consensus_opt.transports.transport import SoloTransport, Transport
@@ -58,6 +59,9 @@ class Keeper:
     def __init__(self, inventory: Inventory, method: Method) -> None:
         solo = SoloTransport()
         self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
+        if method.gradient_bits:
+            self.configure(exchange=(exchange := Exchange(method.gradient_bits)))
+            exchange.timing = self.context.timer.waiting
         self.state = State(BufferStore())
         self.workers = FixedWorkers()
         self._flight: Flight | None = None
@@ -131,7 +135,8 @@ class Keeper:
         if (replaced := self._replaced) is not None:
             adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
             self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
-        if self._roll_call is None and context.ranks_per_node > 1 and not context.is_elastic:
+        shares_state = context.ranks_per_node > 1 and context.exchange is None
+        if self._roll_call is None and shares_state and not context.is_elastic:
             self._roll_call = roll_call(context.transport.levels()[0])
 
     def restart_roll_call(self) -> None:
@@ -197,6 +202,8 @@ class Keeper:
         self.workers.check(transport)
         method.validate(transport.size)
         check_transport(transport, method.compress, method.topology is not None)
+        if self.context.exchange is not None:
+            self.context.exchange.connect(transport)
         self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
         self._roll_call = self._replaced = None
         if restarted:

@@ -24,6 +24,7 @@ from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.gradient_steps import GradientSteps
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
@@ -49,6 +50,8 @@ class Rounds(Keeper):
         self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
         self.monitor = Monitor()
         self._extensions = extensions_of(method)
+        exchange = self.context.exchange
+        self._gradient_steps = None if exchange is None else GradientSteps(exchange)
         self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
         self._has_launched = False  # whether the next step's round has had its check already
@@ -66,6 +69,8 @@ class Rounds(Keeper):
         self.monitor.log.note_gradients(self.context)
         if not self._has_stepped:
             self._first_step()
+        if self._gradient_steps is not None:
+            self._gradient_steps.before_update(self.context)
         for extension in self._extensions:
             extension.before_step(self.context, self.state, step)
         if self._flight is None and self.state.launched is not None:
@@ -116,6 +121,9 @@ class Rounds(Keeper):
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
         self._note_values()
+        if self._gradient_steps is not None and context.transport.size > 1:
+            record = self._gradient_steps.record(context, self.state.clock)
+            self.monitor.report_step(context, self.state, record)
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""

@@ -48,6 +48,10 @@ class PointToPoint(Transport):
         Messages between the same two ranks arrive in the order in which they were posted.
         """
 
+    def duplicate(self) -> PointToPoint:
+        """Return a transport over the same ranks with messages of its own; collective."""
+        raise NotImplementedError(f"{self!r} has no duplicate(), which quantized gradients need")
+
     def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
         """Start to send ``flat`` to the neighbours; ``wait()`` mixes what arrives into ``out``."""
         sends, own = mixing.sends(self.rank), terms(mixing, self.rank)

@@ -1,4 +1,4 @@
-"""What a script needs from its library. The plain one trains each node by itself."""
+"""What a script needs from its library. The plain one averages over the same ranks as we do."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Library:
         """Return the model to call, and the optimizers; each comes with its own module."""
         optimizers = [self._wrap(name, *each) for name, each in inner.items()]
         for optimizer in optimizers if self.method and self.script.has_small_buckets else ():
-            optimizer.transport.gradients.bucket_bytes = SMALL_BUCKET
+            optimizer._gradient_averager.transport.bucket_bytes = SMALL_BUCKET
         return model, optimizers
 
     def _wrap(self, name: str, module: nn.Module, inner: Any) -> Any:
@@ -64,7 +64,7 @@ class Torch(Library):
         early = [self._wrap(name, *each) for name, each in inner.items() if script.wraps_first]
         ddp = DistributedDataParallel(
             model,
-            process_group=None if self.method else self._node,
+            process_group=None if self.method or script.is_quantized else self._node,
             find_unused_parameters=script.drops_layers or script.heads > 1,
             bucket_cap_mb=SMALL_BUCKET / 2**20 if script.has_small_buckets else None,
             gradient_as_bucket_view=script.keeps_zeros,
@@ -77,7 +77,7 @@ class Torch(Library):
         return ConsensusOptimizer(inner, self.method, model=module, **OPTIONS)
 
     def accumulating(self, model: Any) -> AbstractContextManager[Any]:
-        return model.no_sync() if self.script.seed % 3 else nullcontext()
+        return model.no_sync() if self.script.seed % 4 else nullcontext()
 
     def mean(self, value: Tensor) -> Tensor:
         dist.all_reduce(total := value.clone())
@@ -106,7 +106,7 @@ class Horovod(Library):
         return self._ours if self.method else self._plain
 
     def _wrap(self, name: str, module: nn.Module, inner: Any) -> Any:
-        options: dict[str, Any] = {"process_set": self._node}
+        options: dict[str, Any] = {} if self.script.is_quantized else {"process_set": self._node}
         if self.method:
             options = {"method": self.method, "model": module, **OPTIONS}
         named = [*module.named_parameters(name)]
@@ -150,9 +150,10 @@ class MPI(Library):
         return optimizer
 
     def synchronize(self, optimizer: Any) -> None:
+        ranks = self._world if self.script.is_quantized else self._node
         for p in () if self.method else optimizer.param_groups[0]["params"]:
-            if found := [each for each in self._node.allgather(p.grad) if each is not None]:
-                p.grad = sum(found) / 2
+            if found := [each for each in ranks.allgather(p.grad) if each is not None]:
+                p.grad = sum(found) / ranks.size
 
     def mean(self, value: Tensor) -> Tensor:
         return self._world.allreduce(value) / self._world.size

@@ -9,7 +9,6 @@ from typing import Any
 STEPS = 7
 EVENTS = ("", "last bit", "write", "load weights", "load state", "broadcast", "evaluate")
 METHODS = (
-    "recommended",
     "waiting",
     "fp16",
     "delay",
@@ -67,6 +66,11 @@ class Script:
     event_rank: int = 0
     wraps_first: bool = False
 
+    @property
+    def is_quantized(self) -> bool:
+        """Whether gradients are averaged over the whole job, and not inside each node."""
+        return self.method == "quantized"
+
     def habits(self) -> dict[str, Any]:
         """Return the fields that differ from the ordinary loop's."""
         values = ((each, getattr(self, each.name)) for each in fields(self))
@@ -78,7 +82,7 @@ def draw(seed: int, launcher: str) -> Script:
     choose = random.Random(seed).choice
     script = Script(
         seed,
-        method=METHODS[seed % len(METHODS)] if seed % 2 else "recommended",
+        method=("recommended", METHODS[seed // 3 % len(METHODS)], "quantized")[seed % 3],
         passes=choose([1, 1, 2, 3]),
         is_uneven=choose([False, False, True]),
         skips=choose([None, None, 1, 3]),

@@ -1,12 +1,14 @@
 """What plain DDP or plain Horovod trains, we train: drawn scripts on two nodes of two ranks.
 
 From the same weights, a node's gradients are the plain library's. Its ranks stay as close as they
-do there, and nothing hangs. ``CONSENSUS_OPT_LONG=1`` draws many more scripts.
+do there, and nothing hangs. Under quantized gradients that holds for the whole job, up to the
+rounding. ``CONSENSUS_OPT_LONG=1`` draws many more scripts.
 """
 
 from __future__ import annotations
 
 from dataclasses import fields
+from itertools import pairwise
 
 import pytest
 from torch import Tensor
@@ -35,19 +37,31 @@ def test_drawn_scripts_train_as_with_the_plain_library(launcher: str, seeds: ran
     ranks = launch(launcher, 4, "tests.differential.worker", arguments, 540, patient)
     faults = []
     for seed in seeds:
+        script = draw(seed, launcher)
         try:
-            for node in NODES:
-                assert_node_agrees(*(Result(*ranks[rank][seed]) for rank in node))
+            assert_agrees(script, [Result(*each[seed]) for each in ranks])
         except AssertionError as error:
-            faults.append(f"{draw(seed, launcher).habits()}\n{error}")
+            faults.append(f"{script.habits()}\n{error}")
     assert not faults, "\n\n".join(faults)
 
 
-def assert_node_agrees(first: Result, second: Result) -> None:
-    for rank in first, second:
-        assert_close(rank.gradients, rank.plain_gradients, rtol=1e-4, atol=1e-5)
+def assert_agrees(script: Script, ranks: list[Result]) -> None:
+    for rank in ranks:
+        assert rank.weights.isfinite().all()
+        if not script.is_quantized:
+            assert_close(rank.gradients, rank.plain_gradients, rtol=1e-4, atol=1e-5)
+            continue
+        # A residual may bring back the rounding error of an earlier, larger gradient.
+        largest = max(float(each.norm()) for each in rank.plain_gradients if each is not None)
+        for ours, plain in zip(rank.gradients, rank.plain_gradients, strict=True):
+            assert plain is None or (ours - plain).norm() <= 0.03 * largest
+    for first, second in pairwise(range(4)) if script.is_quantized else NODES:
+        assert_identical(ranks[first], ranks[second])
+
+
+def assert_identical(first: Result, second: Result) -> None:
+    """Their weights may differ only as far as the script has made them."""
     assert_close(first.gradients, second.gradients, rtol=0, atol=0)
-    assert first.weights.isfinite().all()
     plain = gap(first.plain_weights, second.plain_weights)
     rounding = 1e-6 if plain else 0.0
     assert gap(first.weights, second.weights) <= 1.1 * plain + rounding

@@ -12,10 +12,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from consensus_opt import quantized_gradients
 from tests.differential.scripts import STEPS, Script
-from tests.support.nodes import METHODS
+from tests.support.nodes import ADAM, METHODS
 
 WIDTH = 8
+QUANTIZED = quantized_gradients(8), ADAM
 
 
 class Network(nn.Module):
@@ -51,7 +53,7 @@ class Training:
     """
 
     def __init__(self, script: Script, library: Any, is_ours: bool) -> None:
-        method, make = METHODS[script.method]
+        method, make = QUANTIZED if script.is_quantized else METHODS[script.method]
         library.script, library.method = script, method if is_ours else None
         self.script, self.library, self.is_ours = script, library, is_ours
         self.model = model = Network(script)

@@ -7,6 +7,7 @@ prediction from earlier passes, and what that has missed is averaged when the pa
 
 from __future__ import annotations
 
+import zlib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,6 +24,8 @@ from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
 from consensus_opt.transports import Transport
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import checksum
 
 _HOOKS: Any = WeakIdKeyDictionary()
@@ -63,7 +66,7 @@ class GradientAverager:
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer
-        self._hooked: set[Tensor] = set()
+        self._names: dict[Tensor, str] = {}  # of the parameters that are hooked
         self._in_pass: set[Tensor] = set()  # the parameters that the running pass has reached
         self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
         self._call: Call | None = None  # in which this rank waits for the others
@@ -73,8 +76,14 @@ class GradientAverager:
         optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_step_post_hook(self._begin_step)
 
-    def use(self, transport: Transport, coordinator: Coordinator, keys: Iterator[str]) -> None:
-        """Average over this transport from now on."""
+    def use(
+        self,
+        transport: Transport,
+        coordinator: Coordinator,
+        keys: Iterator[str],
+        exchange: Exchange | None = None,
+    ) -> None:
+        """Average over this transport from now on; an ``exchange`` carries the buckets instead."""
         if self.key and transport is self.transport:
             return
         is_first = not self.key
@@ -82,6 +91,7 @@ class GradientAverager:
             del self._coordinator.averagers[self.key]
         self.transport, self._coordinator, self.key = transport, coordinator, next(keys)
         coordinator.averagers[self.key] = self
+        self._exchange = exchange
         self._buckets: list[Bucket] = []
         self._started = 0  # of the buckets
         self._last: set[Tensor] | None = None  # what the last pass has averaged
@@ -100,9 +110,10 @@ class GradientAverager:
     def _parameters(self) -> list[Tensor]:
         """Return the parameters in an order that all ranks share, and hook the new ones."""
         named = self._optimizer.workers.inventory.shared()
-        for parameter in named.values():
-            if parameter not in self._hooked and _can_train(parameter):
+        for name, parameter in named.items():
+            if parameter not in self._names and _can_train(parameter):
                 self._hook(parameter)
+                self._names[parameter] = name
         return [named[name] for name in sorted(named)]
 
     def _hook(self, parameter: Any) -> None:
@@ -113,7 +124,6 @@ class GradientAverager:
         parameter.requires_grad_(True)
         _HOOKS[parameter] = parameter.register_post_accumulate_grad_hook(self._on_gradient)
         parameter.requires_grad_(is_trained)
-        self._hooked.add(parameter)
 
     def _on_gradient(self, parameter: Tensor) -> None:
         self._averaged.pop(parameter, None)
@@ -145,7 +155,7 @@ class GradientAverager:
         with _IN_HOOK:
             while self._is_next_complete():
                 self._started += 1
-                self._buckets[self._started - 1].start(self.transport)
+                self._start(self._buckets[self._started - 1])
 
     def end_pass(self) -> bool:
         """Count the backward pass if it has brought a gradient; tell whether to average now."""
@@ -252,7 +262,13 @@ class GradientAverager:
     def _start_remaining_buckets(self) -> None:
         for bucket in self._buckets[self._started :]:
             self._started += 1
+            self._start(bucket)
+
+    def _start(self, bucket: Bucket) -> None:
+        if self._exchange is None:
             bucket.start(self.transport)
+        else:
+            bucket.start_quantized(self._exchange, self._names)
 
     def _average(self, started: list[Bucket]) -> dict[Tensor, Change]:
         """Finish these buckets, and all-reduce the changed gradients that they do not hold."""
@@ -265,7 +281,7 @@ class GradientAverager:
                 p.grad = self._averaged[p].completed(p.grad)
         missed = list(fill([p for p in differing if not changed[p].is_sent], self.transport))
         for bucket in missed:
-            bucket.start(self.transport)
+            self._start(bucket)
         for buckets, is_sent in (started, True), (missed, False):
             sparse_dims = {p: c.sparse_dim for p, c in differing.items() if c.is_sent == is_sent}
             for bucket in buckets:
@@ -299,15 +315,23 @@ class GradientAverager:
             edits,
             [-edit for edit in edits],  # the maximum of these gives the least edit
         ]
-        rows = self.transport.gather(torch.tensor(own, dtype=torch.int64, device="cpu"))
         changed = {}
-        for p, edit, column in zip(parameters, edits, rows.amax(0).T.tolist(), strict=True):
+        for p, edit, column in zip(parameters, edits, self._largest(own).T.tolist(), strict=True):
             sparse_dim, place, unsent, reached, most, minus_least = column
             if sparse_dim >= 0 and needs_average(-minus_least, most):
                 is_new = most == Edit.NEW
                 adds = edit == most == Edit.REPLACED and -minus_least < Edit.REPLACED
                 changed[p] = Change(sparse_dim, place, is_new and not unsent, is_new, reached, adds)
         return changed
+
+    def _largest(self, own: list[Any]) -> Tensor:
+        """Return the maximum over the ranks. Between nodes a checksum mostly saves sending all."""
+        values = torch.tensor(own, dtype=torch.int64, device="cpu")
+        if self._exchange is not None:
+            sums = gather_numbers(self.transport, [zlib.crc32(values.numpy().tobytes())])
+            if bool(sums.eq(sums[0]).all()):
+                return values
+        return self.transport.gather(values).amax(0)
 
     def _predict(self, changed: dict[Tensor, Change]) -> None:
         """Expect the gradients that both of the last two passes had, in the order of this one."""
@@ -319,6 +343,14 @@ class GradientAverager:
         self._last = set(changed)
         self._started = 0
         self._arrived.clear()
+
+
+def averager_of(optimizer: Any) -> GradientAverager:
+    """Return an optimizer's averager, which the first call makes."""
+    if "_gradient_averager" not in vars(optimizer):
+        optimizer._gradient_averager = GradientAverager(optimizer)
+    averager: GradientAverager = optimizer._gradient_averager
+    return averager
 
 
 def _can_train(parameter: Tensor) -> bool:

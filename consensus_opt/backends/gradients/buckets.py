@@ -9,6 +9,8 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.edits import version
 from consensus_opt.transports import Pending, Transport
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.layout import Gradient
 
 Layout = tuple[torch.dtype, torch.device, torch.Size]
 
@@ -38,6 +40,18 @@ class Bucket:
     @torch.no_grad()
     def start(self, transport: Transport) -> None:
         """Copy the gradients, and start their all-reduce."""
+        reals = self._copy_gradients()
+        parts = torch.split(reals, max(1, transport.bucket_bytes // reals.itemsize))
+        self._pending = [transport.start_mean(part, part) for part in parts]
+
+    @torch.no_grad()
+    def start_quantized(self, exchange: Exchange, names: Mapping[Tensor, str]) -> None:
+        """Copy the gradients, and start their quantized exchange."""
+        sizes = [view.numel() * (1 + view.is_complex()) for view in self._views]
+        gradients = [Gradient(names[p], n) for p, n in zip(self.parameters, sizes, strict=True)]
+        self._pending = [exchange.start(self._copy_gradients(), gradients)]
+
+    def _copy_gradients(self) -> Tensor:
         gradients = [p.grad for p in self.parameters]
         self._read = [(each, version(each)) for each in gradients]
         pairs = zip(self._views, gradients, strict=True)
@@ -45,9 +59,7 @@ class Bucket:
         if len(found) < len(gradients):
             self._flat.zero_()
         _copy(found)
-        reals = torch.view_as_real(self._flat).view(-1) if self._flat.is_complex() else self._flat
-        parts = torch.split(reals, max(1, transport.bucket_bytes // reals.itemsize))
-        self._pending = [transport.start_mean(part, part) for part in parts]
+        return torch.view_as_real(self._flat).view(-1) if self._flat.is_complex() else self._flat
 
     def still_current(self) -> Iterator[Tensor]:
         """Yield the parameters that, like their gradients, have not changed since ``start``."""

@@ -165,7 +165,8 @@ class Coordinator:
             self._transport.give_up(
                 "a rank waits in hvd.join() while another rank of its worker goes on training, and "
                 "the two would no longer hold one model; with replica_size, give the ranks of a "
-                "worker equally many steps, and write 'with optimizer.join():' around the loop"
+                "worker equally many steps, and write 'with optimizer.join():' around the loop. "
+                "Under quantized_gradients(), all ranks of the job need equally many steps"
             )
         if self._awaited is None:
             is_same = bool(rows.eq(rows[0]).all())

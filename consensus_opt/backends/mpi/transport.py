@@ -88,6 +88,11 @@ class MPITransport(BackendTransport):
         comm.Free()
         return transport
 
+    def duplicate(self) -> MPITransport:
+        twin = MPITransport(self._comm, self.timeout, self.bucket_bytes, self.gpu_aware)
+        twin.beside_nccl = self.beside_nccl
+        return twin
+
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()
         host = HostStaging([flat], [flat], self._needs_host)

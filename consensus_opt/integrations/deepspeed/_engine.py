@@ -159,6 +159,8 @@ class Masters:
 class DeepSpeedEngine(Engine):
     """The ``Engine`` through which rounds average the master weights of a DeepSpeed engine."""
 
+    has_plain_gradients = False
+
     def __init__(self, masters: Masters) -> None:
         super().__init__(masters)
         self._masters = masters

@@ -170,6 +170,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         if isinstance(transport, Transport):
             options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
         else:
+            transport = transport or ("gloo" if getattr(method, "gradient_bits", None) else None)
             transport = engine.first_transport(process_set, timeout, replica_size, transport)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options

@@ -130,6 +130,17 @@ class MeanModel:
         with self.around(True):
             self._rounds.workers.atomically(replace, self._savepoint)
 
+    @torch.no_grad()
+    def make_identical(self) -> None:
+        """Average the parameters and the optimizer's state, which another method has left apart."""
+        self._rounds.assign(is_apart=False)
+        self.synchronize("average")
+        context = self._rounds.context
+        state = list(chain(*averaged_state(context.engine.state, self._trained())))
+        with context.guard.hold():
+            for level in context.transport.levels():
+                self._mean(self._differing(state, [level]), [level])
+
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
         if self._rounds.context.method.delay:
@@ -221,6 +232,8 @@ class MeanModel:
         """Return the trained parameters, and the others in which workers differ; collective."""
         levels = self._rounds.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
+        if self._rounds.context.exchange is not None:  # the workers should be identical
+            return self._differing([*self._trained(), *found], levels)
         return distinct([*self._trained(), *self._differing(found, levels)])
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:

@@ -60,8 +60,11 @@ class Monitor:
             self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
             known_gaps.check(context)
         self.log.start(context, state)
-        self.saves.start(context)
         idle_settings.check_workers(context)
+        if context.exchange is not None:
+            self.saves.stop()  # each worker's model is the mean model
+            return
+        self.saves.start(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
 
     def after_update(self, context: Context, state: State) -> None:
@@ -69,8 +72,14 @@ class Monitor:
         self.saves.are_workers_equal = False
         has_peers = context.transport.size > 1 and not context.transport.batch
         earlier_steps = state.clock - context.method.mix_first  # which has counted this one
-        if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:
+        if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers and context.has_rounds:
             context.diagnostics.gradients.take(context.inventory.shared().values())
+
+    def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
+        """Record a step whose gradients were quantized."""
+        record = self.log.add(record, context, context.participants(state.moved).x)
+        for sink in self.sinks:
+            tell(sink, record)
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
@@ -141,16 +150,6 @@ def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | Non
     return None
 
 
-def _rank(context: Context) -> int | None:
-    if context.transport.batch:
-        return None
-    rank = 0
-    *inside, across = context.transport.levels()
-    for level in across, *inside, context.shards:
-        rank = rank * level.size + level.rank
-    return rank
-
-
 def _distance(flight: Flight) -> tuple[float | None, str]:
     """Return the consensus distance, if the round knows it, and its source."""
     plan = flight.plan
@@ -204,7 +203,7 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         share=plan.part.size / plan.part.total,
         is_awaited=plan.part.is_awaited or context.write_back is WriteBack,
         method=context.method.name,
-        rank=_rank(context),
+        rank=context.job_rank,
         workers=context.transport.size,
         ranks_per_worker=context.ranks_per_node * context.shards.size,
         total_steps=context.total_steps,

@@ -65,7 +65,7 @@ class RunLog:
         self._advice = self._optimizer = ""
         self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
         self._waits = Waits()
-        self._has_advised = False
+        self._has_advised = self._quantizes = False
 
     def start(self, context: Context, state: State) -> None:
         """Print the start line, once."""
@@ -77,6 +77,7 @@ class RunLog:
         self._first_clock = state.clock
         self._awaits_push = context.method.pushes and context.total_steps is None
         self._mixes_first = context.method.mix_first
+        self._quantizes = context.exchange is not None
         self._advice = context.engine.spell("total_steps", 10000)
         self._optimizer = type(context.engine.base_optimizer).__name__
         across = context.transport.levels()[-1]
@@ -167,6 +168,8 @@ class RunLog:
             found |= {"distance": self._measured.distance, "target": self._measured.target}
         if self._last is not None and self._last.radius is not None:
             found["push"] = self._last.push
+        if self._last is not None:
+            found["quantization_error"] = self._last.quantization_error
         return {name: value for name, value in found.items() if value is not None}
 
     @property
@@ -212,7 +215,9 @@ class RunLog:
         sent = Quantity(found["bytes_sent"], "B").render(prec=2)
         ddp = Quantity(found["ddp_bytes"], "B").render(prec=2)
         texts = [f"{self._rounds} round{'s' * (self._rounds != 1)}"]
-        if "target" in found or self._exchanges != self._rounds:
+        if self._quantizes:
+            texts = [f"{self._exchanges} exchanges of gradients"]
+        elif "target" in found or self._exchanges != self._rounds:
             texts[0] += f" with {self._exchanges} exchanges"
         if self._first_clock:
             texts[0] = f"since step {self._first_clock}, {texts[0]}"
@@ -224,6 +229,8 @@ class RunLog:
         texts += [f"waited {found['wait_share']:.1%} of the time"]
         optional = "distance", "target", "push"
         texts += [f"{name} {found[name]:.3g}" for name in optional if name in found]
+        if "quantization_error" in found:
+            texts += [f"quantization error {found['quantization_error']:.1%}"]
         if self._measured is not None and self._measured is not self._last:
             texts[-1] += f" (last measured at step {self._measured.step})"
         return f"{', '.join(texts)} ({self._optimizer})"

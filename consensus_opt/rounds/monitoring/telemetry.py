@@ -60,10 +60,12 @@ class RoundRecord:
             for which the device stood still, which is known a round later.
         time: When the round ended, in seconds since 1970.
         started: When this optimizer began its first step; it tells the starts of a run apart.
-        bits: Under ``controlled_streaming()``, the bits that the round sent for each value of the
-            model, on average.
+        bits: Under ``controlled_streaming()`` and ``quantized_gradients()``, the bits that the
+            round sent for each value of the model, on average.
         gradient_bytes: What DDP's all-reduce sends in the steps since the last record in which the
             workers' gradients were the same, because something else still averages them.
+        quantization_error: Under ``quantized_gradients()``, where each step has a record, the norm
+            of what this rank's message dropped, over that of its gradient; measured every 16 steps.
     """
 
     step: int
@@ -97,6 +99,7 @@ class RoundRecord:
     started: float | None = field(default=None, compare=False)
     bits: float | None = None
     gradient_bytes: int = 0
+    quantization_error: float | None = None
 
 
 Sink = Callable[[RoundRecord], Any]

@@ -38,6 +38,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     10: dict,  # 11 may hold the state of one-bit messages, and the sketch of the last update
     11: dict,  # 12 may hold the checksums by which a streamed method finds writes, and their count
     12: dict,  # 13 may hold what control has measured of the optimizer, and the bits of each part
+    13: dict,  # 14 may hold the residuals of quantized gradients
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 import torch
 
-from consensus_opt import ConsensusOptimizer, RankMismatchError, streaming
+from consensus_opt import ConsensusOptimizer, RankMismatchError, quantized_gradients, streaming
 from consensus_opt.backends import node
 from tests.engines import replicas
 from tests.engines.horovod.habits import assert_resumes
@@ -26,6 +26,7 @@ from tests.engines.horovod.rank import (
     usual,
     wrap,
 )
+from tests.support import quantized
 from tests.support.problems import embedding, flat, loss_of, mlp, same, train
 
 in_pairs = partial(wrap, replica_size=2)
@@ -165,6 +166,18 @@ def test_a_rank_that_trains_while_its_partner_has_joined_raises_at_once() -> Non
     if hvd.rank() % 2:
         with pytest.raises(RankMismatchError, match="give the ranks of a worker equally many"):
             loss_of(model, hvd.rank(), 0).backward()
+    hvd.join()
+
+
+@on_ranks(FOUR)
+def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None:
+    def quantizing(model: Any, inner: Any, **options: Any) -> Any:
+        return model, wrap(inner, quantized_gradients(), **options)
+
+    quantized.follows_the_reference(quantizing, hvd.rank(), 4, 1)
+    quantized.follows_the_reference(partial(quantizing, transport="horovod"), hvd.rank(), 4, 1)
+    quantized.follows_the_reference(partial(quantizing, replica_size=2), hvd.rank(), 2, 2)
+    quantized.resumes_bitwise(partial(quantizing, replica_size=2), hvd.rank())
     hvd.join()
 
 

@@ -45,6 +45,7 @@ ON_FOUR = (
     "unusual_strides",
     "workers_of_two_ranks",
     "ranks_mapped_by_node",
+    "quantized_gradients_follow_their_reference",
     "operations_of_a_step",
 )
 

@@ -25,7 +25,13 @@ from mpi4py import MPI
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from consensus_opt import ConsensusOptimizer, StackedTransport, gossip_sgd, local_sgd
+from consensus_opt import (
+    ConsensusOptimizer,
+    StackedTransport,
+    gossip_sgd,
+    local_sgd,
+    quantized_gradients,
+)
 from consensus_opt.backends import node
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.integrations import find_transport
@@ -36,7 +42,7 @@ from tests.engines import replicas
 from tests.engines.mpi import transport as mpi_transport
 from tests.engines.mpi.methods import METHODS
 from tests.engines.mpi.rank import RANK, SIZE, TIMEOUT, WORLD, error_of, sgd
-from tests.support import parity, streamed, uneven
+from tests.support import parity, quantized, streamed, uneven
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat, mlp, random_rows, train
 
@@ -205,6 +211,16 @@ def workers_of_two_ranks() -> None:
     ends = WORLD.allgather(streamed.whole_and_resumed(in_pairs, RANK // 2))
     streamed.assert_linear(ends[::2])
     replicas.names_mistakes(in_pairs, RANK)
+
+
+@CHECKS.add
+def quantized_gradients_follow_their_reference() -> None:
+    def wrap(model: Any, inner: Any, **options: Any) -> Any:
+        return model, ConsensusOptimizer(inner, quantized_gradients(), timeout=TIMEOUT, **options)
+
+    quantized.follows_the_reference(wrap, RANK, 4, 1)
+    quantized.follows_the_reference(partial(wrap, replica_size=2), RANK, 2, 2)
+    quantized.resumes_bitwise(wrap, RANK)
 
 
 @CHECKS.add

@@ -1,0 +1,108 @@
+"""Hands the gradients of a backward pass to the quantized exchange.
+
+There are two seams: DistributedDataParallel's communication hook, and under Horovod and MPI the
+``GradientAverager``, whose ranks then negotiate over the whole job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import wraps
+from typing import Any, cast
+from weakref import WeakKeyDictionary, ref
+
+import torch
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.gradients.averager import averager_of
+from consensus_opt.backends.gradients.coordinator import Coordinator
+from consensus_opt.backends.replicas import ReplicaTransport
+from consensus_opt.transports import Pending, Transport
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.layout import Gradient
+
+_HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
+_NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
+_NEGOTIATIONS = WeakKeyDictionary()
+
+
+def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> None:
+    """Average an optimizer's gradients without DDP; collective, once for each transport."""
+    if transport not in _NEGOTIATIONS:
+        if isinstance(transport, ReplicaTransport) and transport.world is not None:
+            requests = transport.world.split([range(transport.world.size)])
+        elif isinstance(transport, BackendTransport):
+            requests = cast(BackendTransport, transport.duplicate())
+        else:
+            raise TypeError(
+                f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
+                'the job; leave transport= out, and write replica_size="node"'
+            )
+        _NEGOTIATIONS[transport] = requests, *Coordinator.connect(requests)
+    averager_of(optimizer).use(*_NEGOTIATIONS[transport], exchange)
+
+
+def hook_ddp(exchange: Exchange, ddp: DDP, number: int) -> None:
+    """Let an exchange average all gradients of its optimizer's ``number``-th DDP.
+
+    If several optimizers share a DDP, the newest one averages for all of them.
+    """
+    if ddp.process_group.size() != exchange.ranks:
+        raise ValueError(
+            f"DistributedDataParallel spans {ddp.process_group.size()} ranks, and "
+            f"quantized_gradients() averages over {exchange.ranks}; give DDP and the optimizer "
+            "the same ranks, as by leaving out process_group= and transport="
+        )
+    if ddp not in _HOOKS:
+        hook = _Hook(ddp)
+        try:
+            ddp.register_comm_hook(hook, _average)
+        except RuntimeError as error:
+            raise RuntimeError(
+                "DistributedDataParallel has a communication hook already, and takes only one; "
+                "leave register_comm_hook() out, because quantized_gradients() compresses the "
+                "gradients. To change the method of a running script, make a new DDP"
+            ) from error
+        _HOOKS[ddp] = hook
+    _HOOKS[ddp].exchange = exchange
+    _HOOKS[ddp].names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
+
+
+class _Hook:
+    """The state of the communication hook. A copy of a DDP has no hook, and so needs none."""
+
+    exchange: Exchange
+    names: dict[int, str]
+
+    def __init__(self, ddp: DDP) -> None:
+        self._ddp: Any = ref(ddp)
+        self._started: list[tuple[Pending, Any, torch.Tensor]] = []
+
+    def average(self, bucket: Any) -> Any:
+        """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
+        flat, ddp = bucket.buffer(), self._ddp()
+        if flat.is_sparse:
+            future = allreduce_hook(ddp.process_group, bucket)
+        else:
+            parameters = bucket.parameters()
+            reals = flat.numel() // max(1, sum(p.numel() for p in parameters))  # 2 if complex
+            gradients = [Gradient(self.names[id(p)], reals * p.numel()) for p in parameters]
+            future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
+            self._started.append((self.exchange.start(flat, gradients), future, flat))
+        may_be_last = getattr(ddp, "skip_all_reduce_unused_params", False)
+        while self._started and (bucket.is_last() or may_be_last):
+            pending, waiting, result = self._started.pop(0)
+            pending.wait()
+            waiting.set_result(result)
+        return future
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
+
+@wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
+def _average(hook: _Hook, bucket: Any) -> Any:
+    return hook.average(bucket)

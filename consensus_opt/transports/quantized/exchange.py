@@ -1,0 +1,230 @@
+"""The mean of a bucket of gradients over all ranks, in 4 or 8 bits between the nodes.
+
+Two nodes swap their messages. With more, each node owns a slice: it receives that slice from all,
+averages it in fp32, and sends the mean back, quantized again. Either way a node sends as many
+values as in a ring all-reduce.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.quantized.codec import row_bytes
+from consensus_opt.transports.quantized.layout import Gradient, Layout, Place
+from consensus_opt.transports.quantized.residuals import Residuals
+from consensus_opt.transports.quantized.stages import Stages
+from consensus_opt.transports.tensors import without_autocast
+from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
+
+_STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
+"""Optimizers that share a transport share these, so a copy of one connects without a message."""
+
+
+class Exchange:
+    """Averages buckets of gradients; all ranks start and wait for the same ones, in one order.
+
+    Attributes:
+        bytes_sent: Payload that this process has sent to other nodes.
+        wait_seconds: Time for which the script has blocked at the end of its backward passes.
+        count: Number of buckets so far.
+        sums: If it is a list, it gets the squared norms of each bucket's error and gradient.
+        timing: Returns a context manager that times how long a device waits.
+    """
+
+    def __init__(self, bits: int) -> None:
+        self.bits = bits
+        self.bytes_sent = self.count = 0
+        self.wait_seconds = 0.0
+        self.sums: list[Tensor] | None = None
+        self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+        self.connect(SoloTransport())
+        self.load(None)
+
+    def connect(self, transport: Transport) -> None:
+        """Use this transport from now on; collective, unless it has been used before."""
+        *inside, across = transport.levels()
+        self._transport = transport
+        self._inside = inside[0] if inside else SoloTransport()
+        worker = None if across.batch else across.rank
+        self._place = Place(across.size, worker, self._inside.size, self._inside.rank)
+        self._layouts: dict[str, Layout] = {}
+        if isinstance(across, PointToPoint) and across.size > 1 and transport not in _STAGES:
+            _STAGES[transport] = Stages(across)
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks over which gradients are averaged."""
+        return self._place.workers * self._place.ranks
+
+    # ------------------------------------------------------------------ a bucket
+
+    @torch.no_grad()
+    @without_autocast()
+    def start(self, flat: Tensor, gradients: Sequence[Gradient]) -> Pending:
+        """Start to replace ``flat``, which holds these gradients in a row, by its mean."""
+        place = self._place
+        reduced = self._inside.start_mean(flat, flat) if place.ranks > 1 else Done()
+        if place.workers == 1:
+            return reduced
+        if self._residuals_of != self._key:  # they were loaded from another rank, or another job
+            self.load(None)
+        self.count += 1
+        layout = self._layout(tuple(gradients), flat.device)
+        sums = None
+        if self.sums is not None:
+            self.sums.append(sums := torch.zeros(2, dtype=torch.float64, device=flat.device))
+        bucket = _Bucket(flat, layout, self.bits, place, self._residuals, sums)
+        self.bytes_sent += bucket.bytes_sent
+        if place.worker is None:
+            bucket.simulate()
+            return Done()
+        stages = _STAGES[self._transport]
+        send = partial(bucket.send, reduced, stages.first)
+        pending = stages.start(send, partial(bucket.receive, stages.second), flat.device)
+        return Then(Done(), partial(self._finish, pending, bucket))
+
+    def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
+        layout = self._layouts.get(gradients[0].name)
+        if layout is None or (layout.gradients, layout.device) != (gradients, device):
+            layout = Layout(gradients, self.bits, self._place, device)
+            self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
+        return layout
+
+    @torch.no_grad()
+    @without_autocast()
+    def _finish(self, pending: Pending, bucket: _Bucket) -> None:
+        with self._waiting(bucket.flat.device):
+            pending.wait()
+            if self._place.ranks > 1:  # only the training thread may call the node's NCCL
+                bucket.decode_shards(self._inside)
+
+    @contextmanager
+    def _waiting(self, device: torch.device) -> Iterator[None]:
+        begun = time.perf_counter()
+        try:
+            with self.timing(device):
+                yield
+        except RuntimeError:
+            _STAGES[self._transport].abandon()
+            self._transport.abandon()
+            raise
+        self.wait_seconds += time.perf_counter() - begun
+
+    # ------------------------------------------------------------------ checkpoints
+
+    @property
+    def _key(self) -> str:
+        return json.dumps([self.bits, *self._place])
+
+    def save(self) -> dict[str, Any] | None:
+        """Return this rank's residuals; None if it has none yet."""
+        first, second = (each.save() for each in self._residuals)
+        return {"of": self._residuals_of, "sent": first, "means": second} if first else None
+
+    def load(self, saved: dict[str, Any] | None) -> None:
+        """Load residuals. Those of another rank are dropped, which costs one step's rounding."""
+        saved = saved or {"of": self._key, "sent": [], "means": []}
+        self._residuals_of = saved["of"]
+        self._residuals = Residuals(saved["sent"]), Residuals(saved["means"])
+
+
+class _Bucket:
+    """The messages of this rank's shard of one bucket, in one exchange."""
+
+    @torch.inference_mode(False)  # other threads write to the messages
+    def __init__(
+        self,
+        flat: Tensor,
+        layout: Layout,
+        bits: int,
+        place: Place,
+        residuals: tuple[Residuals, Residuals],
+        sums: Tensor | None,
+    ) -> None:
+        self.flat = flat
+        self._layout = layout
+        self._bits = bits
+        self._workers = workers = place.workers
+        self._worker = place.worker or 0
+        self._residuals = residuals
+        self._sums = sums
+        self._slices = [sum(rows) for rows in layout.rows]
+        rows, owned, width = layout.codec.rows, layout.of_slice.rows, row_bytes(bits)
+        self._received = self._messages(workers, owned)
+        self._result = self._received if workers == 2 else self._messages(1, rows)
+        has_slices = len(self._slices) > 1
+        self._own = self._messages(rows) if has_slices else self._received[self._worker]
+        if place.worker is None:
+            self.bytes_sent = 2 * (workers - 1) * rows * width
+        else:
+            self.bytes_sent = (rows + (workers - 2) * owned) * width
+
+    def _messages(self, *shape: int) -> Tensor:
+        return self.flat.new_empty((*shape, row_bytes(self._bits)), dtype=torch.uint8)
+
+    def _residual(self, stage: int, rows: list[list[int]]) -> Tensor:
+        names = [each.name for each in self._layout.gradients]
+        return self._residuals[stage].of_bucket(names, rows, self.flat.device)
+
+    def send(self, reduced: Pending, across: PointToPoint) -> Pending:
+        """Encode the shard once the node has averaged it, and send each owner its slice."""
+        reduced.wait()
+        residual = self._residual(0, self._layout.rows)
+        self._layout.codec.encode(self.flat, residual, self._own, self._sums)
+        if self._workers == 2:
+            return _post(across, [self._own] * 2, self._received.unbind())
+        slices = torch.split(self._own, self._slices)
+        self._received[self._worker].copy_(slices[self._worker])
+        return _post(across, slices, self._received.unbind())
+
+    def receive(self, across: PointToPoint, sent: Pending) -> None:
+        """Average this node's slice, and exchange the means; a node of one rank decodes them."""
+        sent.wait()
+        if self._workers > 2:
+            means = torch.split(self._result[0], self._slices)
+            self._average(self._layout.rows[self._worker], means[self._worker])
+            _post(across, [means[self._worker]] * self._workers, means).wait()
+        if len(self._layout.codecs) == 1:
+            self._layout.codec.decode(self._result, self.flat)
+
+    def _average(self, rows: list[int], mean: Tensor) -> None:
+        self._layout.of_slice.average(self._received, self._residual(1, [rows]), mean)
+
+    def decode_shards(self, inside: Transport) -> None:
+        """All-gather the shards inside the node while they are quantized, and decode them."""
+        codecs = self._layout.codecs
+        shards = self._messages(len(codecs), len(self._result), max(each.rows for each in codecs))
+        shards[inside.rank, :, : self._layout.codec.rows] = self._result
+        inside.all_gather(shards.view(-1))
+        for codec, messages in zip(codecs, shards, strict=True):
+            codec.decode(messages[:, : codec.rows], self.flat)
+
+    def simulate(self) -> None:
+        """Do what all workers do, for stacked workers: ``flat`` has a row for each."""
+        codec, (rows,) = self._layout.codec, self._layout.rows
+        residuals = self._residual(0, [rows] * self._workers).tensor_split(self._workers)
+        for values, residual, message in zip(self.flat, residuals, self._received, strict=True):
+            codec.encode(values, residual, message, self._sums)
+        if self._workers > 2:
+            self._average(rows, self._result[0])
+        codec.decode(self._result, self.flat[0])
+        self.flat[1:] = self.flat[0]
+
+
+def _post(across: PointToPoint, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
+    """Send ``sends[m]`` to each other node m, and receive ``receives[m]`` from it."""
+    peers = [m for m in range(across.size) if m != across.rank]
+    return across.post(
+        [(m, sends[m].view(-1)) for m in peers if len(sends[m])],
+        [(m, receives[m].view(-1)) for m in peers if len(receives[m])],
+    )

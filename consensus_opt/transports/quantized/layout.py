@@ -1,0 +1,87 @@
+"""Which rank of a node sends which blocks of a bucket, and which node averages them.
+
+Each gradient is divided by itself. So its residual stays with the same rank when the buckets
+change, as DDP's do after the first step, and the result does not depend on the buckets.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import torch
+
+from consensus_opt.transports.quantized.codec import BLOCK
+from consensus_opt.transports.quantized.self_check import codec_for
+
+
+class Gradient(NamedTuple):
+    """A gradient in a bucket: a name that all ranks know it by, and its number of values."""
+
+    name: str
+    size: int
+
+
+class Place(NamedTuple):
+    """A rank's place in the job; ``worker`` is None if the process holds all workers."""
+
+    workers: int
+    worker: int | None
+    ranks: int
+    rank: int
+
+
+class Layout:
+    """The shards of a bucket. Each has a slice for each owner, and that a run for each gradient.
+
+    Attributes:
+        codecs: For the shard of each rank of a node.
+        codec: For this rank's shard.
+        of_slice: For the slice of that shard which this node averages.
+        rows: The number of blocks in each run of this rank's shard, by owner.
+    """
+
+    def __init__(
+        self, gradients: tuple[Gradient, ...], bits: int, place: Place, device: torch.device
+    ) -> None:
+        self.gradients = gradients
+        self.device = device
+        owners = place.workers if place.workers > 2 and place.worker is not None else 1
+        shards = [
+            [list(_runs(gradients, rank, place.ranks, owner, owners)) for owner in range(owners)]
+            for rank in range(place.ranks)
+        ]
+        self.codecs = [
+            codec_for(bits, [run for runs in shard for run in runs if run[1]], device)
+            for shard in shards
+        ]
+        self.codec = self.codecs[place.rank]
+        self.rows = [[_blocks(length) for _, length in runs] for runs in shards[place.rank]]
+        self.of_slice = self.codec
+        if owners > 1:
+            values = BLOCK * sum(self.rows[place.worker or 0])
+            self.of_slice = codec_for(bits, [(0, values)] if values else [], device)
+
+
+def _runs(
+    gradients: tuple[Gradient, ...], rank: int, ranks: int, owner: int, owners: int
+) -> Iterator[tuple[int, int]]:
+    """Yield the start and length of the values that a rank sends to an owner, by gradient."""
+    offset = 0
+    for name, size in gradients:
+        turn = zlib.crc32(name.encode())  # so that small gradients do not all go to one rank
+        shard = _part(range(_blocks(size)), rank + turn, ranks)
+        blocks = _part(shard, owner + turn // ranks, owners)
+        start, stop = (min(size, block * BLOCK) for block in (blocks.start, blocks.stop))
+        yield offset + start, stop - start
+        offset += size
+
+
+def _part(blocks: range, number: int, count: int) -> range:
+    number %= count
+    return blocks[len(blocks) * number // count : len(blocks) * (number + 1) // count]
+
+
+def _blocks(values: int) -> int:
+    return -(-values // BLOCK)

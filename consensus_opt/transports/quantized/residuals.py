@@ -1,0 +1,66 @@
+"""Error feedback: what quantization has dropped from each gradient, to be sent with the next."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.transports.quantized.codec import BLOCK
+
+
+class _Buffer:
+    """The residuals of one bucket; ``rows`` has, for each slice, the blocks of each gradient."""
+
+    def __init__(self, names: list[str], rows: list[list[int]], values: Tensor) -> None:
+        self.names = names
+        self.rows = rows
+        self.values = values
+
+    def by_name(self) -> dict[str, Sequence[Tensor]]:
+        runs = torch.split(self.values, [count for each in self.rows for count in each])
+        return {name: runs[i :: len(self.names)] for i, name in enumerate(self.names)}
+
+
+class Residuals:
+    """The residuals of one quantization on this rank; one thread at a time may use them.
+
+    Args:
+        saved: What :meth:`save` has returned.
+    """
+
+    def __init__(self, saved: Sequence[Any] = ()) -> None:
+        self._buffers: dict[str, _Buffer] = {}
+        for text, values in saved:
+            names, rows, held = json.loads(text)
+            self._buffers |= dict.fromkeys(held, _Buffer(names, rows, values.clone()))
+
+    @torch.inference_mode(False)
+    def of_bucket(self, names: list[str], rows: list[list[int]], device: torch.device) -> Tensor:
+        """Return a bucket's residuals; a new bucket takes them over from the earlier ones."""
+        earlier = {self._buffers.get(name) for name in names}
+        same = self._buffers.get(names[0]) if len(earlier) == 1 else None
+        if same and (same.names, same.rows, same.values.device) == (names, rows, device):
+            return same.values
+        values = torch.zeros(sum(map(sum, rows)), BLOCK, dtype=torch.float32, device=device)
+        buffer = _Buffer(names, rows, values)
+        sources = {each: each.by_name() for each in earlier if each is not None}
+        for name, targets in buffer.by_name().items():
+            found = sources[self._buffers[name]][name] if name in self._buffers else ()
+            if list(map(len, found)) == list(map(len, targets)):  # a parameter may have grown
+                for target, source in zip(targets, found, strict=True):
+                    target.copy_(source)
+            self._buffers[name] = buffer
+        return values
+
+    def save(self) -> list[Any]:
+        """Return copies on the CPU, each with a text that says which gradients it holds."""
+        saved = []
+        for each in dict.fromkeys(self._buffers.values()):
+            held = [name for name in each.names if self._buffers[name] is each]
+            text = json.dumps([each.names, each.rows, held])
+            saved.append([text, each.values.to("cpu", copy=True)])
+        return saved

@@ -1,0 +1,245 @@
+"""``quantized_gradients()`` in the communication hook of DistributedDataParallel, on four ranks."""
+
+from __future__ import annotations
+
+import copy
+import os
+import tempfile
+import warnings
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt import (
+    ConsensusOptimizer,
+    PeerError,
+    checkpoint,
+    controlled_streaming,
+    quantized_gradients,
+)
+from consensus_opt.backends import failure_detection
+from tests.support.harness import run_ranks, run_ranks_loosely
+from tests.support.launchers import Checks, run_checks
+from tests.support.problems import embedding, flat, loss_of
+from tests.support.quantized import follows_the_reference, network, resumes_bitwise, start, step
+
+CHECKS = Checks()
+FOUR_BITS = quantized_gradients()
+
+
+def wrap(
+    model: nn.Module, inner: Any, size: int | None = None, method: Any = FOUR_BITS, **options: Any
+) -> tuple[DDP, ConsensusOptimizer]:
+    ddp = DDP(model, bucket_cap_mb=0.004, **options)
+    return ddp, ConsensusOptimizer(inner, method, model=ddp, replica_size=size, timeout=30)
+
+
+in_pairs = partial(wrap, size=2)
+
+
+def assert_identical(values: torch.Tensor) -> None:
+    dist.all_gather(rows := [torch.empty_like(values) for _ in range(4)], values)
+    assert all(torch.equal(row, rows[0]) for row in rows)
+
+
+@CHECKS.add
+def four_nodes_of_one_rank_follow_the_reference(rank: int) -> None:
+    follows_the_reference(partial(wrap, method=quantized_gradients(8)), rank, 4, 1, bits=8)
+    summary = follows_the_reference(wrap, rank, 4, 1).summary()
+    dist.all_reduce(sent := torch.tensor(summary["bytes_sent"]))
+    assert 7 < 4 * summary["ddp_bytes"] / sent < 7.6
+
+
+@CHECKS.add
+def two_nodes_of_two_ranks_follow_the_reference(rank: int) -> None:
+    follows_the_reference(partial(in_pairs, gradient_as_bucket_view=True), rank, 2, 2)
+    follows_the_reference(partial(in_pairs, static_graph=True), rank, 2, 2)
+
+
+@CHECKS.add
+def the_optimizer_may_be_wrapped_before_the_model(rank: int) -> None:
+    def wrap_first(model: nn.Module, inner: Any) -> Any:
+        optimizer = ConsensusOptimizer(inner, FOUR_BITS, replica_size=2)
+        return DDP(model), optimizer
+
+    follows_the_reference(wrap_first, rank, 2, 2)
+
+
+@CHECKS.add
+def a_state_dict_resumes_bitwise(rank: int) -> None:
+    resumes_bitwise(wrap, rank)
+    resumes_bitwise(in_pairs, rank)
+
+
+@CHECKS.add
+def a_checkpoint_resumes_bitwise_and_under_the_other_method(rank: int) -> None:
+    def resume(folder: str, first: int, **options: Any) -> tuple[nn.Module, Any]:
+        model, ddp, optimizer = start(partial(in_pairs, **options))
+        if first:
+            checkpoint.load(folder, model, optimizer, first)
+        for number in range(first, first + 3):
+            step(ddp, optimizer, rank, number)
+        checkpoint.save(folder, model, optimizer)
+        return model, (ddp, optimizer)
+
+    with tempfile.TemporaryDirectory() as own:
+        dist.broadcast_object_list(folders := [own])
+        model, going_on = resume(folders[0], 0)
+        for number in range(3, 6):
+            step(*going_on, rank, number)
+        assert torch.equal(flat(resume(folders[0], 3)[0]), flat(model))
+        resume(folders[0], 6, method=controlled_streaming())
+        model, (_, optimizer) = resume(folders[0], 9)
+        assert_identical(flat(model))
+        assert optimizer.clock == 12
+        dist.barrier()
+
+
+@CHECKS.add
+def workers_that_another_method_has_left_apart_become_identical(rank: int) -> None:
+    model, ddp, optimizer = start(partial(wrap, method=controlled_streaming()))
+    for number in range(3):
+        step(ddp, optimizer, rank, number)
+    resumed, ddp, other = start(wrap)
+    resumed.load_state_dict(model.state_dict())
+    other.load_state_dict(optimizer.state_dict())
+    for number in range(3, 5):
+        step(ddp, other, rank, number)
+    assert_identical(flat(resumed))
+
+
+@CHECKS.add
+def all_ranks_resume_from_the_state_of_rank_0(rank: int) -> None:
+    model, ddp, optimizer = start(wrap)
+    step(ddp, optimizer, rank, 0)
+    dist.broadcast_object_list(saved := [copy.deepcopy(optimizer.state_dict())])
+    model, ddp, optimizer = start(in_pairs)
+    optimizer.load_state_dict(saved[0])
+    step(ddp, optimizer, rank, 1)
+    assert_identical(flat(model))
+
+
+@CHECKS.add
+def accumulation_sends_once_and_evaluation_sends_no_weights(rank: int) -> None:
+    _, ddp, optimizer = start(in_pairs)
+    step(ddp, optimizer, rank, 0)
+    once = optimizer.bytes_sent
+    with ddp.no_sync():
+        loss_of(ddp, rank, 1).backward()
+    loss_of(ddp, rank, 2).backward()
+    optimizer.step()
+    assert optimizer.bytes_sent == 2 * once
+    before = optimizer.transport.traffic()[0]
+    optimizer.eval()
+    optimizer.train()
+    assert optimizer.transport.traffic()[0] == before
+
+
+@CHECKS.add
+def an_overflow_on_one_rank_skips_one_step_on_all(
+    rank: int,
+) -> None:
+    model, ddp, optimizer = start(wrap)
+    scaler = torch.amp.GradScaler("cpu", 1024.0)
+    for number in range(3):
+        before = flat(model)
+        optimizer.zero_grad()
+        factor = torch.inf if (number, rank) == (1, 2) else 1.0
+        scaler.scale(factor * loss_of(ddp, rank, number)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        assert torch.equal(flat(model), before) == (number == 1)
+    assert scaler.get_scale() == 512
+    assert_identical(flat(model))
+
+
+@CHECKS.add
+def masked_and_missing_gradients_stay_so(rank: int) -> None:
+    model = network()
+    model[0].unused = nn.Parameter(torch.ones(70))
+    inner = torch.optim.AdamW(model.parameters())
+    ddp, optimizer = wrap(model, inner, find_unused_parameters=True)
+    step(ddp, optimizer, rank, 0)  # it leaves residuals where the mask will be
+    model[2].weight.register_hook(lambda gradient: gradient.tril())
+    step(ddp, optimizer, rank, 1)
+    assert model[0].unused.grad is None
+    assert model[2].weight.grad.tril().any()
+    assert not model[2].weight.grad.triu(1).any()
+
+
+@CHECKS.add
+def sparse_and_half_precision_gradients_are_averaged(rank: int) -> None:
+    model = nn.Sequential(embedding()[0], nn.Linear(3, 3))
+    ddp, optimizer = in_pairs(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    step(ddp, optimizer, rank, 0)
+    assert model[0].weight.grad.is_sparse
+    assert_identical(flat(model))
+    model = network().bfloat16()
+    ddp, optimizer = in_pairs(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    ddp(torch.full((1, 6), rank, dtype=torch.bfloat16)).sum().backward()
+    assert_identical(model[0].weight.grad.float())
+
+
+@CHECKS.add
+def ddps_join_serves_ranks_with_fewer_batches(rank: int) -> None:
+    model, ddp, optimizer = start(in_pairs)
+    with ddp.join():
+        for number in range(2 + rank):
+            step(ddp, optimizer, rank, number)
+    assert_identical(flat(model))
+    with pytest.raises(RuntimeError, match=r"write 'with ddp_model.join\(\):'"), optimizer.join():
+        pass
+
+
+@CHECKS.add
+def mistakes_are_named(rank: int) -> None:
+    model = network()
+    inner = torch.optim.SGD(model.parameters())
+    with pytest.raises(ValueError, match=r"write model=DDP\(model\)"):
+        step(model, ConsensusOptimizer(inner, FOUR_BITS), rank, 0)
+    (ddp := DDP(model)).register_comm_hook(None, fp16_compress_hook)
+    with pytest.raises(RuntimeError, match=r"leave register_comm_hook\(\) out"):
+        ConsensusOptimizer(inner, FOUR_BITS, model=ddp)
+
+
+@pytest.fixture(scope="module")
+def results() -> list[dict[str, tuple[bool, Any]]]:
+    return run_ranks(4, run_checks, dict(CHECKS), timeout=300)
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_quantized_gradients(results: list[dict[str, tuple[bool, Any]]], name: str) -> None:
+    for passed, error in (each[name] for each in results):
+        assert passed, error
+
+
+def three_nodes_of_two_ranks(rank: int) -> None:
+    follows_the_reference(in_pairs, rank, 3, 2)
+
+
+def test_three_nodes_of_two_ranks_follow_the_reference() -> None:
+    run_ranks(6, three_nodes_of_two_ranks)
+
+
+def lose_rank_2(rank: int) -> Any:
+    failure_detection._LAST_RANK_SECONDS = 0.1
+    warnings.simplefilter("ignore")
+    _, ddp, optimizer = start(wrap)
+    for number in range(3):
+        step(ddp, optimizer, rank, number)
+    dist.barrier()
+    if rank == 2:
+        os._exit(0)
+    with pytest.raises(PeerError) as raised:
+        step(ddp, optimizer, rank, 3)
+    return raised.value.ranks
+
+
+def test_a_dead_rank_is_named_in_the_backward_pass() -> None:
+    assert run_ranks_loosely(3, lose_rank_2, lost=[2])[:2] == [(2,), (2,)]

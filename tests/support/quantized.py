@@ -1,0 +1,64 @@
+"""``quantized_gradients()`` under any launcher, against its plain reference."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from consensus_opt.transports.quantized.reference import Reference
+from tests.support.problems import flat, loss_of
+
+Wrap = Callable[[nn.Module, torch.optim.Optimizer], tuple[nn.Module, Any]]
+"""Returns the model to call, and the wrapped optimizer."""
+
+
+def network() -> nn.Sequential:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 90), nn.Tanh(), nn.Linear(90, 40), nn.Linear(40, 3))
+
+
+def start(wrap: Wrap) -> tuple[nn.Module, nn.Module, Any]:
+    model = network()
+    return model, *wrap(model, torch.optim.AdamW(model.parameters(), lr=0.01))
+
+
+def step(called: nn.Module, optimizer: Any, rank: int, number: int) -> None:
+    optimizer.zero_grad()
+    loss_of(called, rank, number).backward()
+    optimizer.step()
+
+
+def follows_the_reference(wrap: Wrap, rank: int, nodes: int, ranks: int, bits: int = 4) -> Any:
+    """Each rank has the reference's gradients when ``backward()`` returns; ``ranks`` is 1 or 2."""
+    model, called, optimizer = start(wrap)
+    references = [Reference(p.numel(), nodes, bits) for p in model.parameters()]
+    for number in range(4):
+        alone = network()
+        alone.load_state_dict(model.state_dict())
+        losses = (loss_of(alone, each, number) for each in range(nodes * ranks))
+        own = [torch.autograd.grad(loss, list(alone.parameters())) for loss in losses]
+        optimizer.zero_grad()
+        loss_of(called, rank, number).backward()
+        for p, reference, *of_ranks in zip(model.parameters(), references, *own, strict=True):
+            of_nodes = torch.stack(of_ranks).unflatten(0, (nodes, ranks)).mean(1)
+            assert torch.equal(p.grad, reference.mean(of_nodes.unbind()))
+        optimizer.step()
+    return optimizer
+
+
+def resumes_bitwise(wrap: Wrap, rank: int) -> None:
+    model, called, optimizer = start(wrap)
+    for number in range(3):
+        step(called, optimizer, rank, number)
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+    resumed, other_called, other = start(wrap)
+    resumed.load_state_dict(saved[0])
+    other.load_state_dict(saved[1])
+    for number in range(3, 6):
+        step(called, optimizer, rank, number)
+        step(other_called, other, rank, number)
+    assert torch.equal(flat(resumed), flat(model))
