@@ -114,8 +114,8 @@ def disagreement() -> str:
     first, second = found[_TORCHRUN], found[other]
     if second.size == 1 or other == _HOROVODRUN:
         return ""
-    if _is_torchrun() and _nodes_of_torchrun() == second.size:
-        return ""
+    if _is_torchrun() and (_nodes_of_torchrun() == second.size or other.size == _TASKS):
+        return ""  # srun may also start independent jobs, and torchrun never starts srun
     if not _is_torchrun() and (first.size <= second.size or first.size % second.size):
         return ""
     return (

@@ -184,7 +184,7 @@ def _wait(work: Any, on_gpu: bool) -> None:
 
 
 def _nccl(place: process_groups.Place, timeout: float, device: torch.device) -> tuple[Any, Any]:
-    """Make a group and its backend; it can be aborted while it connects, and kills no process."""
+    """Make a group and its backend, which connects without blocking, and kills no process."""
     group = _DIST.ProcessGroup(*place)
     handling = "TORCH_NCCL_ASYNC_ERROR_HANDLING"  # a group reads it when it is made
     usual, os.environ[handling] = os.environ.get(handling), "0"

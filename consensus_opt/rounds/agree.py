@@ -43,8 +43,8 @@ class Owner(Protocol):
     def gather_in_node(self) -> None: ...
     def drop_flight(self) -> None: ...
     def begin_call(self) -> None: ...
-    def open_roll_call(self) -> None: ...
-    def restart_roll_call(self) -> None: ...
+    def open_call_counter(self) -> None: ...
+    def restart_call_counter(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -90,7 +90,7 @@ class Checks:
                 owner.drop_flight()  # other workers have not loaded it, and would not send it
             if not agreed.clocks_match or owner.state.period == Period():
                 owner.begin_period(agreed.clock, agreed.lr)
-            owner.open_roll_call()
+            owner.open_call_counter()
             if named and not context.inventory.is_named:
                 alignment.check_order(context)
             if if_resumed or agreed.clock == 0:
@@ -214,7 +214,7 @@ class Checks:
             return agreed
         finally:
             if not is_in_step:
-                self._owner.restart_roll_call()
+                self._owner.restart_call_counter()
 
     def _discard_round(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""

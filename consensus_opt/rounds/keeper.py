@@ -25,10 +25,10 @@ from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
 from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.transports.call_counter import CallCounter, call_counter
 from consensus_opt.transports.compressors import check_transport
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
-from consensus_opt.transports.roll_call import RollCall, roll_call
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 
@@ -66,7 +66,7 @@ class Keeper:
         self.workers = FixedWorkers()
         self._flight: Flight | None = None
         self._has_stepped = False  # since the start or the last load
-        self._roll_call: RollCall | None = None
+        self._call_counter: CallCounter | None = None
         self._replaced: _Replaced | None = None
 
     def assign(self, **changes: Any) -> None:
@@ -126,7 +126,7 @@ class Keeper:
 
     # ------------------------------------------------------------------ the ranks of a node
 
-    def open_roll_call(self) -> None:
+    def open_call_counter(self) -> None:
         """Let the ranks of this node tell from now on whether all have loaded; collective.
 
         This follows a check at the start. Ranks that have not loaded have adopted the clock in it.
@@ -136,27 +136,27 @@ class Keeper:
             adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
             self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
         shares_state = context.ranks_per_node > 1 and context.exchange is None
-        if self._roll_call is None and shares_state and not context.is_elastic:
-            self._roll_call = roll_call(context.transport.levels()[0])
+        if self._call_counter is None and shares_state and not context.is_elastic:
+            self._call_counter = call_counter(context.transport.levels()[0])
 
-    def restart_roll_call(self) -> None:
+    def restart_call_counter(self) -> None:
         """Count calls anew: all ranks have learned that they have not made the same ones."""
-        if self._roll_call is not None:
-            self._roll_call.restart()
+        if self._call_counter is not None:
+            self._call_counter.restart()
 
     def begin_call(self) -> None:
         """Begin a step or another collective call; take back a load that the node has not made."""
         replaced = self._replaced
         self._replaced = None
-        if self._roll_call is None:
+        if self._call_counter is None:
             return
         if replaced is None:
-            self._roll_call.attend()
-        elif not (self._roll_call.do_all_ask() and self._have_all_the_same_round()):
+            self._call_counter.enter()
+        elif not (self._call_counter.do_all_ask() and self._have_all_the_same_round()):
             self._take_back(replaced)
 
     def _keep_replaced(self) -> None:
-        if self._roll_call is not None and self._replaced is None:
+        if self._call_counter is not None and self._replaced is None:
             self._replaced = _Replaced(
                 self.state,
                 self._flight,
@@ -205,7 +205,7 @@ class Keeper:
         if self.context.exchange is not None:
             self.context.exchange.connect(transport)
         self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
-        self._roll_call = self._replaced = None
+        self._call_counter = self._replaced = None
         if restarted:
             self._reset_workers("the workers were restarted")
             self.assign(period=Period())

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import socket
 
-import psutil
+import psutilfrom itertools import product
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -290,13 +291,24 @@ def test_a_wrapper_script_may_choose_the_only_visible_gpu(monkeypatch: pytest.Mo
     assert (place().rank, local_rank(), local_size()) == (3, 0, 4)
 
 
-@pytest.mark.parametrize("launcher", ["Open MPI", "MPICH", "srun"])
+JOBS_OF_ONE_RANK = (
+    "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 LOCAL_SIZE=1 CROSS_RANK=0 CROSS_SIZE=1",
+    "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 TORCHELASTIC_RUN_ID=none GROUP_WORLD_SIZE=1",
+)
+
+
+@pytest.mark.parametrize("job", JOBS_OF_ONE_RANK)
+def test_srun_may_start_independent_jobs(monkeypatch: pytest.MonkeyPatch, job: str) -> None:
+    nest(monkeypatch, "srun", 1, 2, job)
+    with pytest.warns(UserWarning, match="srun started 2 processes, and this one trains alone"):
+        assert find_transport(1.0).size == 1
+
+
 @pytest.mark.parametrize(
-    "other",
+    ("launcher", "other"),
     [
-        "RANK=0 WORLD_SIZE=4 LOCAL_RANK=0",
-        "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 LOCAL_SIZE=1 CROSS_RANK=0 CROSS_SIZE=1",
-        "RANK=0 WORLD_SIZE=1 LOCAL_RANK=0 TORCHELASTIC_RUN_ID=none GROUP_WORLD_SIZE=1",
+        *product(["Open MPI", "MPICH", "srun"], ["RANK=0 WORLD_SIZE=4 LOCAL_RANK=0"]),
+        *product(["Open MPI", "MPICH"], JOBS_OF_ONE_RANK),
     ],
 )
 def test_R240_in_doubt_all_ranks_say_what_to_unset(

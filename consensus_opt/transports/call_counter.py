@@ -25,7 +25,7 @@ _PAUSE = 0.001
 """Seconds between two looks at a rank that has not arrived."""
 
 
-class RollCall:
+class CallCounter:
     """Each rank's word holds twice the number of its call, plus 1 if it asks in that call."""
 
     def __init__(self, node: Transport, memory: mmap.mmap) -> None:
@@ -33,7 +33,7 @@ class RollCall:
         self._words = memoryview(memory).cast("q")
         self._calls = 0
 
-    def attend(self, asks: bool = False) -> None:
+    def enter(self, asks: bool = False) -> None:
         """Enter the next call, without waiting."""
         self._calls += 1
         self._words[self._node.rank] = 2 * self._calls + asks
@@ -46,7 +46,7 @@ class RollCall:
         Raises:
             PeerError: If a rank does not enter the call within the timeout.
         """
-        self.attend(asks=True)
+        self.enter(asks=True)
         timeout = getattr(self._node, "timeout", TIMEOUT)
         deadline = time.monotonic() + timeout
         while late := [r for r, word in enumerate(self._words) if word < 2 * self._calls]:
@@ -64,8 +64,8 @@ class RollCall:
         self._calls += _MAX_CALLS - self._calls % _MAX_CALLS
 
 
-def roll_call(node: Transport) -> RollCall | None:
-    """Return a roll call of these ranks, or None if they share no memory; collective."""
+def call_counter(node: Transport) -> CallCounter | None:
+    """Return a call counter of these ranks, or None if they share no memory; collective."""
     memory = None
     with ExitStack() as stack:
         path = ""
@@ -78,4 +78,4 @@ def roll_call(node: Transport) -> RollCall | None:
         with suppress(OSError), open(path, "r+b") as file:
             memory = mmap.mmap(file.fileno(), 0)
         is_shared = gather_numbers(node, [memory is not None]).all()
-    return RollCall(node, memory) if is_shared and memory is not None else None
+    return CallCounter(node, memory) if is_shared and memory is not None else None
