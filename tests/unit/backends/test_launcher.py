@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+from itertools import product
 
-import psutilfrom itertools import product
-
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
