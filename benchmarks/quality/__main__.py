@@ -29,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         calls = rows.missing(runs, wanted, options.seeds, real=True)
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.losses(runs, options.seeds), end="\n\n")
+    print(tables.quantized(runs, options.seeds), end="\n\n")
     print(goals.table(runs, store.read(RACES), options.seeds), packing.table(runs), sep="\n\n")
 
 

@@ -20,8 +20,11 @@ from benchmarks.quality.even import even
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
+from consensus_opt.transports.quantized.exchange import Exchange
 
 DDP, LINE = "DDP", "controlled_streaming()"
+QUANTIZED = "quantized_gradients("
+"""How the methods of the second table begin."""
 
 
 def recipe(text: str) -> Method:
@@ -44,6 +47,8 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
     with _without_denormals():
         if method == DDP:
             found = _as_ddp(training, workers, seed)
+        elif bits := recipe(method).gradient_bits:
+            found = _quantized(training, workers, bits, seed)
         else:
             found = _with_method(training, workers, recipe(method), seed)
     if not math.isfinite(found["loss"]):
@@ -56,6 +61,17 @@ def _as_ddp(training: Training, n: int, seed: int) -> Run:
     workers = kind(training, training.model())
     list(fit(workers, workers.optimizers(), training.batches(seed, n)))
     return score(training, workers.result())
+
+
+def _quantized(training: Training, n: int, bits: int, seed: int) -> Run:
+    """The exchange comes before clipping, as in a real backward pass."""
+    workers = Stacked(training, training.model(), n)
+    workers.exchange = exchange = Exchange(bits)
+    exchange.connect(StackedTransport(n))
+    list(fit(workers, workers.optimizers(), training.batches(seed, n)))
+    of_ddp = 2 * (n - 1) * sum(p.nbytes for p in workers.parameters.values()) // n
+    sent = round(exchange.bytes_sent / training.steps / of_ddp, 6)
+    return {**score(training, workers.result()), "bytes": sent, "warnings": []}
 
 
 def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:

@@ -1,4 +1,4 @@
-"""The table of all trainings, for docs/methods/streaming.md."""
+"""The tables of all trainings, for docs/methods/streaming.md and quantized.md."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statistics import fmean
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.quality.rows import EVEN, ROWS, SEEDS
-from benchmarks.quality.runs import DDP, LINE, ddp_workers
+from benchmarks.quality.runs import DDP, LINE, QUANTIZED, ddp_workers, recipe
 from benchmarks.quality.tasks import HELD_OUT, TASKS
 
 MISSING, DIVERGED = "not run", "diverged"
@@ -69,11 +69,35 @@ def losses(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     lines += sorted(
         (run["task"], run["workers"], run["method"], run.get("real", False))
         for run in runs
-        if run["task"] in TASKS and run["method"] != DDP and run["seed"] in seeds
+        if run["task"] in TASKS and run["seed"] in seeds
+        if not run["method"].startswith((DDP, QUANTIZED))
     )
     lines.sort(key=lambda line: ([*TASKS].index(line[0]), line[1]))
     rows = [[*_title(*each), *_cells(paired(runs, seeds, *each))] for each in dict.fromkeys(lines)]
     return report.markdown(HEADINGS, rows)
+
+
+def quantized(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return the runs of quantized gradients, each beside `LINE` on the same seeds."""
+    own = (run for run in runs if run["method"].startswith(QUANTIZED) and run["seed"] in seeds)
+    lines = {(run["task"], run["workers"], run["method"]) for run in own}
+    rows = []
+    for task, workers, method in sorted(lines, key=lambda line: ([*TASKS].index(line[0]), line)):
+        pairs = paired(runs, seeds, task, workers, method, False)
+        streamed = paired(runs, [run["seed"] for run, _ in pairs], task, workers, LINE, False)
+        bits = str(recipe(method).gradient_bits)
+        rows.append([task, str(workers), bits, *map(_gap, (pairs, streamed)), str(len(pairs))])
+    headings = "task", "workers", "bits", "loss - DDP's", f"the same for `{LINE}`", "seeds"
+    return report.markdown(headings, rows)
+
+
+def _gap(pairs: Pairs) -> str:
+    if not pairs or has_diverged(pairs):
+        return DIVERGED if pairs else MISSING
+    points = gaps(pairs, "accuracy")
+    return f"{fmean(gaps(pairs, 'loss')):+.3f}" + (
+        f" ({fmean(points):+.1f} points)" if points else ""
+    )
 
 
 def _title(task: str, workers: int, method: str, real: bool) -> list[str]:

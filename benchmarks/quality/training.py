@@ -15,6 +15,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.common import tasks
 from benchmarks.common.tasks import Batch
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.layout import Gradient
 
 
 def cosine(progress: float) -> float:
@@ -128,8 +130,10 @@ class Single:
 class Stacked(Single):
     """n workers, who are the first dimension of each parameter and buffer.
 
-    With `as_ddp` all get the mean of their gradients.
+    With `as_ddp` all get the mean of their gradients. If `exchange` is set, it forms that mean.
     """
+
+    exchange: Exchange | None = None
 
     def __init__(self, training: Training, model: nn.Module, n: int, as_ddp: bool = False) -> None:
         super().__init__(training, model)
@@ -152,6 +156,8 @@ class Stacked(Single):
         rows = [each.view(self.n, -1) for each in gradients]
         for each in rows if self.as_ddp else ():
             each[:] = each.mean(0)
+        for name, each in zip(self.parameters, rows, strict=True) if self.exchange else ():
+            self.exchange.start(each, [Gradient(name, each.shape[1])]).wait()
         if self.training.clip:
             norms = torch.stack([each.norm(dim=1) for each in rows]).norm(dim=0)
             scales = (self.training.clip / norms).clamp(max=1)[:, None]
