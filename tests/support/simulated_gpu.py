@@ -33,6 +33,7 @@ from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
 from consensus_opt.transports.quantized import fused as quantized_fused
 from consensus_opt.transports.quantized import self_check as quantized_check
+from consensus_opt.transports.quantized import stages
 
 DEVICE = torch.device("cuda", 3)
 LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9
@@ -171,6 +172,7 @@ class SimulatedGPU:
         vars(quantized_fused)["launch"] = self._launch_quantized
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
+        vars(stages)["ThreadPoolExecutor"] = lambda *_: executor
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
 
     def pause(self, seconds: float) -> None:

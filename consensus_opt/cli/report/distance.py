@@ -19,6 +19,8 @@ _OFTEN, _ENOUGH = 0.1, 5
 def findings(run: Run) -> list[Finding]:
     """Return what the method has measured."""
     rounds = run.rounds
+    if run.is_quantized:
+        return [_quantization(rounds[np.isfinite(rounds["quantization_error"])])]
     controlled = rounds[(rounds["target"] > 0) & np.isfinite(rounds["distance"])]
     lost = rounds[(rounds["distance_source"] != "") & np.isnan(rounds["distance"])]
     pushes = run.method == "dppf" or bool(np.isfinite(rounds["radius"]).any())
@@ -37,6 +39,17 @@ def held_back(rounds: Table) -> Table:
     is_limited = (controlled["limit"] != "") | is_older
     held: Table = controlled[is_limited & (controlled["distance"] > _ABOVE * controlled["target"])]
     return held if len(held) >= max(_ENOUGH, _OFTEN * len(controlled)) else held[:0]
+
+
+def _quantization(measured: Table) -> Finding:
+    text = "All workers had the same gradients, so they stayed identical."
+    if len(errors := measured["quantization_error"]):
+        text += (
+            f" Quantization changed a node's gradient by {percent(np.median(errors))} of its norm "
+            f"in the median, and by at most {percent(errors.max())}; error feedback sends that in "
+            "later steps."
+        )
+    return Finding("Distance", text)
 
 
 def _not_finite(lost: Table) -> Finding:

@@ -34,7 +34,7 @@ _NUMBERS = (
     *("distance", "target", "radius", "pull", "push", "pushed", "share", "is_awaited"),
     *("fastest_step", "slowest_step", "slowest_rank", "rank", "workers", "ranks_per_worker"),
     *("total_steps", "ddp_step_bytes", "seconds", "idle_seconds", "time", "started"),
-    "gradient_bytes",
+    *("gradient_bytes", "quantization_error"),
 )
 _TEXTS = "distance_source", "method", "limit"
 _COLUMNS = np.dtype([*((name, float) for name in _NUMBERS), *((name, object) for name in _TEXTS)])

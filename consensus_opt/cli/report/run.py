@@ -48,6 +48,11 @@ class Run:
         return str(self.rounds["method"][-1])
 
     @property
+    def is_quantized(self) -> bool:
+        """Whether the workers exchanged gradients; each record is then of one step."""
+        return self.method == "quantized_gradients"
+
+    @property
     def changes(self) -> Table:
         """The rounds with another number of workers than the one before."""
         changes: Table = self.rounds[1:][np.abs(np.diff(self.rounds["workers"])) > 0]

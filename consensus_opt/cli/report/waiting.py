@@ -186,7 +186,7 @@ def _remedy(run: Run, share: float) -> str:
         return f"A higher limit would add to that; {others} would not."
     if method == "controlled_streaming":
         return _for_streaming(run, share, is_blocking)
-    if method in ("streaming", "dsgd_ac"):
+    if method in ("streaming", "dsgd_ac") or run.is_quantized:
         return f"Try controlled_streaming(), which sends one bit a value. {_LOSS}"
     longer = "min_period=" if method == "quadratic_sync" else "period="
     if not is_blocking:
@@ -223,6 +223,8 @@ def _for_streaming(run: Run, share: float, is_blocking: bool) -> str:
 
 
 def _stragglers(run: Run, slow: Straggler | None) -> Finding:
+    if run.is_quantized:
+        return Finding("Straggler", "Unknown. As under DDP, the rank that waits least is slowest.")
     if slow is None:
         timed = _timed(_recent(run.rounds, run))
         if len(timed) < _ENOUGH:
