@@ -8,8 +8,9 @@ A script imports ``Accelerator`` from this module and passes a method::
 and call ``save_model`` inside ``with accelerator.averaged():``. ``save_state`` writes the mean
 model and each worker's local state. Call ``prepare``, ``averaged`` and ``save_state`` on all ranks.
 
-With ``replica_size``, models are wrapped in DDP over the ranks of one worker. Under DeepSpeed, the
-DeepSpeed engine runs the rounds and saves the workers.
+With ``replica_size``, models are wrapped in DDP over the ranks of one worker, and with
+``quantized_gradients()`` over all ranks. Under DeepSpeed, the DeepSpeed engine runs the rounds and
+saves the workers.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Accelerator(accelerate.Accelerator):
         extend(other, Accelerator)
         other.method = method
         other.consensus = dict(consensus or {})
-        other._replicas = Replicas({} if config else other.consensus)
+        other._replicas = Replicas({}) if config else Replicas(other.consensus, method)
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:
         """Prepare as Accelerate does, but average gradients only within a worker."""
@@ -123,10 +124,10 @@ class Accelerator(accelerate.Accelerator):
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> Any:
-        """Prepare a model; wrap it in DDP only if a worker has several ranks."""
+        """Prepare a model; wrap it in DDP only if any ranks average their gradients."""
         trains = not evaluation_mode and any(p.requires_grad for p in model.parameters())
         in_ddp = any(isinstance(m, nn.parallel.DistributedDataParallel) for m in model.modules())
-        if self._replicas.group is None or in_ddp or not trains:
+        if not self._replicas.needs_ddp or in_ddp or not trains:
             return super().prepare_model(model, device_placement, evaluation_mode=True)
         given = self.ddp_handler or DistributedDataParallelKwargs()
         options = self._replicas.ddp_options(given.to_kwargs(), given.comm_hook.value != "no")

@@ -225,7 +225,8 @@ class _StopTogether(JITCheckpointCallback):
         accelerator = self.trainer.accelerator
         manager = self.jit_manager
         for optimizer in accelerator.consensus_optimizers:
-            if optimizer.transport.size > 1 and optimizer.rounds == self._rounds:
+            has_rounds = optimizer.transport.size > 1 and not optimizer.method.gradient_bits
+            if has_rounds and optimizer.rounds == self._rounds:
                 return
             self._rounds = optimizer.rounds
         requested = torch.tensor(float(manager.is_checkpoint_requested), device=accelerator.device)

@@ -69,12 +69,12 @@ class ConsensusStrategy(DDPStrategy):
         self._replicas = Replicas({})
 
     def configure_ddp(self) -> None:
-        """Wrap the model in DDP over the ranks of this worker, if it has several."""
+        """Wrap the model in DDP over the ranks that average their gradients, if there are any."""
         if self._consensus.get("replica_size") == "node":  # Lightning sets no LOCAL_WORLD_SIZE
             self._consensus["replica_size"] = self.num_processes
         if self._replicas.group is None:
-            self._replicas = Replicas(self._consensus)
-        if self._replicas.group is not None:
+            self._replicas = Replicas(self._consensus, self._method)
+        if self._replicas.needs_ddp:
             has_hook = self._ddp_comm_hook is not None
             self._ddp_kwargs = self._replicas.ddp_options(self._ddp_kwargs, has_hook)
             self.model = self._setup_model(self.model)
@@ -160,11 +160,11 @@ class ConsensusStrategy(DDPStrategy):
             checkpoint = {**checkpoint, _WORKERS: [os.path.basename(path), save_id]}
             own = {
                 "state_dict": weights,
-                "optimizer_states": [each.state_dict() for each in self.optimizers],
+                "optimizer_states": list(map(worker_checkpoints.own_part, self.optimizers)),
                 "precision": self.precision_plugin.state_dict(),
                 _WORKERS: checkpoint[_WORKERS],
             }
-            if worker_checkpoints.is_writer(transport):
+            if worker_checkpoints.own_file(transport, optimizers).is_writer:
                 self.checkpoint_io.save_checkpoint(own, self._worker_file(path), storage_options)
             self.barrier()  # the checkpoint appears only after all worker files
         super().save_checkpoint(checkpoint, filepath, storage_options)
@@ -183,8 +183,10 @@ class ConsensusStrategy(DDPStrategy):
         if own is not None:
             model = self.lightning_module
             worker_checkpoints.load_own_state(model, own["state_dict"], strict=model.strict_loading)
-            if own["precision"]:
+            if own["precision"] and not worker_checkpoints.are_identical(self.optimizers):
                 self.precision_plugin.load_state_dict(own["precision"])
+            states = zip(checkpoint["optimizer_states"], own["optimizer_states"], strict=True)
+            own["optimizer_states"] = [{**common, **part} for common, part in states]
         super().load_optimizer_state_dict(own or checkpoint)
 
     def _read_worker_file(self, saved_as: list[str] | None) -> Any:
@@ -198,7 +200,8 @@ class ConsensusStrategy(DDPStrategy):
                 own = self.checkpoint_io.load_checkpoint(file, **self._load_options)
                 if own.get(_WORKERS) == saved_as:
                     return own
-        worker_checkpoints.warn(f"{self._worker_file(paths[0])} saved with this checkpoint")
+        if not worker_checkpoints.are_identical(self.optimizers):
+            worker_checkpoints.warn(f"{self._worker_file(paths[0])} saved with this checkpoint")
         return None
 
     def remove_checkpoint(self, filepath: Any) -> None:
@@ -208,7 +211,8 @@ class ConsensusStrategy(DDPStrategy):
             self.checkpoint_io.remove_checkpoint(f"{filepath}.workers")
 
     def _worker_file(self, filepath: Any) -> str:
-        return f"{filepath}.workers/{worker_checkpoints.name(self._wrapped()[0].transport)}"
+        file = worker_checkpoints.own_file(self._wrapped()[0].transport, self.optimizers)
+        return f"{filepath}.workers/{file.name}"
 
 
 def _calls_closure_once(optimizer: Any) -> bool:

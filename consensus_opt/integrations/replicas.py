@@ -2,7 +2,8 @@
 
 These frameworks construct DistributedDataParallel themselves. With ``replica_size`` they get the
 process group of one worker for it. So no DDP traffic leaves the worker, not even with
-``find_unused_parameters``, which is the default of Hugging Face's Trainer.
+``find_unused_parameters``, which is the default of Hugging Face's Trainer. With
+``quantized_gradients()`` their DDP spans the job, and the optimizer gives it a communication hook.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.errors import seconds
 from consensus_opt.integrations.worker_checkpoints import begin_save
+from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.hierarchical import HierarchicalTransport
@@ -37,14 +39,15 @@ class Replicas:
     """The ranks of a job, divided into workers as the user's ``consensus=`` says; collective.
 
     Attributes:
-        group: The process group of this worker; None if each rank is a worker and needs no DDP.
+        group: The process group of this worker; None if each rank is a worker.
     """
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
+    def __init__(self, options: Mapping[str, Any], method: Method | None = None) -> None:
         self.group: Any = None
         self._timeout = options.get("timeout")
         given = options.get("replica_size")
         world = dist.get_world_size() if dist.is_initialized() else 1
+        self._ddp_spans_job = world > 1 and bool(getattr(method, "gradient_bits", None))
         if world == 1 and isinstance(given, Integral) and int(given) > 1:
             return  # a script for a cluster is tried on one rank
         size = ranks_per_worker(given, world, 'consensus={"replica_size": {}}')
@@ -53,15 +56,22 @@ class Replicas:
             timeout = max(timeout, seconds(self._timeout or timeout))
             self.group, self._across = process_groups.of_replica(size, timeout)
 
+    @property
+    def needs_ddp(self) -> bool:
+        """Whether any ranks average their gradients."""
+        return self._ddp_spans_job or self.group is not None
+
     def ddp_options(self, given: Mapping[str, Any], has_hook: bool) -> dict[str, Any]:
-        """Return the user's arguments of DistributedDataParallel, restricted to this worker."""
+        """Return the user's arguments of DistributedDataParallel, for the ranks that it spans."""
         if has_hook:
+            reason = "replica_size, because it would average over all ranks"
+            reason = "quantized_gradients(), which has its own" if self._ddp_spans_job else reason
             warnings.warn(
-                "DDP's communication hook is not used with replica_size, because it would average "
-                "over all ranks; the method decides what is sent between workers",
+                f"DDP's communication hook is not used with {reason}; the method decides what is "
+                "sent between workers",
                 stacklevel=2,
             )
-        return {**given, "process_group": self.group}
+        return {**given} if self._ddp_spans_job else {**given, "process_group": self.group}
 
     def wrap(self, optimizer: Any, method: Any, options: Mapping[str, Any]) -> ConsensusOptimizer:
         """Wrap an optimizer in a ConsensusOptimizer over these workers; collective."""

@@ -4,6 +4,9 @@ The framework saves the mean model, and each worker saves one file next to it. A
 number of workers resumes bitwise identically; any other starts from the mean. Frozen tensors that
 are identical on all workers are omitted: the framework's checkpoint or the base model has them.
 
+With ``quantized_gradients()`` the framework's checkpoint holds the weights and the optimizer of
+every worker. Each rank's file then adds only its residuals and buffers, and may be missing.
+
 Sharded replicas are saved in one folder each, with a file that records their number: folders of an
 older run with more workers may still be there.
 """
@@ -12,13 +15,14 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from itertools import filterfalse
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
 from consensus_opt.checkpoint import model_state, read, worker_name, write
-from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports import Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
@@ -33,14 +37,43 @@ class Stateful(Protocol):
     def load_state_dict(self, state_dict: Any, /) -> Any: ...
 
 
-def name(transport: Transport) -> str:
-    """Return the name of this worker's file."""
-    return worker_name(transport.rank, transport.size)
+class File(NamedTuple):
+    """The file that a rank reads, among all files of a checkpoint, and whether it writes it too."""
+
+    number: int
+    total: int
+    is_writer: bool = True
+
+    @property
+    def name(self) -> str:
+        return worker_name(self.number, self.total)
 
 
-def is_writer(transport: Transport) -> bool:
-    """Return whether this rank is the first of its worker."""
-    return not isinstance(transport, HierarchicalTransport) or transport.inside.rank == 0
+def own_file(transport: Transport, parts: Iterable[object]) -> File:
+    """Return this rank's file. The ranks of a worker share one, unless they have residuals."""
+    if not isinstance(transport, HierarchicalTransport):
+        return File(transport.rank, transport.size)
+    inside = transport.inside
+    if are_identical(parts):
+        return File(transport.rank * inside.size + inside.rank, transport.size * inside.size)
+    return File(transport.rank, transport.size, inside.rank == 0)
+
+
+def are_identical(parts: Iterable[object]) -> bool:
+    """Return whether the optimizers among these parts keep all workers identical."""
+    methods = [part.method for part in parts if isinstance(part, ConsensusOptimizer)]
+    return bool(methods) and all(method.gradient_bits for method in methods)
+
+
+def _is_saved_by_framework(part: object) -> bool:
+    """Of a schedule-free optimizer the framework saves the weights that ``eval()`` puts in."""
+    return are_identical([part]) and not hasattr(getattr(part, "inner", None), "eval")
+
+
+def own_part(part: Stateful) -> Any:
+    """Return a state dict, without the state of an inner optimizer that all ranks have."""
+    state = part.state_dict()
+    return {KEY: state[KEY]} if _is_saved_by_framework(part) else state
 
 
 def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
@@ -52,7 +85,8 @@ def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
 
 def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
     """Write this worker's file atomically, without communication."""
-    _write(folder, transport, {key: part.state_dict() for key, part in parts.items()})
+    state = {key: part.state_dict() for key, part in parts.items()}
+    _write(folder, own_file(transport, parts.values()), state)
 
 
 def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
@@ -62,20 +96,21 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
     state = {
         key: own_state(part, optimizers, transport)
         if isinstance(part, nn.Module) and optimizers
-        else part.state_dict()
+        else own_part(part)
         for key, part in parts.items()
     }
+    own = own_file(transport, optimizers)
     with raise_on_all_ranks(transport, f"write {folder}"):
-        _write(folder, transport, state)
+        _write(folder, own, state)
         for file in Path(folder).glob("worker-*-of-*.pt"):
-            if not file.match(f"*-of-{transport.size}.pt"):  # left by a run of another size
+            if not file.match(f"*-of-{own.total}.pt"):  # left by a run of another size
                 file.unlink(missing_ok=True)
 
 
-def _write(folder: str | Path, transport: Transport, state: dict[str, Any]) -> None:
-    if is_writer(transport):
+def _write(folder: str | Path, file: File, state: dict[str, Any]) -> None:
+    if file.is_writer:
         Path(folder).mkdir(parents=True, exist_ok=True)
-        write(Path(folder, name(transport)), state)
+        write(Path(folder, file.name), state)
 
 
 def load(
@@ -90,17 +125,19 @@ def load(
     The framework has already loaded its checkpoint. ``load_mean`` loads the weights that it may
     have skipped, and is called only if the worker's file does not restore them.
     """
-    file = Path(folder, name(transport))
+    file = Path(folder, own_file(transport, parts.values()).name)
+    is_mean = are_identical(parts.values())
     if not file.exists():
-        warn(file)
+        if not is_mean:
+            warn(file)
         load_mean()
         return False
     state = reader(file)
     for key, part in parts.items():
         if isinstance(part, nn.Module):
             load_own_state(part, state[key], load_mean)
-        elif key in state or isinstance(part, ConsensusOptimizer):  # a scaler may be new
-            part.load_state_dict(state[key])
+        elif isinstance(part, ConsensusOptimizer) or (key in state and not is_mean):
+            part.load_state_dict(state[key])  # a scaler may be new; identical workers share one
     return True
 
 
@@ -110,7 +147,7 @@ def own_state(
     """Return a model's state dict without frozen tensors that all workers share; collective."""
     begin_save(optimizers := list(optimizers))
     keep = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
-    for optimizer in optimizers:
+    for optimizer in filterfalse(_is_saved_by_framework, optimizers):
         held = (p for group in optimizer.param_groups for p in group["params"])
         keep += [p for p in held if p.requires_grad or p in optimizer.state]
     state = model.state_dict()

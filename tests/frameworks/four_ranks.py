@@ -23,9 +23,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
-from transformers import Trainer
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-from consensus_opt import Method, controlled_streaming, local_sgd, streaming
+from consensus_opt import Method, controlled_streaming, local_sgd, quantized_gradients, streaming
 from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.deepspeed import mean_state_dict
 from consensus_opt.integrations.huggingface import ConsensusTrainer
@@ -33,6 +34,7 @@ from tests.frameworks import dropped_names
 from tests.frameworks.loops import LOOPS, SAVED, Net, arguments, data, sgd
 from tests.support.engines import freeing
 from tests.support.launchers import Checks, attempt, report
+from tests.support.problems import flat
 from tests.support.streamed import adamw
 from tests.support.vit import PERIOD, Images, loss_on, vit
 
@@ -224,6 +226,47 @@ def streams(method: Method, name: str, folder: Path) -> dict[str, Any]:
     return {"whole": loop(folder), "again": loop(folder / "again", str(folder / SAVED))}
 
 
+def quantized(name: str, size: int, folder: Path) -> dict[str, Any]:
+    def loop(*given: Any, size: int = size) -> Any:
+        options = {"replica_size": size, "timeout": 60}
+        return LOOPS[name](Net(), *given, method=quantized_gradients(), consensus=options)
+
+    found = {"whole": loop(folder), "again": loop(folder / "again", str(folder / SAVED))}
+    dist.barrier()
+    files = sorted(folder.glob(f"{SAVED}*/worker-*"))
+    found["files"] = [file.name for file in files]
+    dist.barrier()
+    files[dist.get_rank()].unlink()
+    return found | {"elsewhere": loop(folder / "elsewhere", str(folder / SAVED), size=3 - size)}
+
+
+@CHECKS.add
+def quantized_vit(folder: Path) -> dict[str, Any]:
+    """One rank is asked to stop in the second step, as by SIGTERM; then the run is resumed."""
+
+    class Stop(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, *_: Any, **kwargs: Any) -> None:
+            self.manager.is_checkpoint_requested = (dist.get_rank(), state.global_step) == (1, 1)
+
+    def train(place: Path, resume: str | None = None, stops: bool = False) -> Any:
+        short = {"max_steps": 4, "gradient_accumulation_steps": 1, "eval_strategy": "no"}
+        given = arguments(place, enable_jit_checkpoint=stops, **short)
+        ours = {"method": quantized_gradients(), "consensus": PAIRS}
+        trainer = ConsensusTrainer(vit(), given, None, Images(), **ours)
+        for callback in list(trainer.callback_handler.callbacks):
+            if isinstance(callback, JITCheckpointCallback):
+                Stop.manager = callback.jit_manager
+                trainer.add_callback(Stop())
+        trainer.train(resume)
+        return flat(trainer.model)
+
+    whole, saved = train(folder / "whole"), folder / "checkpoint-2"
+    train(folder, stops=True)
+    dist.barrier()
+    sizes = [(saved / name).stat().st_size for name in ("worker-3-of-4.pt", "optimizer.pt")]
+    return {"whole": whole, "again": train(folder, str(saved)), "sizes": sizes}
+
+
 @CHECKS.add
 def one_worker_saves(folder: Path) -> list[str]:
     accelerator, model = Accelerator(cpu=True, method=local_sgd(PERIOD)), Net()
@@ -276,6 +319,7 @@ def zero_lightning(folder: Path) -> None:
 
 CHECKS.update({f"streams_{name}": partial(streams, streaming(2), name) for name in LOOPS})
 CHECKS.update({f"one_bit_{name}": partial(streams, controlled_streaming(), name) for name in LOOPS})
+CHECKS.update({f"quantized_{n}_{s}": partial(quantized, n, s) for n in LOOPS for s in (1, 2)})
 CHECKS.update({f"node_{name}": partial(by_node, name) for name in LOOPS})
 CHECKS.update({f"zero_lora_{stage}": partial(zero_lora, stage) for stage in (2, 3)})
 CHECKS.update({name: partial(replicas, name) for name in LOOPS})

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt.transports.quantized.reference import Reference
 from tests.support.streamed import assert_streamed
 from tests.support.vit import HALF, PERIOD, STEPS
 
@@ -36,6 +37,23 @@ def assert_local_sgd(ranks: list[Any], replica_size: int) -> None:
             means.append(weights.data.mean(0))
     for seen in ranks:
         torch.testing.assert_close(seen["evaluated"][:2], means)
+
+
+def assert_quantized(ranks: list[Any], replica_size: int) -> None:
+    """All ranks trained with the same weights, which follow the reference's gradients."""
+    weight = ranks[0]["weights"][0].clone().requires_grad_()
+    optimizer = torch.optim.SGD([weight], LR, MOMENTUM)
+    reference = Reference(weight.numel(), len(ranks) // replica_size, bits=4)
+    for step in range(STEPS):
+        batches = range(step * ACCUMULATE, (step + 1) * ACCUMULATE)
+        torch.testing.assert_close(ranks[0]["weights"][batches[0]], weight)
+        losses = (sum(loss_of(weight, seen["inputs"][i]) for i in batches) for seen in ranks)
+        own = torch.stack([torch.autograd.grad(loss / ACCUMULATE, weight)[0] for loss in losses])
+        weight.grad = reference.mean(own.unflatten(0, (-1, replica_size)).mean(1).unbind())
+        optimizer.step()
+    for seen in ranks:
+        torch.testing.assert_close(seen["weights"], ranks[0]["weights"], rtol=0, atol=0)
+        assert torch.equal(seen["evaluated"][0], seen["weights"][HALF * ACCUMULATE])
 
 
 def assert_streaming(ranks: list[Any], replica_size: int) -> None:

@@ -11,6 +11,7 @@ import torch
 from tests.frameworks.oracle import (
     ACCUMULATE,
     assert_local_sgd,
+    assert_quantized,
     assert_resumed,
     assert_streaming,
     results,
@@ -26,6 +27,8 @@ WAYS = ["0_theirs", "1_ours", "2_theirs", "3_theirs", "3_ours"]
 """ZeRO's stage, and whose class is used: theirs with the block, or ours with ``method=``."""
 ZERO = [f"zero_{name}_{way}" for name, way in crossed(FRAMEWORKS[:2], WAYS, whole=1)]
 LORA = ["zero_lora_2", "zero_lora_3"]
+QUANTIZED = [("trainer", 2), ("accelerate", 1), ("lightning", 2)]
+"""A framework, and its replica size."""
 RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspeed) for n in ZERO)]
 
 
@@ -33,7 +36,8 @@ RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspee
 def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
     checks = [*FRAMEWORKS, "one_trainer", "one_worker_saves", *(f"streams_{n}" for n in FRAMEWORKS)]
     checks += [f"{kind}_{name}" for kind in ("node", "one_bit") for name in FRAMEWORKS]
-    checks += ["dropped_names"]
+    checks += ["dropped_names", *(f"quantized_{name}_{size}" for name, size in QUANTIZED)]
+    checks += ["quantized_vit"]
     if find_spec("deepspeed"):
         checks += ["zero_dropped_names"]
         checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
@@ -116,6 +120,26 @@ def test_controlled_streaming_evaluates_the_mean_and_resumes(four: Any, name: st
     for rank in ranks:
         torch.testing.assert_close(rank["whole"]["evaluated"][0], own.mean(0))
         assert_resumed(rank["again"], rank["whole"])
+
+
+@pytest.mark.parametrize(("name", "size"), QUANTIZED)
+def test_quantized_gradients_follow_the_reference_and_resume(
+    four: Any, name: str, size: int
+) -> None:
+    ranks = results(four, f"quantized_{name}_{size}")
+    assert_quantized([rank["whole"] for rank in ranks], size)
+    for rank in ranks:
+        assert rank["files"] == [f"worker-{number}-of-4.pt" for number in range(4)]
+        assert_resumed(rank["again"], rank["whole"])
+        assert torch.equal(rank["elsewhere"]["weights"][0], rank["again"]["weights"][0])
+        assert torch.equal(rank["elsewhere"]["weights"][-1], ranks[0]["elsewhere"]["weights"][-1])
+
+
+def test_quantized_gradients_stop_together_and_resume_from_small_files(four: Any) -> None:
+    for rank in results(four, "quantized_vit"):
+        assert torch.equal(rank["again"], rank["whole"])
+        own, of_optimizer = rank["sizes"]
+        assert own < of_optimizer
 
 
 def test_a_framework_that_has_dropped_a_name_is_refused_at_the_start(four: Any) -> None:
