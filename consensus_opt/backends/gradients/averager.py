@@ -236,9 +236,12 @@ class GradientAverager:
         if (averaged := self._averaged.get(parameter)) is None:
             return Edit.NONE if parameter.grad is None else Edit.NEW
         # Horovod's synchronize() averages all, and so does its step() outside skip_synchronize().
-        repeats = self._call is Call.STEP and self._is_synchronized and not self._skips_synchronize
-        trusts_writes = self._call is not Call.SYNCHRONIZE and not repeats
-        return averaged.edit(parameter.grad, self._call is not None, trusts_writes)
+        is_asked = self._call is Call.SYNCHRONIZE
+        is_implied = self._call is Call.STEP and not self._skips_synchronize
+        edit = averaged.edit(parameter.grad, self._call is not None, trusts_writes=not is_asked)
+        if self._is_synchronized and (is_asked or is_implied):
+            return max(edit, Edit.SUSPECT)  # a write through ``.data`` changes no version
+        return edit
 
     def average(self) -> None:
         """Average the gradients that have changed on any rank; collective."""

@@ -147,6 +147,18 @@ def test_a_write_after_synchronize_is_averaged_unless_the_step_skips_that() -> N
 
 
 @on_ranks(FOUR)
+def test_a_write_through_data_after_synchronize_is_averaged_by_the_next_call() -> None:
+    model, inner = usual()
+    optimizer = in_pairs(inner)
+    for call in optimizer.step, optimizer.synchronize:
+        loss_of(model, hvd.rank(), 0).backward()
+        optimizer.synchronize()
+        model[0].bias.grad.data.fill_(hvd.rank() % 2)
+        call()
+        assert set(model[0].bias.grad.tolist()) == {0.5}
+
+
+@on_ranks(FOUR)
 def test_ranks_of_a_worker_may_validate_on_different_numbers_of_batches_and_join() -> None:
     model, inner = usual()
     optimizer = in_pairs(inner)
