@@ -96,6 +96,13 @@ class BackendTransport(PointToPoint):
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Start to all-gather a few CPU values into the rows of ``out``."""
 
+    def start_patient_gather(self, values: Tensor, out: Tensor) -> Pending:
+        """As :meth:`start_gather`, for ranks that may start it more than the timeout apart.
+
+        Wait for it only once all have started it. Most backends count their timeout from there.
+        """
+        return self.start_gather(values, out)
+
     def split(self, groups: Sequence[Sequence[int]]) -> BackendTransport:
         """Return a transport over this rank's group in a partition of the ranks; collective."""
         raise NotImplementedError(f"{self!r} cannot be split into workers; leave replica_size out")

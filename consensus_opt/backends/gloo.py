@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from itertools import count
 from typing import Any
 
@@ -16,6 +17,9 @@ from consensus_opt.backends.torch_distributed import TorchTransport, Works
 from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
+
+_NO_TIMEOUT = timedelta(days=20)
+"""In milliseconds it still fits into 32 bits."""
 
 
 class GlooTransport(TorchTransport):
@@ -62,6 +66,14 @@ class GlooTransport(TorchTransport):
     def start_sum(self, flat: Tensor) -> Pending:
         host = HostStaging([flat], [flat], self._needs_host)
         return Then(super().start_sum(host[flat]), host.copy_back)
+
+    def start_patient_gather(self, values: Tensor, out: Tensor) -> Pending:
+        """Lift the timeout, which gloo counts from the start; a dead rank is still noticed."""
+        options = distributed_c10d.AllToAllOptions()
+        options.timeout = _NO_TIMEOUT
+        copies = values.expand_as(out).contiguous()
+        with self.naming():
+            return Works(self, [(self._group.alltoall_base(out, copies, [], [], options), None)])
 
     def all_gather(self, flat: Tensor) -> None:
         host = HostStaging([flat], [flat], self._needs_host)

@@ -220,6 +220,7 @@ class Coordinator:
         """Tell the other ranks, without waiting for them, that this one is in the script's call.
 
         A rank with more backward passes then leaves them unaveraged, and comes to that call too.
+        Our timeout does not limit that call: rank 0 may be validating alone.
         """
         if self._awaited is not None or not self._is_open:
             yield  # the others' requests were received earlier
@@ -228,7 +229,7 @@ class Coordinator:
         header = _header(call)
         with torch.inference_mode(False):  # the backend's own thread writes to it
             rows = torch.zeros(self._transport.size, len(header), dtype=header.dtype, device="cpu")
-        pending = self._transport.start_gather(header, rows)
+        pending = self._transport.start_patient_gather(header, rows)
         yield
         pending.wait()
         if call is Call.COLLECTIVE and Call.JOIN in rows[:, 0].tolist():

@@ -6,6 +6,7 @@ The ranks have a default process group, which stands for the job's backend and f
 from __future__ import annotations
 
 import os
+import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,6 +25,7 @@ from torch.utils.checkpoint import checkpoint as recompute
 
 from consensus_opt import ConsensusOptimizer, PeerError, RankMismatchError, local_sgd
 from consensus_opt.backends import failure_detection, process_groups
+from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
 from consensus_opt.backends.node import inside_workers
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -322,6 +324,21 @@ def a_step_that_one_rank_skips_raises_on_both(rank: int) -> None:
         optimizer.zero_grad()
     with pytest.raises(RankMismatchError, match=r"skip step\(\) on all ranks of a worker or on"):
         optimizer.step() if rank else plain(model, rank, 1)
+
+
+@CHECKS.add
+def our_timeout_does_not_limit_the_scripts_own_collective(rank: int) -> None:
+    """As when rank 0 validates alone for an hour, and the others wait in ``hvd.barrier()``."""
+    model = layers()
+    optimizer = wrap(model)
+    group = optimizer.transport.requests._group
+    group.set_timeout(timedelta(seconds=0.05))
+    time.sleep(0.5 if rank == 0 else 0)
+    with in_scripts_call(Call.COLLECTIVE):
+        dist.barrier()
+    group.set_timeout(timedelta(seconds=60))
+    plain(model, rank, 0)
+    optimizer.step()
 
 
 @CHECKS.add
