@@ -9,7 +9,8 @@
 
 Each rank averages its shards (the local tensors of the parameters) with the ranks that hold the
 same shards of the other replicas. After a round or ``averaged()`` has changed the shards, the model
-is resharded, so that no stale all-gathered parameters remain.
+is resharded, so that no stale all-gathered parameters remain. With ``quantized_gradients()`` it
+averages the shards of the gradients instead (``fsdp_gradients.py``).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -44,24 +46,28 @@ from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, model_state
 from consensus_opt.integrations import worker_checkpoints
+from consensus_opt.integrations.fsdp_gradients import ShardAverager
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import patched
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.engine import ReducingEngine
 from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
+from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
+from consensus_opt.transports.tensors import distinct
+
+_AVERAGERS: WeakKeyDictionary[nn.Module, ShardAverager] = WeakKeyDictionary()
+"""As under DDP, the newest optimizer of a model averages all its gradients."""
 
 
-class FullyShardedEngine(Engine):
+class FullyShardedEngine(ReducingEngine):
     """An optimizer over parameters that ``fully_shard`` has sharded.
 
     Args:
         optimizer: The optimizer.
         model: The module, which may hold all-gathered parameters.
     """
-
-    has_plain_gradients = False
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
         super().__init__(optimizer)
@@ -72,6 +78,12 @@ class FullyShardedEngine(Engine):
         for module in self._model.modules():
             if isinstance(module, FSDPModule):
                 module.reshard()
+
+    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
+        self.refresh()
+        parameters = distinct([*self._model.parameters(), *self.parameters()])
+        sharded = [parameter for parameter in parameters if isinstance(parameter, DTensor)]
+        _AVERAGERS[self._model] = ShardAverager(sharded, exchange, transport)
 
 
 def consensus(
@@ -113,6 +125,7 @@ def consensus(
         for parameter in group["params"]:
             _check(parameter, mesh[shard], shard)
     refuse_to_train_alone()
+    _AVERAGERS.pop(model, None)  # a script may go on with another method
     return ConsensusOptimizer(
         optimizer,
         method,

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from consensus_opt.elastic.store import configured_address
 from consensus_opt.methods.method import Method
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.engine import Engine, ReducingEngine
 from consensus_opt.transports.compressors import compressor
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
@@ -64,11 +64,10 @@ def check_quantized(transport: Transport, shards: Transport | None, engine: Engi
             "this job is elastic, and quantized_gradients() needs the same ranks in every backward "
             f"pass; {instead}, or start a job of fixed size"
         )
-    if (shards is not None and shards.size > 1) or not engine.has_plain_gradients:
+    if shards is not None and shards.size > 1 and not isinstance(engine, ReducingEngine):
         raise ValueError(
-            "this model's gradients are sharded or reduced by its engine, and "
-            "quantized_gradients() gets them from DistributedDataParallel, Horovod or MPI; "
-            f"{instead}"
+            f"shards= spans {shards.size} ranks, and quantized_gradients() gets the gradients of a "
+            f"sharded model only from fsdp.consensus() or DeepSpeed; use one of them, or {instead}"
         )
     *inside, across = transport.levels()
     sends_messages = across.size > 1 and not across.batch

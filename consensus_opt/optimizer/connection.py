@@ -11,6 +11,7 @@ from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.optimizer.arguments import check_quantized
 from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.rounds.engine import ReducingEngine
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.self_check import has_kernels
 from consensus_opt.transports.transport import Transport
@@ -97,7 +98,9 @@ class Connection(Collectives):
         context = self._rounds.context
         for device in {p.device for p in context.engine.parameters() if p.is_cuda}:
             has_kernels(device)  # the first call waits for the GPU, which no backward pass should
-        if not hasattr(transport.levels()[-1], "group"):  # which is one of torch.distributed
+        if isinstance(context.engine, ReducingEngine):
+            context.engine.hook_gradients(exchange, transport)
+        elif not hasattr(transport.levels()[-1], "group"):  # which is one of torch.distributed
             quantized.hook_optimizer(self, transport, exchange)
         elif self._ddp is None:
             hook = partial(quantized.hook_ddp, exchange)

@@ -7,6 +7,7 @@ when a round has changed the parameters. An adapter subclasses it for its framew
 from __future__ import annotations
 
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.patching import find_caller
+from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
@@ -27,10 +29,8 @@ class Engine:
 
     Attributes:
         optimizer: Any optimizer, or an object with the same attributes.
-        has_plain_gradients: False if the engine reduces the gradients itself.
     """
 
-    has_plain_gradients = True
     _lr_cache: tuple[list[tuple[int, int]], float] = [], 0.0
     """The versions of learning rates on a GPU, and their maximum."""
 
@@ -136,6 +136,14 @@ class Engine:
     def refresh_before_step(self) -> None:
         """Like :meth:`refresh`, just before an inner update that may refresh anyway."""
         self.refresh()
+
+
+class ReducingEngine(Engine, ABC):
+    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do."""
+
+    @abstractmethod
+    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
+        """From now on, let the exchange average the gradients before they are clipped."""
 
 
 def has_setting(optimizer: Any, prefix: str) -> bool:

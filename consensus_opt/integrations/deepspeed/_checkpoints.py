@@ -111,8 +111,22 @@ class _Checkpoints:
         A checkpoint of DeepSpeed alone is loaded by all workers.
         """
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
+        loaded = self._load_worker(self._worker, load_dir, tag, *args, **kwargs)
+        if self._consensus.is_apart and any(_all_gather(self._engine.skipped_steps)):
+            warnings.warn(
+                "the saved workers have skipped steps, each with its own loss scale and schedule, "
+                "and quantized gradients need identical workers; all start from worker 0. For the "
+                "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()",
+                stacklevel=2,
+            )
+            return self._load_worker(0, load_dir, tag, *args, **kwargs)
+        return loaded
+
+    def _load_worker(
+        self, worker: int, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
-        tag = self._own_tag(Path(load_dir), tag)
+        tag = self._tag_of(worker, Path(load_dir), tag)
         path, client_state = self._load_files(load_dir, tag, *args, **kwargs)
         if path is None:
             return path, client_state
@@ -145,18 +159,18 @@ class _Checkpoints:
                 path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
             return os.readlink(path) if path and plain != folder else path, client_state
 
-    def _own_tag(self, root: Path, tag: Any) -> Any:
-        """Return the tag that leads DeepSpeed to this worker's files."""
+    def _tag_of(self, worker: int, root: Path, tag: Any) -> Any:
+        """Return the tag that leads DeepSpeed to a worker's files."""
         if self._engine.load_universal_checkpoint():
             return tag
         if tag is None:
-            tag = layout.latest(root, self._worker)
+            tag = layout.latest(root, worker)
             if self._engine.use_node_local_storage():  # a kill may have left the disks different
                 tag = next((each for each in _all_gather(tag) if each is not None), None)
         if tag is None:
             return None
         folders = layout.worker_folders(root, str(tag))
-        own = folders[self._worker % len(folders)]
+        own = folders[worker % len(folders)]
         if len(folders) > 1:
             layout.check_present(own)
         return str(own.relative_to(root) if own.is_relative_to(root) else own)
@@ -172,11 +186,13 @@ class _Checkpoints:
         state = self._consensus.state_dict()
         state[KEY]["clock"] = self._engine.global_steps
         self._consensus.load_state_dict(state)
+        if self._consensus.method.gradient_bits:  # these workers would be identical anyway
+            return
         warnings.warn(
             "a universal checkpoint holds one model, from which all workers start; of a run with "
             "consensus it is worker 0's. For the mean, call consensus_of(engine).synchronize() "
             "before engine.save_checkpoint()",
-            stacklevel=3,
+            stacklevel=4,
         )
 
     def _load_first_release(self, state: dict[str, Any]) -> None:
@@ -191,7 +207,7 @@ class _Checkpoints:
             warnings.warn(
                 "this checkpoint holds the method's state (outer optimizer, centre, compression) "
                 "only for the first shard of each worker; it starts again from the loaded weights",
-                stacklevel=3,
+                stacklevel=4,
             )
 
 

@@ -11,10 +11,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from consensus_opt.integrations.deepspeed import _gradients
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.integrations.from_json import spell
 from consensus_opt.patching import patched
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.engine import Engine, ReducingEngine
+from consensus_opt.transports import Transport
+from consensus_opt.transports.quantized.exchange import Exchange
 
 
 class Masters:
@@ -32,12 +35,14 @@ class Masters:
         is_stale: Whether a round has changed the masters since the weights were rebuilt.
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.
+        exchange: Averages the gradients, if the method quantizes them.
     """
 
     def __init__(self, engine: Any, wants_norm: bool = False) -> None:
         self.engine = engine
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
+        self.exchange: Exchange | None = None
         self.applied = self.is_stale = False
         self._wants_norm = wants_norm
         self._step = engine.step
@@ -71,6 +76,8 @@ class Masters:
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Take the engine's step, which may skip the update or only accumulate."""
         updates = self.steps_next
+        if updates and self.exchange is not None and not self.engine.zero_optimization():
+            _gradients.average(self.engine, self.exchange)  # the engine may clip before the update
         norm_of = self._norm_before() if self._wants_norm and updates else None
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
         self.gradient_norm = None if norm_of is None else norm_of()
@@ -81,6 +88,11 @@ class Masters:
         elif self.is_stale:
             self.refresh()
         return loss
+
+    def before_update(self) -> None:
+        """Average ZeRO's shard of the gradients, which the engine's step may have completed."""
+        if self.exchange is not None and self.engine.zero_optimization():
+            _gradients.average(self.engine, self.exchange)
 
     def zero_grad(self) -> None:
         """Do nothing: the engine clears gradients itself, where their accumulation ends."""
@@ -156,10 +168,8 @@ class Masters:
         return int(self.engine.zero_optimization_stage()) == 3
 
 
-class DeepSpeedEngine(Engine):
+class DeepSpeedEngine(ReducingEngine):
     """The ``Engine`` through which rounds average the master weights of a DeepSpeed engine."""
-
-    has_plain_gradients = False
 
     def __init__(self, masters: Masters) -> None:
         super().__init__(masters)
@@ -200,6 +210,10 @@ class DeepSpeedEngine(Engine):
     ) -> AbstractContextManager[None]:
         block = partial(change, self.base_optimizer)
         return patched(self._masters, around_update=block)
+
+    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
+        _gradients.prepare(self._masters.engine)
+        self._masters.exchange = exchange
 
     def refresh(self) -> None:
         self._masters.refresh()

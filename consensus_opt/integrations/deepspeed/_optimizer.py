@@ -90,6 +90,11 @@ class EngineOptimizer(ConsensusOptimizer):
         return written.in_masters(writes, keep)
 
     @property
+    def is_apart(self) -> bool:
+        """Whether the workers should be identical, and have loaded those of another method."""
+        return self._rounds.state.is_apart
+
+    @property
     def step_applied(self) -> bool:
         """Whether the last step changed parameters: False after an overflow."""
         inner: Any = self.inner

@@ -81,6 +81,7 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     masters: Any = consensus.inner
 
     def update(*args: Any, **kwargs: Any) -> Any:
+        masters.before_update()
         with masters.around_update():
             return local_step(*args, **kwargs)
 

@@ -35,10 +35,12 @@ METHODS: dict[str, Method] = {
     "mix_first": dsgd_ac("ring", lr_reference=0.2),
     "by_gradients": mgrawa(period=2),
 }
+QUANTIZED = ["follows_the_reference", "overflow_reaches_all", "resumes", "refuses"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
     *("shards_uneven", "shards_partly_trained", "shards_beside_others"),
+    *(f"quantized_{name}" for name in QUANTIZED),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
 KINDS += ["1-fp32-offloaded", "2-bf16-offloaded", "3-bf16-offloaded"]
@@ -244,3 +246,10 @@ def test_sizes_that_ranks_cannot_form_are_refused(
 ) -> None:
     with pytest.raises(kind, match=text):
         replica_size({}, given, 8)
+
+
+@engine
+@pytest.mark.parametrize("name", QUANTIZED)
+def test_quantized_gradients(four: Reports, name: str) -> None:
+    """The checks of quantized.py assert on the ranks, and report that they have ended."""
+    assert all(f"quantized_{name}" in report for report in four)

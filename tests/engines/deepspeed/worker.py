@@ -7,9 +7,18 @@ from __future__ import annotations
 
 import sys
 
-from tests.engines.deepspeed import arguments, checkpoints, files, loads, scripts, shards, training
+from tests.engines.deepspeed import (
+    arguments,
+    checkpoints,
+    files,
+    loads,
+    quantized,
+    scripts,
+    shards,
+    training,
+)
 from tests.engines.deepspeed.rank import run
 
 if __name__ == "__main__":
-    modules = (arguments, checkpoints, files, loads, scripts, shards, training)
+    modules = (arguments, checkpoints, files, loads, quantized, scripts, shards, training)
     run({name: check for each in modules for name, check in each.CHECKS.items()}, *sys.argv[1:])

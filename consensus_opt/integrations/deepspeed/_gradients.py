@@ -1,0 +1,93 @@
+"""``quantized_gradients()`` under DeepSpeed: the exchange comes at the start of a step.
+
+The accumulation has ended by then, and DeepSpeed has neither looked for an overflow nor clipped.
+So all replicas do both with the same gradients. Nothing overlaps with the backward pass.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from consensus_opt.integrations.deepspeed import _config as configuration
+from consensus_opt.integrations.gradient_buckets import Bucket, Named, divide
+from consensus_opt.patching import require
+from consensus_opt.transports.quantized.exchange import Exchange
+
+_IN_FLIGHT = 4
+"""Buckets are copies. This many keep encoding, sending and decoding busy at the same time."""
+
+
+def prepare(engine: Any) -> None:
+    """Raise ``ValueError`` for what cannot work; without ZeRO, take over all of the averaging."""
+    _refuse(engine)
+    if engine.zero_optimization():
+        require("deepspeed", engine.optimizer, "averaged_gradients dp_process_group")
+    else:
+        require("deepspeed", engine, "enable_backward_allreduce")
+        engine.enable_backward_allreduce = False  # the exchange averages inside a worker too
+
+
+def average(engine: Any, exchange: Exchange) -> None:
+    """Replace the gradients that this rank holds by their mean over all workers."""
+    gradients = _of_shard(engine) if engine.zero_optimization() else _of_model(engine.module)
+    started: deque[Bucket] = deque()
+    for names in divide(gradients):
+        if len(started) == _IN_FLIGHT:
+            started.popleft().finish(gradients)
+        started.append(Bucket(exchange, {name: gradients[name] for name in names}))
+    for bucket in started:
+        bucket.finish(gradients)
+
+
+def _of_shard(engine: Any) -> Named:
+    """Return this rank's pieces. Stage 3 never clears its padding, where a NaN would stay."""
+    optimizer, found = engine.optimizer, {}
+    rank = dist.get_rank(optimizer.dp_process_group)
+    for i, group in sorted(optimizer.averaged_gradients.items()):
+        for j, piece in enumerate(group or ()):
+            found[f"{i} {j}"] = piece
+            if engine.zero_optimization_stage() == 3:
+                held = optimizer.fp16_groups[i][j].ds_numel - rank * piece.numel()
+                found[f"{i} {j}"] = piece[: max(0, held)]
+    return found
+
+
+def _of_model(model: nn.Module) -> Named:
+    """Return all gradients. As in DeepSpeed's own all-reduce, a missing one becomes zero."""
+    found = {}
+    for number, parameter in enumerate(model.parameters()):
+        if parameter.requires_grad:
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+            found[str(number)] = parameter.grad
+    return found
+
+
+def _refuse(engine: Any) -> None:
+    model = engine.module
+    tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+    has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
+    if configuration.offloads_optimizer(engine.config):
+        given = "'offload_optimizer', which takes the norm of the gradients in the backward pass"
+        instead = "leave it out"
+    elif configuration.expert_sizes(model):
+        given, instead = "MoE layers", "use a dense model"
+    elif any(table.sparse for table in tables):
+        given, instead = "sparse gradients", "make the embeddings with sparse=False"
+    elif has_muon and engine.zero_optimization():
+        given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
+        instead = 'write "stage": 0'
+    elif type(engine.optimizer).__name__ == "BF16_Optimizer":
+        given = "'grad_accum_dtype' fp32 in bf16 at stage 1, where gradients are not sharded"
+        instead = 'write "stage": 2'
+    else:
+        return
+    raise ValueError(
+        f'"method": "quantized_gradients" cannot be combined with {given}; {instead}, or write '
+        '"method": "controlled_streaming"'
+    )

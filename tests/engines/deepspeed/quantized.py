@@ -1,0 +1,135 @@
+"""``"method": "quantized_gradients"`` on four ranks; each check asserts on the ranks."""
+
+from __future__ import annotations
+
+import warnings
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from deepspeed.moe.layer import MoE
+from torch import Tensor, nn
+
+from consensus_opt.integrations import gradient_buckets
+from consensus_opt.integrations.deepspeed import consensus_of, initialize
+from consensus_opt.transports.quantized.reference import Reference
+from tests.engines.deepspeed.jobs import OFFLOAD
+from tests.engines.deepspeed.rank import config, loss_of, overflow, sgd, train, weights
+from tests.support.engines import freeing
+from tests.support.launchers import Checks
+from tests.support.problems import embedding, flat, gradient, mlp
+
+CHECKS = Checks()
+PAIRS = {"method": "quantized_gradients", "replica_size": 2}
+STEPS, PARTS, CLIP = 3, 2, 0.3
+
+
+def make(stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any:
+    model, made = model or mlp(), config(stage, dtype, **{"consensus": PAIRS} | more)
+    return initialize(model=model, optimizer=sgd(model.parameters()), config=made)[0]
+
+
+def assert_identical(engine: Any) -> None:
+    values = weights(engine).float()
+    dist.all_gather(rows := [torch.empty_like(values) for _ in range(4)], values)
+    assert all(torch.equal(row, values) for row in rows)
+
+
+def pieces(stage: int, size: int) -> list[slice]:
+    """Return what is quantized by itself: each parameter, or each rank's part of it."""
+    cuts = [0, *accumulate(p.numel() for p in mlp().parameters())]
+    if size == 2 and stage == 3:
+        cuts += [(start + stop + 1) // 2 for start, stop in pairwise(cuts)]
+    elif size == 2 and stage:
+        cuts += [(cuts[-1] + 1) // 2]
+    return [slice(*each) for each in pairwise(sorted(cuts))]
+
+
+def expected(stage: int, size: int) -> Tensor:
+    model = mlp()
+    optimizer = sgd([master := nn.Parameter(flat(model))])
+    references = [(at, Reference(at.stop - at.start, 4 // size, 4)) for at in pieces(stage, size)]
+    for step in range(STEPS):
+        batches = [(rank, PARTS * step + part) for rank in range(4) for part in range(PARTS)]
+        own = torch.stack([gradient(model, master.detach(), *each, "fp32") for each in batches])
+        own = own.unflatten(0, (4 // size, -1)).mean(1)
+        master.grad = torch.cat([each.mean(own[:, at].unbind()) for at, each in references])
+        assert nn.utils.clip_grad_norm_([master], CLIP) > CLIP or step
+        optimizer.step()
+    return master.detach()
+
+
+@CHECKS.add
+@mock.patch.object(gradient_buckets, "BUCKET_VALUES", 1)
+def quantized_follows_the_reference(folder: Path) -> None:
+    """The gradients are accumulated, sent once, and then clipped."""
+    for stage, size in freeing([(0, 2), (1, 2), (2, 2), (3, 2), (0, 1), (2, 1)]):
+        is_managed = size == 2
+        engine = make(
+            stage,
+            consensus=PAIRS | {"replica_size": size},
+            gradient_clipping=CLIP,
+            gradient_accumulation_steps=PARTS,
+            managed_gradient_accumulation=is_managed,
+        )
+        for number in range(STEPS * PARTS):
+            engine.backward(loss_of(engine, number))
+            if is_managed or (number + 1) % PARTS == 0:
+                engine.step()
+        torch.testing.assert_close(weights(engine), expected(stage, size))
+        assert_identical(engine)
+        assert consensus_of(engine).clock == STEPS
+
+
+@CHECKS.add
+def quantized_overflow_reaches_all(folder: Path) -> None:
+    for stage in freeing(range(4)):
+        engine, found = overflow(stage, PAIRS, 4)
+        assert found["applied"] == [True, True, False, True]
+        assert engine.optimizer.loss_scale == 128
+        assert_identical(engine)
+    apart = overflow(3, PAIRS | {"method": "local_sgd", "period": 9}, 3)[0]
+    apart.save_checkpoint(place := str(folder / "two loss scales"))
+    with pytest.warns(UserWarning, match="all start from worker 0"):
+        engine.load_checkpoint(place)
+    assert engine.optimizer.loss_scale == 128
+    assert_identical(train(engine, [3]))
+
+
+@CHECKS.add
+def quantized_resumes(folder: Path) -> None:
+    """Bitwise, and from workers that another method has left apart."""
+    for stage, dtype in freeing([(0, "bf16"), (2, "fp32"), (3, "bf16")]):
+        place = str(folder / f"quantized {stage}")
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", module="consensus_opt")
+            engine, resumed = train(make(stage, dtype), range(2)), make(stage, dtype)
+            engine.save_checkpoint(place)
+            resumed.load_checkpoint(place)
+            assert torch.equal(*(weights(train(each, range(2, 5))) for each in (engine, resumed)))
+        apart = make(stage, dtype, consensus=PAIRS | {"method": "local_sgd", "period": 9})
+        train(apart, range(3)).save_checkpoint(place)
+        resumed.load_checkpoint(place)
+        assert_identical(train(resumed, range(3, 5)))
+
+
+@CHECKS.add
+def quantized_refuses(folder: Path) -> None:
+    experts = nn.Sequential(MoE(6, nn.Linear(6, 6), num_experts=2))
+    muon = mlp()
+    muon[0].weight.use_muon = True
+    for stage, more, text in freeing(
+        [
+            (2, OFFLOAD, "'offload_optimizer'.*; leave it out"),
+            (0, {"model": experts}, "MoE layers"),
+            (0, {"model": embedding()}, "sparse=False"),
+            (1, {"model": muon}, 'Muon under ZeRO.*"stage": 0'),
+            (1, {"dtype": "bf16", "data_types": {"grad_accum_dtype": "fp32"}}, '"stage": 2'),
+        ]
+    ):
+        with pytest.raises(ValueError, match=f'{text}.*"method": "controlled_streaming"'):
+            make(stage, **more)
