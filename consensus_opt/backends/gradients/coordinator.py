@@ -244,7 +244,7 @@ def end_passes() -> None:
 
 @contextmanager
 def in_scripts_call(call: Call) -> Iterator[None]:
-    """Wrap a blocking call that the script makes on all ranks: see :meth:`Coordinator.in_call`."""
+    """Wrap a call that the script makes on all ranks: see :meth:`Coordinator.in_call`."""
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
             for coordinator in _COORDINATORS.values():

@@ -56,7 +56,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(name)
     found = getattr(hvd, name)
     if _COLLECTIVE.fullmatch(name):
-        return _beside_rounds(found if "_async" in name else _beside_passes(found))
+        return _beside_rounds(_beside_passes(found))
     return _beside_passes(found) if name in _OF_OBJECTS else found
 
 
@@ -68,7 +68,10 @@ def shutdown() -> None:
 
 
 def _beside_passes(collective: Callable[..., Any]) -> Callable[..., Any]:
-    """A rank with fewer backward passes may block in this call, while the others wait for it."""
+    """A rank with fewer backward passes may wait for this call, while the others wait for it.
+
+    All ranks start an asynchronous call, so that tells them too; one may synchronize it alone.
+    """
 
     @wraps(collective)
     def call(*args: Any, **kwargs: Any) -> Any:

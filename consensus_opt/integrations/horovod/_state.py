@@ -17,6 +17,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
 from consensus_opt.backends.horovod import hvd
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.patching import patched
@@ -35,6 +36,7 @@ def follow(optimizer: ConsensusOptimizer) -> None:
     _register_handlers()
 
 
+@in_scripts_call(Call.COLLECTIVE)
 def broadcast_parameters(params: Any, root_rank: int) -> None:
     """Horovod's function; resets the method's state if the root has loaded only weights."""
     own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
@@ -52,6 +54,7 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
         optimizer.workers.engine.refresh()
 
 
+@in_scripts_call(Call.COLLECTIVE)
 def broadcast_state(
     optimizer: ConsensusOptimizer, root: int, state_dict: Callable[[], dict[str, Any]]
 ) -> None:

@@ -137,9 +137,13 @@ class MeanModel:
         self.synchronize("average")
         context = self._rounds.context
         state = list(chain(*averaged_state(context.engine.state, self._trained())))
+        # Workers that have skipped different steps after an overflow have different counts.
+        counts = [context.engine.state.get(p, {}).get("step") for p in self._trained()]
+        counts = [each for each in counts if isinstance(each, Tensor)]
         with context.guard.hold():
             for level in context.transport.levels():
                 self._mean(self._differing(state, [level]), [level])
+                broadcast(level, context.cut([] if level.batch else counts))
 
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""

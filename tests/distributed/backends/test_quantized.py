@@ -106,6 +106,7 @@ def workers_that_another_method_has_left_apart_become_identical(rank: int) -> No
     model, ddp, optimizer = start(partial(wrap, method=controlled_streaming()))
     for number in range(3):
         step(ddp, optimizer, rank, number)
+    optimizer.state[model[0].bias]["step"] -= rank % 2  # as after an overflow on these ranks
     resumed, ddp, other = start(wrap)
     resumed.load_state_dict(model.state_dict())
     other.load_state_dict(optimizer.state_dict())

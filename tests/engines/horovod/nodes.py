@@ -121,6 +121,8 @@ def test_a_rank_without_a_batch_may_reach_the_scripts_collective_first() -> None
     loss_of(alone, hvd.rank() // 2, 0).backward()
     for call in (
         partial(hvd.allreduce, torch.ones(1)),
+        lambda: hvd.synchronize(hvd.allreduce_async(torch.ones(1), name="metric")),
+        lambda: hvd.broadcast_parameters({"metric": torch.ones(1)}, 0),
         hvd.barrier,
         partial(hvd.allgather_object, 1),
     ):
