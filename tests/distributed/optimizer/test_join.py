@@ -195,7 +195,7 @@ def test_R132_without_join_who_left_is_named_and_join_is_recommended(name: str) 
         kind, text = outcomes[rank]
         assert kind == "PeerError"
         assert "rank 1 does not answer" in text
-        assert "if it has fewer batches" in text
+        assert "if a rank has fewer batches" in text
         assert "'with optimizer.join():' around the loop" in text
 
 
