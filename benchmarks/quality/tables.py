@@ -94,10 +94,8 @@ def quantized(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
 def _gap(pairs: Pairs) -> str:
     if not pairs or has_diverged(pairs):
         return DIVERGED if pairs else MISSING
-    points = gaps(pairs, "accuracy")
-    return f"{fmean(gaps(pairs, 'loss')):+.3f}" + (
-        f" ({fmean(points):+.1f} points)" if points else ""
-    )
+    loss, points = report.spread(gaps(pairs, "loss"), 3), report.spread(gaps(pairs, "accuracy"))
+    return f"{loss}; {points} points" if points else loss
 
 
 def _title(task: str, workers: int, method: str, real: bool) -> list[str]:

@@ -83,18 +83,18 @@ class Chain:
 
 def _buckets(vectors: Iterable[Tensor], size: int) -> Iterator[Tensor]:
     """Yield the concatenated vectors on the CPU, in buckets that are full except for the last."""
-    pieces: list[Tensor] = []
+    chunks: list[Tensor] = []
     room = size
     for rest in vectors:
         while len(rest):
-            pieces.append(rest[:room].cpu())
+            chunks.append(rest[:room].cpu())
             rest = rest[room:]
-            room -= len(pieces[-1])
+            room -= len(chunks[-1])
             if not room:
-                yield torch.cat(pieces)
-                pieces, room = [], size
-    if pieces:
-        yield torch.cat(pieces)
+                yield torch.cat(chunks)
+                chunks, room = [], size
+    if chunks:
+        yield torch.cat(chunks)
 
 
 def fill(vector: Tensor, buckets: deque[Tensor]) -> None:

@@ -142,8 +142,8 @@ def _entries(tensors: Named, inside: Transport) -> list[Entry]:
 
 def _digest(tensor: Tensor) -> str:
     found = hashlib.sha256(tensor.device.type.encode())  # it decides which backend all-gathers
-    for piece in torch.split(_as_bytes(tensor), Transport.bucket_bytes):
-        found.update(piece.cpu().numpy().data)
+    for chunk in torch.split(_as_bytes(tensor), Transport.bucket_bytes):
+        found.update(chunk.cpu().numpy().data)
     return found.hexdigest()
 
 

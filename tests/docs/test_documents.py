@@ -19,7 +19,7 @@ from benchmarks.nodes import __main__ as nodes
 from benchmarks.papers import report as papers
 from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import packing
-from benchmarks.quality.tables import losses
+from benchmarks.quality.tables import losses, quantized
 from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import advice, estimates, main, units
 from consensus_opt.rounds.monitoring import prices
@@ -186,10 +186,16 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     assert sorted(re.findall(r"^(?:\|.*\n)+", page, re.M)) == sorted(f"{t}\n" for t in shown)
 
 
-@pytest.mark.parametrize("table", [losses, packing.table], ids=["losses", "packing"])
-def test_the_tables_of_quality_are_those_of_the_results(table: Callable[..., str]) -> None:
+@pytest.mark.parametrize(
+    ("table", "page"),
+    [(losses, "streaming.md"), (packing.table, "streaming.md"), (quantized, "quantized.md")],
+    ids=["losses", "packing", "quantized"],
+)
+def test_the_tables_of_quality_are_those_of_the_results(
+    table: Callable[..., str], page: str
+) -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "quality.json")
-    assert table(runs) in (ROOT / "docs" / "methods" / "streaming.md").read_text()
+    assert table(runs) in (ROOT / "docs" / "methods" / page).read_text()
 
 
 def test_the_table_of_launchers_is_that_of_the_results() -> None:

@@ -45,15 +45,15 @@ def average(engine: Any, exchange: Exchange) -> None:
 
 
 def _of_shard(engine: Any) -> Named:
-    """Return this rank's pieces. Stage 3 never clears its padding, where a NaN would stay."""
+    """Return this rank's slices. Stage 3 never clears its padding, where a NaN would stay."""
     optimizer, found = engine.optimizer, {}
     rank = dist.get_rank(optimizer.dp_process_group)
     for i, group in sorted(optimizer.averaged_gradients.items()):
-        for j, piece in enumerate(group or ()):
-            found[f"{i} {j}"] = piece
+        for j, part in enumerate(group or ()):
+            found[f"{i} {j}"] = part
             if engine.zero_optimization_stage() == 3:
-                held = optimizer.fp16_groups[i][j].ds_numel - rank * piece.numel()
-                found[f"{i} {j}"] = piece[: max(0, held)]
+                held = optimizer.fp16_groups[i][j].ds_numel - rank * part.numel()
+                found[f"{i} {j}"] = part[: max(0, held)]
     return found
 
 
