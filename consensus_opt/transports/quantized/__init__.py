@@ -10,5 +10,5 @@ hold bitwise identical gradients. From the top down:
 - ``layout``: which rank sends which blocks, and which node averages them.
 - ``residuals``: the error feedback, which outlasts a change of the buckets.
 - ``codec``: the quantizer; ``self_check`` chooses between it and ``fused``, which launches
-  the Triton of ``kernels``.
+  the Triton of ``_kernels``.
 """

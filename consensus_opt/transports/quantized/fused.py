@@ -20,7 +20,7 @@ ROWS = 16
 
 
 class FusedCodec(Codec):
-    """Launches ``kernels.py``, and leaves to the plain operations what those cannot address.
+    """Launches ``_kernels.py``, and leaves to the plain operations what those cannot address.
 
     All results have the bits of the plain operations, but for the payload of a decoded NaN and for
     ``sums``, which are added in no fixed order. They take two more launches unless they are fp64.
@@ -82,7 +82,7 @@ class FusedCodec(Codec):
 
 def launch(name: str, programs: int, arguments: dict[str, Any]) -> None:
     """Run a kernel on the table's device, on its current stream."""
-    kernel = getattr(import_module(f"{__package__}.kernels"), name)  # it imports Triton
+    kernel = getattr(import_module(f"{__package__}._kernels"), name)  # it imports Triton
     with torch.cuda.device_of(arguments["table"]):  # type: ignore[no-untyped-call]
         kernel[(programs,)](**arguments, ROWS=ROWS, **OPTIONS)
 

@@ -119,7 +119,7 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     fused.ROWS = 512  # the interpreter's time goes with the number of programs
     for bits, (dtype, senders) in product((4, 8), zip(ADDRESSABLE, (3, 2, 2), strict=True)):
         compare(bits, [(0, SIZE)], dtype, senders)
-    from consensus_opt.transports.quantized import kernels
+    from consensus_opt.transports.quantized import _kernels as kernels
 
     kernels.ROUNDER = 0.0  # as if a compiler had simplified the rounding away
     assert self_check._difference(CPU) == "message"
@@ -138,7 +138,7 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
     from triton.backends.compiler import GPUTarget
     from triton.runtime.jit import create_function_from_signature
 
-    from consensus_opt.transports.quantized import kernels
+    from consensus_opt.transports.quantized import _kernels as kernels
 
     target, variants = GPUTarget("cuda", 80, 32), set[tuple[str, int, Any]]()
     backend = triton.compiler.make_backend(target)

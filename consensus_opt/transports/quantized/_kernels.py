@@ -1,5 +1,7 @@
 """Triton kernels that give the bits of ``codec.py``; ``fused.py`` launches them.
 
+The module is private, because it cannot be imported without Triton.
+
 A program takes a tile of ``ROWS`` consecutive blocks of one run. The ``table`` has four numbers
 for each of the ``runs``: its first tile, its first row in a message, its start and its length.
 They are int64, and so is every offset that follows from them.
