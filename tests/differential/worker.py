@@ -44,9 +44,12 @@ def main(launcher: str, seeds: list[int]) -> None:
     gc.freeze()
     for seed in seeds:
         script = draw(seed, launcher)
-        if library.rank == 0:  # the last line names the script that hangs or raises
+        if library.rank == 0:  # the last line names the script that hangs
             print(script.habits(), flush=True)
-        results[seed] = tuple(compare(script, library))
+        try:
+            results[seed] = tuple(compare(script, library))
+        except Exception as error:
+            raise AssertionError(f"this script has raised: {script.habits()}") from error
         library.mean(torch.zeros(()))
         gc.collect()  # the groups of earlier optimizers have threads that poll
     report(library.rank, results)

@@ -232,6 +232,15 @@ class GradientAverager:
             is_closed=self._call is Call.STEP and is_final,
         )
 
+    def has_cleared(self) -> bool:
+        """Tell whether this rank is in ``step()`` with zeros where the last mean was.
+
+        The host waits for a GPU here.
+        """
+        held = [p.grad for p in self._averaged if self._edit(p) < Edit.REPLACED]
+        is_zero = (each is None or not each.to_dense().any() for each in held)
+        return self._call is Call.STEP and bool(held) and all(is_zero)
+
     def _edit(self, parameter: Tensor) -> Edit:
         if (averaged := self._averaged.get(parameter)) is None:
             return Edit.NONE if parameter.grad is None else Edit.NEW
@@ -246,6 +255,7 @@ class GradientAverager:
     def average(self) -> None:
         """Average the gradients that have changed on any rank; collective."""
         self._start_remaining_buckets()
+        self._is_synchronized &= self._call is not Call.STEP  # that call was in a skipped step
         changed = self._average(self._buckets)
         self._predict({p: change for p, change in changed.items() if change.is_new})
         self._is_pending = False
@@ -292,7 +302,7 @@ class GradientAverager:
         for p, change in changed.items():
             assert p.grad is not None
             is_final = change.is_reached or self._call is not None
-            self._averaged[p] = Averaged(p.grad, is_final, p in had_own)
+            self._averaged[p] = Averaged(p.grad, is_final, is_final and p in had_own)
         return changed
 
     def _identical(self, edited: list[Tensor]) -> set[Tensor]:

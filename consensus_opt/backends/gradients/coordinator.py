@@ -19,7 +19,7 @@ import json
 import threading
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from enum import IntEnum
 from itertools import count
@@ -30,7 +30,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
 """By the ranks of the worker. All optimizers share one, since a pass may reach any of them."""
@@ -88,6 +88,8 @@ class Averager(Protocol):
     def end_pass(self) -> bool: ...
 
     def status(self) -> Status: ...
+
+    def has_cleared(self) -> bool: ...
 
     def average(self) -> None: ...
 
@@ -187,7 +189,7 @@ class Coordinator:
             )
         statuses = {k: [r.optimizers[k] for r in requests if k in r.optimizers] for k in chosen}
         if Call.BACKWARD in calls:
-            self._refuse_different_steps(statuses.values())
+            self._refuse_different_steps(statuses)
         pending = [self.averagers[k] for k in chosen if any(s.is_pending for s in statuses[k])]
         overlapped = self.overlapped
         if overlapped in pending:
@@ -201,11 +203,12 @@ class Coordinator:
         elif chosen and not pending and len(calls) == 1 and _are_edited(statuses[chosen[0]]):
             self.averagers[chosen[0]].average_edits()
 
-    def _refuse_different_steps(self, optimizers: Iterable[list[Status]]) -> None:
+    def _refuse_different_steps(self, optimizers: dict[str, list[Status]]) -> None:
         """Raise if one rank has finished a step's gradients, and another brings the next step's."""
-        for statuses in optimizers:
+        for key, statuses in optimizers.items():
             is_repeated = any(each.is_repeated for each in statuses)
-            if any(each.is_closed or (is_repeated and each.holds_mean) for each in statuses):
+            finished = sum(each.is_closed or (is_repeated and each.holds_mean) for each in statuses)
+            if finished and finished > self._count_cleared(key):
                 self._transport.give_up(
                     "the ranks of a worker average the gradients of different steps: one has "
                     "finished its backward passes, and another has run a further one; with "
@@ -214,6 +217,10 @@ class Coordinator:
                     "largest, and under Horovod call optimizer.synchronize() before you clip or "
                     "call scaler.step()"
                 )
+
+    def _count_cleared(self, key: str) -> int:
+        """Count the ranks without a batch, whose last mean ``zero_grad()`` has overwritten."""
+        return int(gather_numbers(self._transport, [self.averagers[key].has_cleared()]).sum())
 
     @contextmanager
     def in_call(self, call: Call) -> Iterator[None]:

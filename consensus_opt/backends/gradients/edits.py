@@ -34,7 +34,8 @@ class Averaged:
         gradient: The mean.
         is_final: False if no backward pass has reached the parameter, so that the script may be
             about to fill the gradient itself.
-        had_own: Whether this rank had a gradient before the all-reduce.
+        had_own: Whether this rank had its gradient before the all-reduce, and not just the zeros
+            that ``zero_grad(set_to_none=False)`` leaves.
     """
 
     def __init__(self, gradient: Tensor, is_final: bool, had_own: bool) -> None:

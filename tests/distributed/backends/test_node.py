@@ -293,6 +293,18 @@ def a_rank_assigns_what_its_pass_did_not_reach(rank: int) -> None:
 
 
 @CHECKS.add
+def a_rank_without_a_batch_assigns_while_its_partner_still_has_zeros(rank: int) -> None:
+    model = layers()
+    optimizer = wrap(model)
+    model[0].bias.grad = torch.zeros(WIDTH)
+    if rank:
+        plain(model[1:], rank, 0)
+    model[0].bias.grad = torch.full((WIDTH,), 1.0 + rank)
+    optimizer.step()
+    assert_close(model[0].bias.grad, torch.full((WIDTH,), 1.5))
+
+
+@CHECKS.add
 def clipping_on_all_ranks_sends_nothing_more(rank: int) -> None:
     model, log = layers(), list[int]()
     optimizer = wrap(model)

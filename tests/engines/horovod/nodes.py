@@ -136,6 +136,22 @@ def test_a_rank_without_a_batch_may_reach_the_scripts_collective_first() -> None
 
 
 @on_ranks(FOUR)
+def test_a_rank_may_have_no_batch_right_after_a_skipped_step() -> None:
+    for set_to_none in True, False:
+        model, inner = usual()
+        optimizer, alone = in_pairs(inner, backward_passes_per_step=2), mlp()
+        loss_of(alone, hvd.rank() // 2, 0).backward()
+        for _ in range(2):
+            loss_of(model, hvd.rank(), 1).backward()
+        optimizer.synchronize()
+        model.zero_grad(set_to_none)
+        for _ in range(2 * (hvd.rank() % 2)):
+            loss_of(model, hvd.rank() // 2, 0).backward()
+        optimizer.step()
+        torch.testing.assert_close(model[0].bias.grad, alone[0].bias.grad)
+
+
+@on_ranks(FOUR)
 def test_a_write_after_synchronize_is_averaged_unless_the_step_skips_that() -> None:
     model, inner = usual()
     optimizer = in_pairs(inner)
