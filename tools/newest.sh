@@ -25,7 +25,8 @@ for release in $releases; do
     if [[ -z $newest ]]; then
         summary+=$'\n'"  The package index did not say which release of $name is the newest."
     elif [[ ${version%+*} != "${newest%+*}" ]]; then
-        summary+=$'\n'"  $name $version is NOT the newest release, which is $newest. A constraint has kept pip from it:"
+        summary+=$'\n'"  $name $version is NOT the newest release, which is $newest."
+        summary+=" Unless it has only just appeared, a constraint has kept pip from it:"
         summary+=" look at 'pip config list' and PIP_CONSTRAINT, or at what the other packages require."
         rm -f "$stamp" # the next run tries again
     fi

@@ -33,7 +33,9 @@ def test_output_and_status_are_those_of_a_fresh_process(
 ) -> None:
     runs = [launchers.execute([*python, end], 120, {"WORD": "a", **how}) for how in ({}, FRESH)]
     assert [run.status for run in runs] == [status] * 2
-    preloaded, fresh = ([n for n in run.output.splitlines() if n[0] != " "] for run in runs)
+    # A library that the newest torch imports reports its own leaks after Python has ended.
+    outputs = (run.output.partition("nanobind: leaked")[0] for run in runs)
+    preloaded, fresh = ([n for n in each.splitlines() if n[0] != " "] for each in outputs)
     assert preloaded == fresh
 
 
