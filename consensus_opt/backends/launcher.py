@@ -49,11 +49,6 @@ class Launcher(NamedTuple):
     local_size: str = ""
 
 
-def _with_prefix(name: str, mpi: bool, prefix: str) -> Launcher:
-    endings = "RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"
-    return Launcher(name, mpi, *(f"{prefix}_{ending}" for ending in endings))
-
-
 UNSET = "unset RANK WORLD_SIZE LOCAL_RANK LOCAL_WORLD_SIZE LOCAL_SIZE"
 """The command that removes what a container, a pod or an outer launcher has exported."""
 _TASKS = "SLURM_STEP_NUM_TASKS"
@@ -65,12 +60,28 @@ _TORCHRUN = Launcher(
     "LOCAL_RANK",
     "LOCAL_WORLD_SIZE",
 )
-_HOROVODRUN = _with_prefix("horovodrun", False, "HOROVOD")
+_HOROVODRUN = Launcher(
+    "horovodrun", False, "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE"
+)
 LAUNCHERS = (
     _TORCHRUN,
     _HOROVODRUN,
-    _with_prefix("mpirun of Open MPI", True, "OMPI_COMM_WORLD"),
-    _with_prefix("mpirun of MVAPICH", True, "MV2_COMM_WORLD"),
+    Launcher(
+        "mpirun of Open MPI",
+        True,
+        "OMPI_COMM_WORLD_RANK",
+        "OMPI_COMM_WORLD_SIZE",
+        "OMPI_COMM_WORLD_LOCAL_RANK",
+        "OMPI_COMM_WORLD_LOCAL_SIZE",
+    ),
+    Launcher(
+        "mpirun of MVAPICH",
+        True,
+        "MV2_COMM_WORLD_RANK",
+        "MV2_COMM_WORLD_SIZE",
+        "MV2_COMM_WORLD_LOCAL_RANK",
+        "MV2_COMM_WORLD_LOCAL_SIZE",
+    ),
     Launcher(
         "mpiexec of MPICH or Intel MPI",
         True,
