@@ -304,6 +304,7 @@ class ElasticWorkers(FixedWorkers):
     def _change_workers(self, transport: Transport) -> None:
         """Reset what refers to the earlier members. A committed round stays in flight, unsaved."""
         rounds = self._rounds
+        rounds.end_repeated_round()
         rounds.assign(workers=transport.size, worker=transport.rank)
         rounds.connect(transport)
         rounds.state = rounds.state.reset()._replace(launched=None)

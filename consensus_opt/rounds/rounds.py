@@ -382,6 +382,14 @@ class Rounds(Keeper):
         self._backups = []
         self._flight = self.checks.deferred = None
 
+    def end_repeated_round(self) -> None:
+        """Count a round whose further exchanges are lost, because the workers change.
+
+        A member that has yet to apply the last committed exchange counts the round when it does.
+        """
+        if self._flight is None and repeats(self.context, self.state):
+            self.assign(rounds=self.state.rounds + 1)
+
     def _back_up(self, x: Buckets, sends: Sequence[Tensor]) -> None:
         keeps = self.context.method.average_keeps
         written = {"": x, **{name: self.state.buffers.get(name, x) for name in keeps}}

@@ -15,7 +15,7 @@ from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
-from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group
+from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group, lose_votes
 
 REPEATED = {
     "local SGD": co.local_sgd(2, state="average"),
@@ -95,3 +95,22 @@ def test_all_members_apply_the_same_rounds(found: Any, name: str) -> None:
     assert ranks == (0, 1, 2)
     assert seen[0] == seen[1] == seen[2]
     assert seen[0][-4]["rounds"] > 3
+
+
+def with_lost_votes(node: Node, address: str, apart: int) -> None:
+    os.environ[STORE] = address
+    if node.number == 1:
+        lose_votes(node, apart)
+    node.say("result", **train(node, OTHERS["one bit, waiting"]))
+
+
+@pytest.mark.parametrize("apart", [6, 7])
+def test_a_round_that_breaks_between_its_exchanges_counts_once_on_all_members(apart: int) -> None:
+    address = str(new_store(nodes=2))
+    with Site() as site:
+        for _ in range(2):
+            site.start(with_lost_votes, address, apart)
+        site.wait(lambda: len(site.events("result")) == 2, 120)
+        assert len(site.events("break")) > 3
+        first, second = (event["seen"] for event in site.events("result"))
+    assert first == second

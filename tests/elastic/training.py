@@ -7,6 +7,7 @@ has died. ``test_faults.py`` alone, whose checks hold whoever is left out, lets 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 import random
 import signal
@@ -23,6 +24,7 @@ import tests.support.harness  # noqa: F401 - tells the fork server what to impor
 from benchmarks.elastic.nodes import Node
 from consensus_opt import ConsensusOptimizer, Method, checkpoint
 from consensus_opt.elastic import membership
+from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.transport import MemberTransport
 
 SILENCE = 100.0
@@ -110,6 +112,20 @@ def break_links(node: Node, apart: int) -> None:
             transport.abandon()
 
     before_each_wait(count)
+
+
+def lose_votes(node: Node, apart: int) -> None:
+    """Lose the others' votes on some calls, which they commit because they have this one's."""
+    vote, calls = Job._vote, itertools.count(1)
+
+    def lost(job: Job) -> bool | None:
+        found = vote(job)
+        if next(calls) % apart:
+            return found
+        node.say("break")
+        return None
+
+    Job._vote = lost
 
 
 def die_at_message(number: int) -> None:
