@@ -11,8 +11,23 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from consensus_opt import Method, controlled_streaming
-from consensus_opt.methods.allocation import Allocation
-from consensus_opt.methods.steering import Reading, Steering, SteeringState
+from consensus_opt.methods.default_rule import DefaultRule
+from consensus_opt.methods.steering import Steering
+from consensus_opt.methods.steering_state import Decision, Reading, SteeringState
+
+
+@dataclass(frozen=True)
+class _EvenRule(DefaultRule):
+    bits: float
+
+    def decide(self, reading: Reading, state: SteeringState, may_damp: bool) -> Decision:
+        blocking = super().decide(reading, state, may_damp)
+        flat = np.ones_like(reading.energies)
+        allocation = state.allocation.next(self.bits, flat, reading.part_bytes, math.inf)
+        return blocking._replace(allocation=allocation)
+
+    def with_level(self, _: Reading, state: SteeringState, *__: float) -> SteeringState:
+        return state._replace(level=2.0)
 
 
 @dataclass(frozen=True)
@@ -21,12 +36,9 @@ class Even(Steering):
 
     bits: float = 1.0
 
-    def _with_level(self, _: Reading, state: SteeringState, *__: float) -> SteeringState:
-        return state._replace(level=2.0)
-
-    def _allocate(self, reading: Reading, state: SteeringState) -> Allocation:
-        flat = np.ones_like(reading.energies)
-        return state.allocation.next(self.bits, flat, reading.part_bytes, math.inf)
+    @property
+    def rule(self) -> DefaultRule:
+        return _EvenRule(self.max_bytes, self.max_exchanges, self.tolerance, self.bits)
 
 
 def even(bits: float) -> Method:

@@ -14,6 +14,7 @@ from typing import Any
 
 from consensus_opt import Method, RoundRecord, controlled_streaming
 from consensus_opt.methods import tuning
+from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering import Reading, Steering, SteeringState
 
 Level = dict[str, Any]
@@ -24,15 +25,27 @@ AWAITED = (0.3, 1, 2, 4)
 
 
 @dataclass(frozen=True)
+class _PinnedRule(DefaultRule):
+    bits: float
+    waits: bool
+
+    def with_level(self, reading: Reading, state: SteeringState, *_: float) -> SteeringState:
+        awaited = 1 + self.bits if reading.normalizes else self.bits / tuning.BITS_PER_LEVEL
+        return state._replace(level=awaited if self.waits else self.bits)
+
+
+@dataclass(frozen=True)
 class Pinned(Steering):
     """Measures and divides its bits as the default control does, but never changes its level."""
 
     bits: float = 1.0
     waits: bool = False
 
-    def _with_level(self, reading: Reading, state: SteeringState, *_: float) -> SteeringState:
-        awaited = 1 + self.bits if reading.normalizes else self.bits / tuning.BITS_PER_LEVEL
-        return state._replace(level=awaited if self.waits else self.bits)
+    @property
+    def rule(self) -> DefaultRule:
+        return _PinnedRule(
+            self.max_bytes, self.max_exchanges, self.tolerance, self.bits, self.waits
+        )
 
 
 def pinned(bits: float, wait: bool, **options: Any) -> Method:

@@ -7,8 +7,9 @@ Two measurements tell control what the optimizer does, whatever its class:
 An optimizer that normalizes its update takes as long a step on one worker's batch as on DDP's. So
 the mean falls short of DDP's step by the first factor: 1 where workers agree, sqrt(n) in noise.
 
-The *stride* ``||mean(u)|| / sqrt(1 - persistence)`` is the unit of the default target. Momentum
-lengthens it, and tolerates gradients from further away. It shrinks as workers are added.
+The *effective step length* ``||mean(u)|| / sqrt(1 - persistence)``, saved as ``stride``, is the
+unit of the default target. Momentum lengthens it, and tolerates gradients from further away. It
+shrinks as workers are added.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ class Motion(NamedTuple):
     Attributes:
         update: The sketch of the last mean update.
         weight: The divisor that corrects the bias of ``stride``.
-        coherence: Of ``1 / shortfall^2``.
-        persistence: See above; Adam's own until there are two updates.
-        stride: See above, without bias correction.
+        coherence: The moving average of ``1 / shortfall^2``, which is 1 where all workers agree.
+        persistence: The cosine of successive mean updates; Adam's own until there are two.
+        stride: The effective step length, without bias correction.
         peak_stride: The largest ``stride`` so far.
     """
 

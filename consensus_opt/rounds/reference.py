@@ -85,7 +85,7 @@ def controlled_streaming(
     ``update(x, at, lr, shortfall)`` steps all workers, as in ``streaming``, at each of the positive
     ``rates``, and divides decoupled weight decay by the shortfall.
 
-    Left out: ``max_bytes``, ``beta2``, and weights that the script writes.
+    Left out: ``beta2``, a ``max_bytes`` below one exchange, and weights that the script writes.
     """
     turn = 1  # part 0 left before the first step, when the workers were identical
     in_flight = [(delay - 1, 1, 0 * x)]  # the step in which it is due, its parts, its change of x
@@ -112,8 +112,7 @@ def controlled_streaming(
         distance = rms_norm(positions - positions.mean(0))
         control.rms = rms_norm(positions) / math.sqrt(BLOCK * messages.blocks(1))
         target = control.target(after - before, plan, lr / max(rates[: step + 1]))
-        factor = 2.0 if distance > 4 * target else max(distance / target, 1 / 4) ** 0.1
-        control.level = min(max(rounded(control.level * factor), 1 / 64), control.max_level)
+        control.steer(distance, target)
         yield x, parts / PARTS, plan.waits, distance, target
 
 
@@ -134,11 +133,10 @@ class Control:
     The level is the share that a step sends; above 1 it waits for ``ceil(level - 1)`` exchanges.
     """
 
-    max_level = 1 + 4.0
-
-    def __init__(self, multiple: float) -> None:
+    def __init__(self, multiple: float, max_bits: int = 4) -> None:
         self.multiple = multiple
-        self.level = 0.5 if multiple > 1 else 3.0
+        self.max_level = 1.0 + max_bits
+        self.level = min(0.5 if multiple > 1 else 3.0, self.max_level)
         self.smoothed = self.weight = self.peak = 0.0  # of the target's unit
         self.rms = 0.0  # of the parameters
 
@@ -147,6 +145,11 @@ class Control:
         waits = math.ceil(self.level - 1)
         pull = 1.5 if waits < 2 else 2.2 if waits == 2 else 2.6
         return Plan(min(PARTS, math.floor(self.level * PARTS)), waits, pull, 1.25 if waits else 1.0)
+
+    def steer(self, distance: float, target: float) -> None:
+        """Raise the level if the distance is above its target, and lower it otherwise."""
+        factor = 2.0 if distance > 4 * target else max(distance / target, 1 / 4) ** 0.1
+        self.level = min(max(rounded(self.level * factor), 1 / 64), self.max_level)
 
     def translate(self, plan: Plan, lr: float, peak_lr: float) -> tuple[float, float]:
         """Return the rate of the next step, and the shortfall."""
@@ -165,11 +168,22 @@ class Control:
         return now, min(max(self.peak, now), 2 * now / decay)
 
 
+class FixedShare(Control):
+    """That of ``controlled_streaming(share=share, translate=False)``, which has no target."""
+
+    def __init__(self, share: float) -> None:
+        super().__init__(math.nan)
+        self.level = share if share <= 1 else 1 + math.ceil(share)
+
+    def steer(self, distance: float, target: float) -> None:
+        """Keep the level."""
+
+
 class DefaultControl(Control):
     """That of ``controlled_streaming()``, for an optimizer that normalizes or for SGD."""
 
-    def __init__(self, messages: "Messages", normalizes: bool) -> None:
-        super().__init__(1.0)
+    def __init__(self, messages: "Messages", normalizes: bool, tolerance: float = 1.0) -> None:
+        super().__init__(tolerance)
         self.messages = messages
         self.normalizes = normalizes
         self.by_part = not normalizes and messages.weights is None
@@ -239,7 +253,7 @@ class DefaultControl(Control):
             multiple *= 1.12 if len(updates) == 2 else 1
         if self.level > 1.5 and self.messages.weights is None:
             multiple *= 1.5
-        return rounded(multiple * peak * (now / peak) ** 0.25)
+        return rounded(self.multiple * multiple * peak * (now / peak) ** 0.25)
 
     def energies_of(self, updates: Tensor) -> Tensor:
         """Sum the workers' mean squares in each part, each rounded up to a power of two."""

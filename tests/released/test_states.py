@@ -21,6 +21,9 @@ from tests.support.problems import same
 CASES = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
 NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
 """The trainings under control, whose decisions may improve."""
+EARLIER_CONTROL = [case for case in CASES if case[0] == "4f4dd6c" and case[1] in NEAR]
+"""The cases of releases whose control decides otherwise than this tree's."""
+EXACT = [case for case in CASES if case not in EARLIER_CONTROL]
 
 
 class Resumed(NamedTuple):
@@ -60,7 +63,7 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
 
 
 def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
-    """Compare the parameters, the inner optimizer's state and the clock with those in the file."""
+    """Compare the parameters and the states of the optimizer and its control with the file."""
     saved = torch.load(folder / run.name / f"state-{rank}.pt")
     source = 0 if form == "before_wrapping" else rank  # wrapping broadcasts the parameters
     weights = torch.load(folder / run.name / f"state-{source}.pt")["model"]
@@ -68,6 +71,17 @@ def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
         same(run.model.state_dict(), weights)
         and same(run.optimizer.inner.state_dict()["state"], saved["optimizer"]["state"])
         and run.optimizer.clock == states.SAVED
+        and (form not in ("state_dict", "pickle") or has_control_of(run, saved["optimizer"]))
+    )
+
+
+def has_control_of(run: states.Run, saved: dict[str, Any]) -> bool:
+    """Tell whether the control's state and the reference of the compression are saved again."""
+    before, now = saved["consensus"], run.optimizer.state_dict()["consensus"]
+    return (
+        {"level", "step", "target"} <= before["memory"].keys()
+        and before["memory"].items() <= now["memory"].items()
+        and same(*(each["history"]["compressed"][0][0] for each in (before, now)))
     )
 
 
@@ -79,15 +93,19 @@ def resumed(folder: Path) -> dict[Any, list[Resumed]]:
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if c[1] in NEAR], ids="-".join)
-def test_a_state_under_control_opens_as_saved_and_its_mean_ends_near_the_released_one(
+def test_a_state_under_control_opens_as_saved(resumed: dict[Any, list[Resumed]], case: Any) -> None:
+    assert all(worker.is_as_saved for worker in resumed[case])
+
+
+@pytest.mark.parametrize("case", EARLIER_CONTROL, ids="-".join)
+def test_under_another_control_the_mean_ends_near_the_released_one(
     resumed: dict[Any, list[Resumed]], case: Any
 ) -> None:
-    assert all(worker.is_as_saved for worker in resumed[case])
     apart = torch.stack([worker.reached - worker.released for worker in resumed[case]])
     assert apart.mean(0)[:-2].abs().max() <= NEAR[case[1]]  # without the counts
 
 
-@pytest.mark.parametrize("case", [c for c in CASES if c[1] not in NEAR], ids="-".join)
+@pytest.mark.parametrize("case", EXACT, ids="-".join)
 def test_a_released_state_goes_on_to_the_released_numbers(
     resumed: dict[Any, list[Resumed]], case: Any
 ) -> None:
@@ -97,7 +115,7 @@ def test_a_released_state_goes_on_to_the_released_numbers(
 
 @pytest.mark.parametrize(
     "case",
-    [c[:2] for c in CASES if c[1] in states.ONE_BIT.keys() - NEAR and c[2] == "state_dict"],
+    [c[:2] for c in EXACT if c[1] in states.ONE_BIT and c[2] == "state_dict"],
     ids="-".join,
 )
 def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: Any) -> None:

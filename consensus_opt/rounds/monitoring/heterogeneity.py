@@ -50,14 +50,11 @@ class Heterogeneity:
         return correlation if is_clear and self._pairs >= _FIRST * self._lag else None
 
 
-def warning(correlation: float, step: int, normalizes: bool) -> str:
+def warning(correlation: float, step: int) -> str:
     """Return what to tell the user."""
-    other = 'local_sgd(1, compress="int8") ends near it, with a quarter of its bytes'
-    if normalizes:
-        other = 'local_sgd(4, state="control_variates") loses less'
     return (
         f"the workers' data differ: until step {step} each has kept drifting in a direction of its "
         f"own (a correlation of {correlation:.2f}), and the model may end far worse than DDP's. "
         "Shuffle the samples among all nodes, as DistributedSampler(shuffle=True) does. If the "
-        f"data cannot move, {other}"
+        "data cannot move, use quantized_gradients(), which keeps all workers identical"
     )

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_setting
+from consensus_opt.rounds.monitoring.run_log import LOG
 
 _SENSITIVE = "muon", "adamax"
 _CLOSER = 0.7
@@ -25,14 +26,16 @@ def check(context: Context) -> None:
             context.diagnostics.warn_once(what, text)
 
 
-def with_sgd(context: Context) -> str:
-    """Return an addition to the start line. It is no warning: most gaps are those of two seeds."""
-    if context.method.steering is None or context.method.steering.tolerance != 1:
-        return ""
-    return (
-        ". Most of our benchmarks ended 1 to 2 points below DDP's accuracy, some 5 or more; "
-        f"{context.engine.spell('tolerance', 0.5)} came closer, for twice the bytes"
-    )
+def note_sgd(context: Context) -> None:
+    """Log what SGD has cost. It is no warning, because most gaps are those of two seeds."""
+    steering = context.method.steering
+    assert steering is not None
+    if steering.tolerance >= 1:
+        LOG.info(
+            "consensus_opt: with SGD, most of our benchmarks ended 1 to 2 points below DDP's "
+            "accuracy, some 5 or more; %s came closer, for twice the bytes",
+            context.engine.spell("tolerance", 0.5),
+        )
 
 
 def _found(context: Context) -> Iterator[tuple[str, str]]:
@@ -45,8 +48,8 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
         yield (
             "trust ratio",
             f"{name} scales its updates by a trust ratio, and diverges if its rate is raised. So "
-            "the workers' mean moves less than DDP's model, and may end worse. Compare the loss in "
-            "a short run, or use SGD with momentum",
+            "the workers' mean moves less than DDP's model, and may end worse. Use "
+            "quantized_gradients(), which keeps all workers identical, or SGD with momentum",
         )
     if context.method.translate and any(g.get("lr") is None for g in optimizer.param_groups):
         yield (
@@ -55,7 +58,7 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
             f"{math.sqrt(workers):.2g} times less than DDP's model, and may end worse. Give it a "
             "number as lr (for Adafactor: relative_step=False, lr=0.01)",
         )
-    if steering.tolerance != 1:  # the user has chosen between loss and bytes
+    if steering.tolerance < 1:  # the user has already chosen loss over bytes
         return
     is_known = any(each in name.lower() for each in _SENSITIVE)
     if workers > 2 and (is_known or has_setting(optimizer, "use_muon")):
@@ -69,6 +72,7 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
         yield (
             "many workers",
             f"{workers} workers may end worse than DDP: in our benchmark 64 did, and 32 with the "
-            "same global batch did not. Compare the loss in a short run, or form fewer workers "
-            f"of several ranks, with {context.engine.spell('replica_size', 'node')} or a number",
+            "same global batch did not. Use quantized_gradients(), which keeps all workers "
+            "identical, or form fewer workers of several ranks, "
+            f"with {context.engine.spell('replica_size', 'node')} or a number",
         )

@@ -48,7 +48,8 @@ class Monitor:
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
-        self._heterogeneity: heterogeneity.Heterogeneity | None = None
+        self._heterogeneity: heterogeneity.Heterogeneity | None = None  # under the default rule
+        self._has_noted_sgd = False
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
 
@@ -89,8 +90,11 @@ class Monitor:
         if self._heterogeneity and flight.plan.measured and context.is_rank_0:
             reading = flight.plan.measured.reading
             if (found := self._heterogeneity.find(reading.updates)) is not None:
-                text = heterogeneity.warning(found, state.clock, reading.normalizes)
+                text = heterogeneity.warning(found, state.clock)
                 context.diagnostics.warn_once("heterogeneity", text)
+            if state.normalizes is False and not self._has_noted_sgd:
+                self._has_noted_sgd = True
+                known_gaps.note_sgd(context)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
         self._first = record if repeats(context, state) else None
@@ -126,7 +130,7 @@ def _above_target(context: Context, record: RoundRecord) -> str:
     assert steering is not None
     limits = [spell("max_bytes", steering.max_bytes)] if steering.max_bytes else []
     limits.append(spell("max_exchanges", steering.max_exchanges))
-    other = "" if steering.is_automatic else ", or the target"
+    other = "" if steering.target is None else ", or the target"
     return (
         f"the consensus distance is {record.distance:.3g} at step {record.step}, and stays above "
         f"its target of {record.target:.3g} within {' and '.join(limits)}. The model may end worse "

@@ -1,11 +1,16 @@
 """Finds parameters that the script has written between two steps, also through ``.data``.
 
 The round in flight must not land on them. Their checksums are compared where they lie, so that a
-GPU need not be waited for. Routine writes, as by clipping after every step, do not count.
+GPU need not be waited for. Three frozen rules decide what a write leads to:
+
+- Routine writes, as by clipping after every step, do not count (``Writes.compared``).
+- Other writes rebuild the reference of the compression, unless they are frequent (``are_rare``).
+- So does a jump of the parameters, which finds large writes among routine ones (``with_lag``).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -13,10 +18,27 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.methods import tuning
+from consensus_opt.methods import Method
+from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.rounds.context import Participants
 from consensus_opt.rounds.probes import Probes
+from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.tensors import start_copy_to_device
+
+_DECAY = 0.9
+"""Writes and jumps are remembered for about ten steps."""
+_SMALL_TENSOR, _SMALL_DECAY = 0.002, 0.995
+"""Writes to a tensor below this share of the model, such as a bias, are remembered for 200."""
+_ROUTINE = 1.5
+"""From this decaying count on, the writes to a tensor are taken as a part of its update."""
+_INTERVAL = 8
+"""The steps between rare writes: more than Lookahead's period, fewer than in gradual pruning."""
+_BURST = 3
+"""So many writes may follow the first one at shorter intervals."""
+_JUMP = 3.0
+"""Training never moves a worker this many times as far from the reference as it usually is."""
+_MAX_JUMPS = 2
+"""Further recent jumps are ignored, because no round would ever be applied otherwise."""
 
 
 class Writes(NamedTuple):
@@ -61,8 +83,9 @@ class Writes(NamedTuple):
             recent = changed * (is_first or self.recent is not None) / (1 - decay)
         else:
             recent = self.recent.to(sizes)
-        # Clipping may reach one more tensor at any time. So the written ones vote; new wins a tie.
-        is_new = changed @ sizes.copysign(tuning.ROUTINE_WRITES - recent).add_(0.5) > 0
+        # Clipping may reach one more tensor at any time. So a write counts as new only if at least
+        # half of the written values lie in tensors that are not written routinely.
+        is_new = changed @ sizes.copysign(_ROUTINE - recent).add_(0.5) > 0
         state = self._replace(sums=None, recent=changed.addcmul_(recent, decay))
         if is_new.is_cpu and not is_new:
             return state
@@ -86,6 +109,38 @@ class Writes(NamedTuple):
 def _weights(views: Sequence[Tensor], device: torch.device) -> Tensor:
     """A small tensor's writes are routine sooner: they are not worth a broadcast of the model."""
     sizes = torch.tensor([view.numel() for view in views], dtype=torch.float32, device="cpu")
-    is_small = sizes < tuning.SMALL_TENSOR * sizes.sum()
-    decay = torch.where(is_small, tuning.SMALL_WRITE_DECAY, tuning.WRITE_DECAY)
+    is_small = sizes < _SMALL_TENSOR * sizes.sum()
+    decay = torch.where(is_small, _SMALL_DECAY, _DECAY)
     return start_copy_to_device(torch.stack([sizes, decay.to(sizes)]).numpy(), device)
+
+
+def interval(method: Method, part: Part) -> int:
+    """Return the steps that each write costs. Control, or else a whole cycle, makes up for it."""
+    is_fixed = method.steering is None or method.steering.share is not None
+    cycle = math.ceil(part.total / part.size) + part.steps + 1
+    return max(_INTERVAL, cycle if is_fixed else 0)
+
+
+def are_rare(state: SteeringState, cost: int) -> bool:
+    """Tell whether writes are rare. Frequent ones would keep parts from ever being averaged."""
+    return state.write_debt < _BURST * cost
+
+
+def with_debt(state: SteeringState, cost: int, is_written: bool, ends_step: bool) -> SteeringState:
+    """Add the cost of a write to the debt, of which each step pays one off."""
+    debt = state.write_debt + cost * is_written - ends_step
+    return state._replace(write_debt=min(max(0, debt), (_BURST + 1) * cost))
+
+
+def with_lag(state: SteeringState, reading: Reading) -> tuple[SteeringState, bool]:
+    """Also tell whether the parameters have left the reference by far more than a step explains.
+
+    That finds large writes among frequent small ones, and those that change no norm.
+    """
+    recent = _DECAY * state.jumps
+    before = math.inf if state.lag is None else state.lag
+    usual = before + (reading.step or 0.0) + reading.distance + reading.rounding
+    if reading.lag > _JUMP * usual and recent < _MAX_JUMPS:
+        return state._replace(jumps=recent + 1), True
+    lag = max(reading.lag, _DECAY * (state.lag or 0.0))
+    return state._replace(jumps=recent, lag=lag), False

@@ -126,7 +126,7 @@ def test_data_that_differ_are_found_and_noise_is_not(inner: Any) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
         Run(controlled_streaming(), 4, inner).train(80)
-    with pytest.warns(UserWarning, match=r"data differ.*Shuffle"):
+    with pytest.warns(UserWarning, match=r"data differ.*Shuffle.*quantized_gradients"):
         Run(controlled_streaming(), 4, inner).train(60, lambda weight, _: weight.grad.add_(bias))
 
 
@@ -136,7 +136,7 @@ def test_lars_keeps_its_rate_and_is_warned_of() -> None:
 
     run, rates = Run(controlled_streaming(), 4, lars), []
     run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
-    with pytest.warns(UserWarning, match="trust ratio.*may end worse"):
+    with pytest.warns(UserWarning, match="trust ratio.*may end worse.*quantized_gradients"):
         run.train(20)
     assert max(rates) <= 1e-4
 
@@ -146,15 +146,16 @@ def test_lars_keeps_its_rate_and_is_warned_of() -> None:
     [
         (type("Muon", (Signs,), {}), 4, "Muon with 4 workers may end.*tolerance=0.7"),
         (optim.Adamax, 4, "Adamax with 4 workers may end.*tolerance=0.7"),
-        (optim.AdamW, 64, "64 workers may end worse.*replica_size"),
+        (optim.AdamW, 64, "64 workers may end worse.*quantized_gradients.*replica_size"),
     ],
 )
-def test_a_known_gap_is_warned_of_unless_the_user_has_chosen(
+def test_a_known_gap_is_warned_of_unless_the_user_has_lowered_the_tolerance(
     inner: Any, n: int, advice: str
 ) -> None:
     inner = partial(inner, lr=0.01)
-    with pytest.warns(UserWarning, match=advice):
-        Run(controlled_streaming(), n, inner).train(1)
+    for tolerance in 1, 2:
+        with pytest.warns(UserWarning, match=advice):
+            Run(controlled_streaming(tolerance=tolerance), n, inner).train(1)
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
         Run(controlled_streaming(tolerance=0.7), n, inner).train(1)

@@ -6,6 +6,7 @@ workers. The reference rounds where the package does, and the comparison is exac
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -18,6 +19,8 @@ from consensus_opt.rounds import reference
 
 SIZES = 1100, 256, 7, 700, 600
 STEPS = 101
+ONE_BIT = 600
+"""So many bytes hold one exchange of the model in one bit, and not two."""
 ADAM = partial(torch.optim.Adam, foreach=False)
 ADAMW = partial(torch.optim.AdamW, weight_decay=0.1, foreach=False)
 RMSPROP = partial(torch.optim.RMSprop, foreach=False)
@@ -66,6 +69,14 @@ def in_steps(target: float, **options: object) -> dict:
     return {"target": target, "translate": False, **options}
 
 
+def control_of(options: dict, messages: reference.Messages, normalizes: bool) -> reference.Control:
+    if "share" in options:
+        return reference.FixedShare(options["share"])
+    if "target" in options:
+        return reference.Control(options["target"], max_bits=1 if "max_bytes" in options else 4)
+    return reference.DefaultControl(messages, normalizes, options.get("tolerance", 1))
+
+
 @pytest.mark.parametrize(
     ("n", "inner", "rates", "options", "waits"),
     [
@@ -75,6 +86,11 @@ def in_steps(target: float, **options: object) -> dict:
         pytest.param(2, SGD, RESTARTED, {}, {0, 1}, id="SGD, 2 workers"),
         pytest.param(3, SGD, RESTARTED, {"delay": 1}, {0, 1}, id="SGD, 3 workers"),
         pytest.param(5, ADAMW, WARMED_UP, {"topology": "ring"}, {0, 1}, id="AdamW on a ring"),
+        pytest.param(2, ADAMW, WARMED_UP, {"tolerance": 0.5}, {0}, id="tolerance, AdamW"),
+        pytest.param(3, SGD, RESTARTED, {"tolerance": 2}, {0, 1}, id="tolerance, SGD"),
+        pytest.param(3, SGD, DECAYING, {"share": 0.25}, {0}, id="share"),
+        pytest.param(2, SGD, DECAYING, {"share": 3}, {3}, id="share, blocking"),
+        pytest.param(2, SGD, RESTARTED, in_steps(0.33, max_bytes=ONE_BIT), {0, 1}, id="max_bytes"),
         pytest.param(8, ADAM, RESTARTED, in_steps(2.2, delay=1), {0}, id="target, Adam"),
         pytest.param(2, SGD, DECAYING, in_steps(0.33), {0, 1, 2, 3}, id="target, 2 workers"),
         pytest.param(3, SGD, RESTARTED, in_steps(0.33, delay=3), {0, 1, 2, 4}, id="target, 3"),
@@ -97,9 +113,7 @@ def test_many_rounds_follow_the_reference(
         telemetry=records.append,
     )
     messages = reference.Messages(plain.values(), SIZES, ring(n) if "topology" in options else None)
-    control: reference.Control = reference.DefaultControl(messages, normalizes=inner is not SGD)
-    if "target" in options:
-        control = reference.Control(options["target"])
+    control = control_of(options, messages, normalizes=inner is not SGD)
     steps = reference.controlled_streaming(
         plain.values(), messages, control, plain.update, rates, options.get("delay", 2)
     )
@@ -109,7 +123,9 @@ def test_many_rounds_follow_the_reference(
         assert torch.equal(ours.values(), x), f"step {ours.optimizer.clock}"
         expected.append(decisions)
 
-    found = [[r.share, r.exchanges * r.is_awaited, r.distance, r.target] for r in records[1:]]
+    found = [
+        [r.share, r.exchanges * r.is_awaited, r.distance, r.target or math.nan] for r in records[1:]
+    ]
     assert len(found) >= STEPS - 1  # the last round may be in flight
-    assert found == [pytest.approx(each, rel=1e-12) for each in expected[: len(found)]]
+    assert found == [pytest.approx(each, rel=1e-12, nan_ok=True) for each in expected[: len(found)]]
     assert waits <= {exchanges for _, exchanges, _, _ in found}

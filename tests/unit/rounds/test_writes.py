@@ -104,6 +104,17 @@ def test_frequent_writes_stop_no_rounds_and_cost_no_broadcasts(method: Method, p
     assert max(each.bytes_sent for each in run.records[30:]) < run.values().nbytes
 
 
+@pytest.mark.filterwarnings("ignore:the script has written parameters")
+@pytest.mark.parametrize(("period", "rebuilds"), [(4, 3), (5, 6), (6, 12), (7, 24)])
+def test_writes_at_short_intervals_cost_a_limited_number_of_broadcasts(
+    period: int, rebuilds: int
+) -> None:
+    run = Run(controlled_streaming())
+    for _ in range(rebuilds + 4):
+        run.train(period).x[0].data.mul_(0.999)
+    assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == rebuilds
+
+
 def test_the_smallest_weights_of_a_large_tensor_stay_pruned() -> None:
     run = Run(controlled_streaming(), 2, sizes=[200_000]).train(3)
     where = run.x[0][0].abs() < 0.004  # they are lost in its norm

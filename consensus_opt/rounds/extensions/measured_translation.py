@@ -1,0 +1,107 @@
+"""Rescales the settings of any optimizer, under the default rule of ``controlled_streaming()``.
+
+It measures whether the optimizer is adaptive (``linearity.py``), and the shortfall
+(``methods/motion.py``). In a blocking step an adaptive optimizer may exceed its peak learning rate.
+SGD needs no rescaling. In a blocking step its learning rate is damped, and the round's outer
+learning rate gives the mean the whole step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from consensus_opt.methods import tuning
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.engine import has_setting
+from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.extensions.linearity import Linearity
+from consensus_opt.rounds.extensions.translation import (
+    Factors,
+    Translation,
+    capped,
+    describe_changes,
+)
+from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.streaming import parts
+
+
+class MeasuredTranslation(Translation):
+    """Follows what the first updates show."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._linearity = Linearity()
+
+    def _measures(self, context: Context, state: State) -> bool:
+        is_open = state.normalizes is None and not self._linearity.has_given_up
+        return is_open and context.transport.size > 1
+
+    def before_update(self, context: Context, state: State, step: Step) -> None:
+        if self._measures(context, state):
+            where = context.engine.optimizer, context.transport.batch
+            note = partial(self._linearity.note_gradients, *where, state.clock == 1)
+            note()
+            if not (step.has_gradients or step.is_compiled):
+                step.update = partial(_after_closure, note, step.update)
+        super().before_update(context, state, step)
+
+    def after_update(self, context: Context, state: State, step: Step) -> Changes:
+        if self._measures(context, state):
+            found = self._linearity.normalizes()
+            state = state._replace(normalizes=False if _has_trust_ratio(context) else found)
+        if not self._measures(context, state):
+            super().after_update(context, state, step)
+        return {"normalizes": state.normalizes}
+
+    def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
+        agreed = state.steering.normalizes
+        if not (parts.normalizes(context, state) if agreed is None else agreed):
+            rate = 1 / parts.outer_rate(context, state)
+            return None if rate == 1 else Factors(rate, None)
+        workers = context.transport.size
+        peak = state.peak_lr
+        if is_compiled:
+            return capped(context, state, math.sqrt(workers), peak, is_compiled)
+        if parts.is_awaited(context, state):
+            peak *= tuning.AWAITED_PLATEAU if context.engine.lr() == peak else tuning.AWAITED_PEAK
+        return capped(context, state, state.steering.motion.shortfall(workers), peak, is_compiled)
+
+    def describe(self, context: Context, state: State) -> str:
+        how = "as measured" if state.normalizes is not None else "to judge by its settings"
+        if _has_trust_ratio(context):
+            return "is treated as SGD is, and its learning rate is never raised"
+        if parts.normalizes(context, state):
+            changes = describe_changes(context, is_measured=True)
+            return f"normalizes its updates, {how}, and {changes}"
+        if context.method.topology is not None:
+            return f"is linear in the gradients, {how}, and keeps its settings"
+        return (
+            f"is linear in the gradients, {how}: the mean moves as DDP's model does. A step that "
+            f"waits takes lr x {1 / tuning.OUTER_RATE:.2g} locally, its round the rest"
+        )
+
+
+def _has_trust_ratio(context: Context) -> bool:
+    """Tell LARS, which is treated as SGD: its updates are uneven, and a raised rate diverges."""
+    return has_setting(context.engine.base_optimizer, "trust_coef")
+
+
+def _after_closure(
+    then: Callable[[], None], update: Callable[..., Any], /, *arguments: Any, **keywords: Any
+) -> Any:
+    """Run an update, and call ``then`` when its closure has computed the gradients."""
+    closure = arguments[0] if arguments else keywords.get("closure")
+    if not callable(closure):
+        return update(*arguments, **keywords)
+
+    def watched(*given: Any, **named: Any) -> Any:
+        loss = closure(*given, **named)
+        then()
+        return loss
+
+    if arguments:
+        return update(watched, *arguments[1:], **keywords)
+    return update(**keywords | {"closure": watched})
