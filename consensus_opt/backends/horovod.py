@@ -277,10 +277,12 @@ class _Operation:
         self._transport = transport
         self._handle = handle
         self._name = name
+        self._lock = threading.Lock()
 
     def wait(self) -> None:
-        if self.result is None:
-            self.result = self._transport.finish(self._handle, self._name)
+        with self._lock:  # the thread that needs its name may wait beside the one that receives
+            if self.result is None:
+                self.result = self._transport.finish(self._handle, self._name)
 
 
 def meet_in_join(

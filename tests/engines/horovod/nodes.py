@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+import time
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -209,6 +210,18 @@ def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None
     quantized.follows_the_reference(partial(quantizing, replica_size=2), hvd.rank(), 2, 2)
     quantized.resumes_bitwise(partial(quantizing, replica_size=2), hvd.rank())
     hvd.join()
+
+
+@on_ranks(FOUR)
+def test_quantized_gradients_start_more_buckets_than_horovod_has_names_for() -> None:
+    """While rank 0 is late, two threads of each other rank wait for the first bucket."""
+
+    def in_six_buckets(model: Any, inner: Any) -> Any:
+        model.register_forward_hook(lambda *_: time.sleep(0.1 * (hvd.rank() == 0)))
+        transport = hvd.HorovodTransport(timeout=TIMEOUT, bucket_bytes=400)
+        return model, ConsensusOptimizer(inner, quantized_gradients(), transport=transport)
+
+    quantized.follows_the_reference(in_six_buckets, hvd.rank(), 4, 1)
 
 
 @on_ranks(FOUR)
