@@ -187,13 +187,18 @@ class _Bucket:
         self._received[self._worker].copy_(slices[self._worker])
         return _post(across, slices, self._received.unbind())
 
-    def receive(self, across: PointToPoint, sent: Pending) -> None:
-        """Average this node's slice, and exchange the means; a node of one rank decodes them."""
+    def receive(self, across: PointToPoint, sent: Pending) -> Pending:
+        """Average this node's slice, and start to exchange the means."""
         sent.wait()
+        posted: Pending = Done()
         if self._workers > 2:
             means = torch.split(self._result[0], self._slices)
             self._average(self._layout.rows[self._worker], means[self._worker])
-            _post(across, [means[self._worker]] * self._workers, means).wait()
+            posted = _post(across, [means[self._worker]] * self._workers, means)
+        return Then(posted, self._decode_alone)
+
+    def _decode_alone(self) -> None:
+        """A node of one rank needs no all-gather, so it decodes beside the backward pass."""
         if len(self._layout.codecs) == 1:
             self._layout.codec.decode(self._result, self.flat)
 

@@ -1,14 +1,15 @@
-"""Runs the two stages of each bucket, in the order of the buckets, beside the backward pass.
+"""Runs the stages of each bucket, in the order of the buckets, beside the backward pass.
 
-The first stage encodes and sends a bucket, and the second one receives and decodes it. Each has a
-thread and a transport of its own. So the link stays busy, and all ranks post their messages on each
-transport in the same order. With NCCL both stages are queued on a side stream instead.
+The first stage encodes and sends a bucket, the second one receives it and sends the means, and the
+last one decodes. Each has its own thread, so no bucket waits for the latency of the one before.
+The two that send have a transport each, on which all ranks post their messages in the same order.
+With NCCL all stages are queued on a side stream instead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import torch
@@ -31,28 +32,27 @@ class Stages:
         self.first = across.duplicate() if across.takes_threads else across
         has_means = across.takes_threads and across.size > 2
         self.second = across.duplicate() if has_means else self.first
-        self._sender, self._receiver = _Stage(), _Stage()
+        self._sender, self._receiver, self._decoder = _Stage(), _Stage(), _Stage()
 
     def start(
-        self, send: Callable[[], Pending], receive: Callable[[Pending], None], device: torch.device
+        self,
+        send: Callable[[], Pending],
+        receive: Callable[[Pending], Pending],
+        device: torch.device,
     ) -> Pending:
-        """Start ``receive(send())``, after the kernels that are queued on the current stream."""
+        """Start ``receive(send()).wait()``, after the kernels queued on the current stream."""
         ready = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
-        sender, receiver = self._sender, self._receiver
+        sender = self._sender
         if self.first.waits_on_device and device.type == "cuda":
-            _, done = sender.run(lambda: receive(send()), device, ready)
+            _, done = sender.run(lambda: receive(send()).wait(), device, ready)
             return Then(Done(), lambda: _wait_for(done, device))
         if not self.first.takes_threads:
             pending = send()
-            return Then(Done(), lambda: receive(pending))
+            return Then(Done(), lambda: receive(pending).wait())
         sent = sender.thread.submit(sender.run, send, device, ready)
-
-        def complete() -> Any:
-            pending, encoded = sent.result()
-            return receiver.run(lambda: receive(pending), device, encoded)[1]
-
-        received = receiver.thread.submit(complete)
-        return Then(Done(), lambda: _wait_for(received.result(), device))
+        received = self._receiver.follow(sent, receive, device)
+        decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
+        return Then(Done(), lambda: _wait_for(decoded.result()[1], device))
 
     def abandon(self) -> None:
         """Close both transports after a failure, so that the ranks that wait in them fail too."""
@@ -66,6 +66,20 @@ class _Stage:
     def __init__(self) -> None:
         self.thread = ThreadPoolExecutor(1, "consensus_opt")
         self._streams: dict[torch.device, Any] = {}
+
+    def follow(
+        self,
+        before: Future[tuple[Pending, Any]],
+        work: Callable[[Pending], Result],
+        device: torch.device,
+    ) -> Future[tuple[Result, Any]]:
+        """Run in this thread, on what the stage before has returned."""
+
+        def run() -> tuple[Result, Any]:
+            pending, event = before.result()
+            return self.run(lambda: work(pending), device, event)
+
+        return self.thread.submit(run)
 
     @torch.no_grad()
     def run(
