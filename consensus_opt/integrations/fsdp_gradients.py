@@ -7,103 +7,29 @@ reads the buffer as soon as that hook returns, so over gloo nothing would overla
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from typing import Any
 
-import torch
+from torch import Tensor
 
-from consensus_opt.backends.gradients.autograd import after_backward
-from consensus_opt.integrations.gradient_buckets import Bucket, divide
-from consensus_opt.patching import WeakHook
+from consensus_opt.integrations.gradient_hooks import HookedAverager
 from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 
-class ShardAverager:
+class ShardAverager(HookedAverager):
     """Averages the gradients of sharded parameters over the replicas, for as long as it lives."""
 
     def __init__(self, parameters: Iterable[Any], exchange: Exchange, transport: Transport) -> None:
-        self._exchange = exchange
-        self._transport = transport
-        self._parameters = {str(i): p for i, p in enumerate(parameters) if p.is_floating_point()}
-        self._names = {id(p): name for name, p in self._parameters.items()}
-        self._order = list(reversed(self._parameters))
-        self._arrived: dict[str, int] = {}  # each gradient of this pass, with its position
-        self._repeated: set[str] = set()
-        self._plan: list[list[str]] = []
-        self._started: list[Bucket] = []
-        self._streams: set[Any] = set()
-        for parameter in self._parameters.values():
-            _check_device(parameter)
-            is_trained = parameter.requires_grad  # a frozen one takes no hook, and may train later
-            parameter.requires_grad_().register_post_accumulate_grad_hook(WeakHook(self._arrive))
-            parameter.requires_grad_(is_trained)
+        parameters = list(parameters)
+        for parameter in parameters:
+            if parameter.is_floating_point():
+                _check_device(parameter)
+        super().__init__(parameters, exchange, transport)
 
-    @torch.no_grad()
-    def _arrive(self, parameter: Any) -> None:
-        """Start the buckets that are complete, in the order that all replicas have planned."""
-        if not self._arrived:
-            trained = (name for name in self._order if self._parameters[name].requires_grad)
-            self._plan = list(divide({name: self._parameters[name].to_local() for name in trained}))
-        if (name := self._names[id(parameter)]) in self._arrived:
-            self._repeated.add(name)
-        self._arrived.setdefault(name, len(self._arrived))
-        if parameter.is_cuda:  # FSDP reduces on a stream of its own
-            self._streams.add(torch.cuda.current_stream(parameter.device))
-        for names in self._plan[len(self._started) :]:
-            if not all(each in self._arrived for each in names):
-                break
-            self._started.append(self._start(names))
-        after_backward(self._finish)  # each time, because a pass that raises drops its callbacks
-
-    def _start(self, names: list[str]) -> Bucket:
-        own = self._gradients(names)
-        own |= {n: torch.zeros_like(self._parameters[n].to_local()) for n in names if n not in own}
-        return Bucket(self._exchange, {name: own[name] for name in names})
-
-    def _gradients(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
-        found = ((name, self._parameters[name].grad) for name in names)
-        return {name: gradient.to_local() for name, gradient in found if gradient is not None}
-
-    @torch.no_grad()
-    def _finish(self) -> None:
-        """Send what is left, and replace each gradient by its mean."""
-        if not self._arrived:
-            return
-        while self._streams:
-            stream = self._streams.pop()
-            torch.cuda.current_stream(stream.device).wait_stream(stream)
-        started, self._started = self._started, []
-        started += map(self._start, self._plan[len(started) :])
-        repeated = self._agree()
-        for names, bucket in zip(self._plan, started, strict=True):
-            if repeated.intersection(names):  # its copy may lack what has arrived later
-                bucket.finish({})
-                self._start(names).finish(self._gradients(names))
-            else:
-                bucket.finish(self._gradients(names))
-
-    def _agree(self) -> set[str]:
-        """Return the gradients that any replica has reduced twice; the replicas may differ in it.
-
-        A parameter that only other replicas have used gets a gradient. The next pass plans its
-        buckets in the order in which the gradients have arrived on the first replica.
-        """
-        own = [
-            [self._arrived.get(name, math.inf), p.grad is not None, name in self._repeated]
-            for name, p in self._parameters.items()
-        ]
-        self._arrived, self._repeated = {}, set()
-        rows = gather_numbers(self._transport, [value for row in own for value in row])
-        positions, used, repeated = rows.view(len(rows), -1, 3).unbind(2)
-        names = list(self._parameters)
-        self._order = [names[i] for i in positions[0].argsort(stable=True).tolist()]
-        for parameter, is_used in zip(self._parameters.values(), used.any(0).tolist(), strict=True):
-            if is_used and parameter.grad is None:
-                parameter.grad = torch.zeros_like(parameter)
-        return {names[i] for i in repeated.any(0).nonzero().flatten().tolist()}
+    def _local(self, tensor: Any) -> Tensor:
+        shard: Tensor = tensor.to_local()
+        return shard
 
 
 def _check_device(parameter: Any) -> None:

@@ -9,22 +9,24 @@ import torch
 from torch import Tensor
 
 from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient
+from consensus_opt.transports.quantized.layout import Gradient, bucket_values
 
 Named: TypeAlias = Mapping[str, Tensor]
 
 BUCKET_VALUES = 1 << 20
-"""A bucket ends when it has this many values, which make a message of half a megabyte in 4 bits."""
+"""The most values in a bucket of several gradients; in 4 bits they take half a megabyte."""
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
     """Yield the names in each bucket, in their order; a shard without values is in none."""
     names: list[str] = []
     values = 0
+    most = min(BUCKET_VALUES, bucket_values(sum(each.numel() for each in tensors.values())))
     for name, tensor in tensors.items():
         if not tensor.numel():
             continue
-        if names and (values >= BUCKET_VALUES or tensor.dtype != tensors[names[0]].dtype):
+        is_full = values + tensor.numel() > most
+        if names and (is_full or tensor.dtype != tensors[names[0]].dtype):
             yield names
             names, values = [], 0
         names.append(name)

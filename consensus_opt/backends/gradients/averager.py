@@ -292,7 +292,8 @@ class GradientAverager:
         for p in had_own - identical:
             if changed[p].adds_to_mean:
                 p.grad = self._averaged[p].completed(p.grad)
-        missed = list(fill([p for p in differing if not changed[p].is_sent], self.transport))
+        unsent = [p for p in differing if not changed[p].is_sent]
+        missed = list(fill(unsent, self.transport, is_hidden=False))
         for bucket in missed:
             self._start(bucket)
         for buckets, is_sent in (started, True), (missed, False):
@@ -352,7 +353,8 @@ class GradientAverager:
         is_right = len(expected) == sum(len(bucket.parameters) for bucket in self._buckets)
         if not (is_right and all(changed[p].is_sent for p in expected)):
             self._buckets = []  # free their memory first
-            self._buckets += fill(sorted(expected, key=lambda p: changed[p].place), self.transport)
+            expected.sort(key=lambda p: changed[p].place)
+            self._buckets += fill(expected, self.transport, is_hidden=self._exchange is not None)
         self._last = set(changed)
         self._started = 0
         self._arrived.clear()

@@ -10,7 +10,7 @@ from torch import Tensor
 from consensus_opt.backends.gradients.edits import version
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient
+from consensus_opt.transports.quantized.layout import Gradient, bucket_values
 
 Layout = tuple[torch.dtype, torch.device, torch.Size]
 
@@ -87,13 +87,18 @@ class Bucket:
         _copy(dense)
 
 
-def fill(parameters: Sequence[Tensor], transport: Transport) -> Iterator[Bucket]:
-    """Divide parameters into buckets; both are in the order in which their gradients arrive."""
+def fill(parameters: Sequence[Tensor], transport: Transport, is_hidden: bool) -> Iterator[Bucket]:
+    """Divide parameters into buckets; both are in the order in which their gradients arrive.
+
+    Buckets are smaller if the backward pass is to hide their quantized exchange.
+    """
+    total = sum(p.numel() for p in parameters)
+    most = bucket_values(total) if is_hidden else total
     filling: dict[object, tuple[list[Tensor], int]] = {}
     for p in parameters:
         dtype, device, _ = _layout(p)
         held, size = filling.pop((dtype, device), ([], 0))
-        if held and size + p.nbytes > transport.bucket_bytes:
+        if held and size + p.nbytes > min(transport.bucket_bytes, most * dtype.itemsize):
             yield Bucket(held)
             held, size = [], 0
         held.append(p)

@@ -76,8 +76,6 @@ class Masters:
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Take the engine's step, which may skip the update or only accumulate."""
         updates = self.steps_next
-        if updates and self.exchange is not None and not self.engine.zero_optimization():
-            _gradients.average(self.engine, self.exchange)  # the engine may clip before the update
         norm_of = self._norm_before() if self._wants_norm and updates else None
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
         self.gradient_norm = None if norm_of is None else norm_of()
@@ -92,7 +90,7 @@ class Masters:
     def before_update(self) -> None:
         """Average ZeRO's shard of the gradients, which the engine's step may have completed."""
         if self.exchange is not None and self.engine.zero_optimization():
-            _gradients.average(self.engine, self.exchange)
+            _gradients.average_shard(self.engine, self.exchange)
 
     def zero_grad(self) -> None:
         """Do nothing: the engine clears gradients itself, where their accumulation ends."""
@@ -212,7 +210,7 @@ class DeepSpeedEngine(ReducingEngine):
         return patched(self._masters, around_update=block)
 
     def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        _gradients.prepare(self._masters.engine)
+        _gradients.prepare(self._masters.engine, exchange, transport)
         self._masters.exchange = exchange
 
     def refresh(self) -> None:

@@ -1,40 +1,71 @@
-"""``quantized_gradients()`` under DeepSpeed: the exchange comes at the start of a step.
+"""``quantized_gradients()`` under DeepSpeed, before it looks for an overflow and clips.
 
-The accumulation has ended by then, and DeepSpeed has neither looked for an overflow nor clipped.
-So all replicas do both with the same gradients. Nothing overlaps with the backward pass.
+Without ZeRO, the last backward pass of a step hides the exchange. ZeRO completes a rank's shard of
+the gradients only when that pass has ended, so there the exchange comes at the start of the update.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
+from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.gradient_buckets import Bucket, Named, divide
+from consensus_opt.integrations.gradient_hooks import HookedAverager
 from consensus_opt.patching import require
+from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 
 _IN_FLIGHT = 4
 """Buckets are copies. This many keep encoding, sending and decoding busy at the same time."""
 
 
-def prepare(engine: Any) -> None:
+class _ModelAverager(HookedAverager):
+    """Takes the place of the engine's all-reduce without ZeRO, also inside a worker."""
+
+    def __init__(self, engine: Any, exchange: Exchange, transport: Transport) -> None:
+        super().__init__(engine.module.parameters(), exchange, transport)
+        self._engine = engine
+
+    def _arrive(self, parameter: Any) -> None:
+        engine = self._engine
+        reduces = engine.enable_backward_allreduce and not engine.inside_no_sync_ctxt
+        if reduces and engine.is_gradient_accumulation_boundary():
+            after_node(partial(super()._arrive, parameter))  # the script's hooks may change it yet
+
+    def _end_pass(self) -> None:
+        """Leave it to the engine, which also averages after a pass that reaches no parameter."""
+
+    def all_reduce(self, *_: Any, **__: Any) -> None:
+        """Complete the exchange. As in DeepSpeed's own, a missing gradient becomes zero."""
+        for parameter in self._parameters.values():
+            if parameter.requires_grad and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        if not self._arrived:
+            self._make_plan()
+        self._finish()
+
+
+def prepare(engine: Any, exchange: Exchange, transport: Transport) -> None:
     """Raise ``ValueError`` for what cannot work; without ZeRO, take over all of the averaging."""
     _refuse(engine)
     if engine.zero_optimization():
         require("deepspeed", engine.optimizer, "averaged_gradients dp_process_group")
     else:
-        require("deepspeed", engine, "enable_backward_allreduce")
-        engine.enable_backward_allreduce = False  # the exchange averages inside a worker too
+        require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
+        require("deepspeed", engine, "buffered_allreduce_fallback")
+        engine.buffered_allreduce_fallback = _ModelAverager(engine, exchange, transport).all_reduce
 
 
-def average(engine: Any, exchange: Exchange) -> None:
-    """Replace the gradients that this rank holds by their mean over all workers."""
-    gradients = _of_shard(engine) if engine.zero_optimization() else _of_model(engine.module)
+def average_shard(engine: Any, exchange: Exchange) -> None:
+    """Replace ZeRO's shard of the gradients by its mean over all workers."""
+    gradients = _of_shard(engine)
     started: deque[Bucket] = deque()
     for names in divide(gradients):
         if len(started) == _IN_FLIGHT:
@@ -54,17 +85,6 @@ def _of_shard(engine: Any) -> Named:
             if engine.zero_optimization_stage() == 3:
                 held = optimizer.fp16_groups[i][j].ds_numel - rank * part.numel()
                 found[f"{i} {j}"] = part[: max(0, held)]
-    return found
-
-
-def _of_model(model: nn.Module) -> Named:
-    """Return all gradients. As in DeepSpeed's own all-reduce, a missing one becomes zero."""
-    found = {}
-    for number, parameter in enumerate(model.parameters()):
-        if parameter.requires_grad:
-            if parameter.grad is None:
-                parameter.grad = torch.zeros_like(parameter)
-            found[str(number)] = parameter.grad
     return found
 
 

@@ -64,6 +64,15 @@ class Layout:
             self.of_slice = codec_for(bits, [(0, values)] if values else [], device)
 
 
+def bucket_values(total: int) -> int:
+    """Return the most values that a bucket should hold, of a model with ``total`` values.
+
+    The backward pass cannot hide its last bucket, so that holds only a twelfth of the model. Below
+    65,536 values, starting a bucket takes longer than sending it.
+    """
+    return max(total // 12, 1 << 16)
+
+
 def _runs(
     gradients: tuple[Gradient, ...], rank: int, ranks: int, owner: int, owners: int
 ) -> Iterator[tuple[int, int]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from copy import deepcopy
 from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import torch
 import torch.distributed as dist
 from deepspeed.moe.layer import MoE
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from consensus_opt.integrations import gradient_buckets
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
@@ -34,7 +36,10 @@ def make(stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any
 
 
 def assert_identical(engine: Any) -> None:
-    values = weights(engine).float()
+    assert_equal_on_all_ranks(weights(engine).float())
+
+
+def assert_equal_on_all_ranks(values: Tensor) -> None:
     dist.all_gather(rows := [torch.empty_like(values) for _ in range(4)], values)
     assert all(torch.equal(row, values) for row in rows)
 
@@ -83,6 +88,50 @@ def quantized_follows_the_reference(folder: Path) -> None:
         torch.testing.assert_close(weights(engine), expected(stage, size))
         assert_identical(engine)
         assert consensus_of(engine).clock == STEPS
+
+
+@CHECKS.add
+@mock.patch.object(gradient_buckets, "BUCKET_VALUES", 1)
+def quantized_overlaps_without_zero(folder: Path) -> None:
+    """The last pass of a step starts buckets before its end, and returns with the mean."""
+    engine = make(0, gradient_accumulation_steps=PARTS)
+    exchange, started = consensus_of(engine).inner.exchange, []
+    first, *_, last = engine.module.parameters()
+    first.register_hook(lambda _: started.append(exchange.count))
+    last.register_post_accumulate_grad_hook(_mask)
+    for number in range(PARTS):
+        engine.backward(loss_of(engine, number))
+        gradients, sent = torch.cat([p.grad.flatten() for p in engine.parameters()]), exchange.count
+        assert not last.grad.any()
+        engine.step()
+    assert started[0] == 0 < started[1] < sent == exchange.count
+    assert_equal_on_all_ranks(gradients)
+
+
+def _mask(parameter: Tensor) -> None:
+    parameter.grad.zero_()
+
+
+@CHECKS.add
+@mock.patch.object(gradient_buckets, "BUCKET_VALUES", 1)
+def quantized_takes_uneven_passes(folder: Path) -> None:
+    """Rank 1 uses a layer in two checkpoints, rank 2 uses none, and only rank 3 uses both."""
+    torch.manual_seed(0)
+    model = nn.ModuleList(nn.Linear(6, 6) for _ in range(2))
+    plain, x = deepcopy(model), torch.randn(4, 3, 6, requires_grad=True)
+
+    def loss(layers: nn.ModuleList, rank: int) -> Tensor:
+        y = x[rank]
+        for layer in [[0], [0, 0], [], [1, 0]][rank]:
+            y = checkpoint(layers[layer], y, use_reentrant=True)
+        return y.square().mean()
+
+    engine = make(0, model=model, consensus=PAIRS | {"bits": 8})
+    engine.backward(loss(model, dist.get_rank()))
+    (sum(loss(plain, rank) for rank in range(4)) / 4).backward()
+    for found, exact in zip(model.parameters(), plain.parameters(), strict=True):
+        assert (found.grad - exact.grad).norm() < 0.02 * exact.grad.norm()
+        assert_equal_on_all_ranks(found.grad)
 
 
 @CHECKS.add

@@ -36,11 +36,12 @@ METHODS: dict[str, Method] = {
     "by_gradients": mgrawa(period=2),
 }
 QUANTIZED = ["follows_the_reference", "overflow_reaches_all", "resumes", "refuses"]
+WITHOUT_ZERO = ["overlaps_without_zero", "takes_uneven_passes"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
     *("shards_uneven", "shards_partly_trained", "shards_beside_others"),
-    *(f"quantized_{name}" for name in QUANTIZED),
+    *(f"quantized_{name}" for name in QUANTIZED + WITHOUT_ZERO),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
 KINDS += ["1-fp32-offloaded", "2-bf16-offloaded", "3-bf16-offloaded"]
@@ -252,4 +253,10 @@ def test_sizes_that_ranks_cannot_form_are_refused(
 @pytest.mark.parametrize("name", QUANTIZED)
 def test_quantized_gradients(four: Reports, name: str) -> None:
     """The checks of quantized.py assert on the ranks, and report that they have ended."""
+    assert all(f"quantized_{name}" in report for report in four)
+
+
+@engine
+@pytest.mark.parametrize("name", WITHOUT_ZERO)
+def test_R290_R291_the_backward_pass_exchanges_the_gradients(four: Reports, name: str) -> None:
     assert all(f"quantized_{name}" in report for report in four)

@@ -19,10 +19,13 @@ from consensus_opt import (
     gossip_sgd,
     quantized_gradients,
 )
+from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.integrations.from_json import method_from_json
+from consensus_opt.integrations.gradient_buckets import divide
 from consensus_opt.transports.quantized.layout import Gradient, _runs
 from consensus_opt.transports.quantized.reference import Reference
 from consensus_opt.transports.quantized.residuals import Residuals
+from consensus_opt.transports.transport import SoloTransport
 from tests.support.problems import flat, mlp, train
 
 SIZE = 64 * 40 + 5
@@ -124,6 +127,15 @@ def test_residuals_follow_their_gradients_into_other_buckets_and_through_a_save(
     loaded = Residuals(residuals.save())
     assert loaded.of_bucket(["b", "a"], [[2, 1], [0, 1]], CPU)[:, 0].tolist() == [1, 2, 0, 3]
     assert not loaded.of_bucket(["b"], [[3], [0]], CPU).any(), "it has grown"
+
+
+def test_the_last_bucket_of_a_small_model_is_a_small_part_of_it() -> None:
+    """Nothing hides its exchange. The 24 layers would fit into one message of a transport."""
+    layers = [torch.empty(256, 256) for _ in range(24)]
+    hidden, plain = (fill(layers, SoloTransport(), is_hidden) for is_hidden in (True, False))
+    assert [len(bucket.parameters) for bucket in hidden] == [2] * 12
+    assert len(list(plain)) == 1
+    assert [*map(len, divide({str(i): each for i, each in enumerate(layers)}))] == [2] * 12
 
 
 def test_wrong_settings_say_what_to_write() -> None:
