@@ -1,4 +1,4 @@
-"""What a step of `controlled_streaming()` costs on the simulated GPU, beside an all-reduce.
+"""Simulated steps of `controlled_streaming()` and `quantized_gradients()`, beside an all-reduce.
 
     python -m benchmarks.step_cost --json benchmarks/results/step_cost.json [--kept]
 
@@ -26,33 +26,39 @@ def measure(name: str, nodes: int) -> list[store.Run]:
     """Return a run for each bandwidth and engine."""
     links = [Cluster(nodes, 8, n * 1e9 / 8, LATENCY, each) for n, each in product(GBITS, ENGINES)]
     (times,) = run_ranks(1, host.measure, MODELS[name], nodes)
+    (times["quantized"],) = run_ranks(1, host.measure_quantized, MODELS[name], nodes)
     (runs,) = run_ranks(1, simulated.simulate, MODELS[name], links, times, timeout=1800)
     return [{"model": name, **run} for run in runs]
 
 
 def steps(run: store.Run) -> list[float]:
-    """Return the seconds of a step: with gradients in fp32, in fp16 if there is that, and ours."""
+    """Return the seconds of a step: in fp32, in fp16 if there is that, in 4 bits, and streamed."""
     ours = MODELS[run["model"]].mean_step(run["link"]["nodes"], run["background"], run["waiting"])
-    return [*(run[each] for each in ("fp32", "fp16") if each in run), ours]
+    return [*(run[each] for each in ("fp32", "fp16", "quantized") if each in run), ours]
 
 
-def table(runs: Sequence[store.Run]) -> str:
+def table(runs: Sequence[store.Run], is_quantized: bool = False) -> str:
+    """Compare the all-reduces with one of the two methods."""
+
     def place(run: store.Run) -> tuple[str, ...]:
         return run["model"], str(run["link"]["nodes"]), f"{run['link']['bandwidth'] * 8e-9:g}"
 
     def cell(run: store.Run) -> str:
-        *theirs, ours = (f"{each / run['one node']:.2f}" for each in steps(run))
-        return " / ".join([*theirs, f"**{ours}**"])
+        *theirs, quantized, streamed = (f"{each / run['one node']:.2f}" for each in steps(run))
+        return " / ".join([*theirs, f"**{quantized if is_quantized else streamed}**"])
 
     rows = [[*where, *map(cell, same)] for where, same in report.grouped(runs, place).items()]
-    return report.markdown(["simulated", "nodes", "Gbit/s", *ENGINES.values()], rows)
+    launchers = ENGINES | {"torch": "torchrun"} if is_quantized else ENGINES
+    return report.markdown(["simulated", "nodes", "Gbit/s", *launchers.values()], rows)
 
 
 def main() -> None:
     options = store.parse(store.command_line("step_cost", __doc__, jobs=False))
     done = {(run["model"], run["link"]["nodes"]) for run in store.read(options.json)}
     calls = [each for each in product(MODELS, NODES) if each not in done]
-    print(table(store.extend(options, measure, calls, "{model}: {link}")))
+    runs = store.extend(options, measure, calls, "{model}: {link}")
+    print(f"controlled_streaming()\n\n{table(runs)}\n")
+    print(f"quantized_gradients()\n\n{table(runs, is_quantized=True)}")
 
 
 if __name__ == "__main__":

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
@@ -12,9 +13,11 @@ from benchmarks.common.shapes import values
 from benchmarks.common.store import Run
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.cli import estimates
 from consensus_opt.transports import HierarchicalTransport
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.stages import Stages
 from tests.support.simulated_cluster import (
     Cluster,
     model_and_optimizer,
@@ -25,11 +28,11 @@ from tests.support.simulated_gpu import HOST_COPY_SPEED, SimulatedGPU
 
 LAUNCHING = 0.5
 """The share of the passes' time that the script's host needs to launch them."""
-BUCKET_BYTES = 25 << 20
 WARM_UP, STEPS = 4, 4
 
 HostTimes = Mapping[str, Sequence[float]]
-"""What `host.measure` returns."""
+"""What `host.measure` returns, and under "quantized" what `host.measure_quantized` does."""
+OnBucket = Callable[[Bucket], None]
 
 
 class Job(Cluster):
@@ -43,19 +46,22 @@ class Job(Cluster):
         for parameter in self.parameters:
             parameter.grad = torch.empty_like(parameter)
         self.inside, self.across = self.transports()
-        self.inside.bucket_bytes = BUCKET_BYTES
+        self.inside.bucket_bytes = estimates.DDP_BUCKET
         self.buckets = list(fill([*self.parameters][::-1], self.inside))
         self.on_one_node = self._step(self.inside)
 
     def passes(self, averages_over: Any, host_seconds: float = 0.0) -> None:
         """Queue both passes, with the all-reduce of each bucket; then let the host compute."""
+        self._passes(lambda bucket: bucket.start(averages_over), _finish)
+        self.gpu.pause(host_seconds)
+
+    def _passes(self, start: OnBucket, finish: OnBucket) -> None:
         self._compute(1 / 3)
         for bucket in self.buckets:
             self._compute(2 / 3 * len(bucket.parameters) / len(self.parameters))
-            bucket.start(averages_over)
+            start(bucket)
         for bucket in self.buckets:
-            bucket.finish(dict.fromkeys(bucket.parameters, 0))
-        self.gpu.pause(host_seconds)
+            finish(bucket)
 
     def _compute(self, share: float) -> None:
         self.gpu.run(share * self.model.seconds)
@@ -73,14 +79,18 @@ class Job(Cluster):
         # Horovod fuses the buckets that are ready, so at best only the last one waits for a cycle.
         return self._step(self.across) + link.cycle
 
-    def wrap(self, method: Method, uses_nccl: bool) -> ConsensusOptimizer:
-        """Without NCCL between nodes, a thread stages the rounds, as under Horovod and MPI."""
+    def _transport(self, uses_nccl: bool) -> Any:
+        """Without NCCL between nodes, threads stage the messages, as under Horovod and MPI."""
         inside, across = self.transports()
         if not uses_nccl:
             inside.takes_threads = across.takes_threads = True
             across.waits_on_device = False
+            across.duplicate = lambda: across  # the duplicates share one link
+        return HierarchicalTransport(inside, across)
+
+    def wrap(self, method: Method, uses_nccl: bool) -> ConsensusOptimizer:
+        transport = self._transport(uses_nccl)
         model, inner = model_and_optimizer(self.gpu, self.model.shapes, self.model.optimizer)
-        transport = HierarchicalTransport(inside, across)
         return ConsensusOptimizer(inner, method, model=model, broadcast=False, transport=transport)
 
     def ours(self, optimizer: Any, link: estimates.Cluster, host: Sequence[float]) -> float:
@@ -94,6 +104,44 @@ class Job(Cluster):
         before, self.gpu.python_seconds = host
         passes = partial(self.passes, self.inside, before)
         return train(self.gpu, passes, [optimizer], WARM_UP, STEPS).seconds
+
+    def quantized(self, link: estimates.Cluster, host: Sequence[float]) -> float:
+        """Return the seconds of a step under ``quantized_gradients()``.
+
+        MPI moves its messages as gloo does, because the receiving thread polls all the time.
+        """
+        *of_bucket, of_step = host
+        starting, sending, receiving, finishing = (partial(self._after, s) for s in of_bucket)
+        transport, speed = self._transport(link.uses_nccl), link.bandwidth / 8
+        self.set_speed(transport.across, speed, link.latency)
+        time_host_messages(self.gpu, transport.across, link.host_message, speed)
+        names = {parameter: str(i) for i, parameter in enumerate(self.parameters)}
+        (exchange := Exchange(4)).connect(transport)
+        start = starting(lambda bucket: bucket.start_quantized(exchange, names))
+
+        def staged(stages: Any, send: Any, receive: Any, device: Any, real: Any = Stages.start):
+            return real(stages, sending(send), receiving(receive), device)
+
+        def passes() -> None:
+            self._passes(start, finishing(_finish))
+            self.gpu.pause(of_step + link.host_message * (not link.uses_nccl))  # ranks negotiate
+
+        self.gpu.python_seconds = 0.0
+        with patch.object(Stages, "start", staged):
+            return train(self.gpu, passes, [], 2, 2).seconds
+
+    def _after(self, seconds: float, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Let the thread that calls a function compute for so long first."""
+
+        def call(*arguments: Any) -> Any:
+            self.gpu.pause(seconds)
+            return function(*arguments)
+
+        return call
+
+
+def _finish(bucket: Bucket) -> None:
+    bucket.finish(dict.fromkeys(bucket.parameters, 0))
 
 
 def simulate(
@@ -113,6 +161,7 @@ def simulate(
             seconds["fp16"] = job.all_reduce(link, 2)
         for level in levels:
             seconds[level] = job.ours(optimizers[level, link.uses_nccl], link, host[level])
+        seconds["quantized"] = job.quantized(link, host["quantized"])
         run = {"link": vars(link), "host": host}
         runs.append(run | {key: round(each, 5) for key, each in seconds.items()})
     return runs

@@ -34,6 +34,7 @@ def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> 
     if transport not in _NEGOTIATIONS:
         if isinstance(transport, ReplicaTransport) and transport.world is not None:
             requests = transport.world.split([range(transport.world.size)])
+            requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
         elif isinstance(transport, BackendTransport):
             requests = cast(BackendTransport, transport.duplicate())
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from textwrap import fill, indent
 
 from consensus_opt.cli import estimates
-from consensus_opt.cli.estimates import Cluster, Option
+from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option
 from consensus_opt.cli.units import scaled
 from consensus_opt.rounds.monitoring import prices
 
@@ -21,7 +21,7 @@ _FP16 = {
 }
 _SCRIPT_CHANGES = {
     "fsdp": "Shard the model inside each node only, as docs/large-models.md shows.",
-    "torch": "Keep the model in DDP.",
+    "torch": "Keep the model in DDP, without a communication hook.",
     "deepspeed": "Add that to the JSON, and import consensus_opt in the script.",
     "horovod": "Leave out compression=.",
     "mpi": "Remove your own all-reduce of gradients.",
@@ -50,22 +50,27 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     if cluster.nodes == 1:
         return one_node(cluster)
     kind = kind_of(optimizer or "adam")
-    if (optimizer or "").lower() == "lars":
-        return (
-            f"Stay with {cluster.baseline_name}: with LARS, controlled_streaming() ended far "
-            "below its accuracy.\nIf your model also trains with SGD, ask with --optimizer sgd."
-        )
+    left_out = _left_out(cluster, (optimizer or "adam").lower())
     found = estimates.estimate(cluster, params, step, kind)
+    found = [option for option in found if _method(option) not in left_out]
     best = estimates.choose(found)
     seconds = cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
     code = "" if best is found[0] else _FP16.get(_library(cluster), "")
-    notes = [_for_optimizer(optimizer, kind)]
+    notes = [f"{method}() is left out: {reason}." for method, reason in left_out.items()]
+    has_streaming = any(option.tolerance for option in found)
+    optimizer_note = _for_optimizer(optimizer, kind) * has_streaming
     if best.tolerance is not None:
-        code = _streaming_code(cluster, best)
-        notes = [_toss_up(found, best), f"{notes[0]} {_loss(best)}"]
-        notes += _round_trip(cluster, step), _setup(cluster)
-    notes += long_link(cluster, params, step), _source(cluster, params, step)
+        code = _code(cluster, best)
+        notes += f"{optimizer_note} {_loss(best)}", _round_trip(cluster, step)
+        notes.append(_setup(cluster, best))
+    elif best.name == QUANTIZED:
+        code = _code(cluster, best)
+        notes += _accuracy_first(found, best), f"{optimizer_note} {_identical(cluster)}".strip()
+        notes.append(_setup(cluster, best))
+    else:
+        notes += _accuracy_first(found, best), optimizer_note
+    notes += long_link(cluster, params, step), _source(cluster, params, step, found)
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
@@ -75,22 +80,57 @@ def _library(cluster: Cluster) -> str:
     return "fsdp" if cluster.is_sharded and cluster.engine == "torch" else cluster.engine
 
 
+def _method(option: Option) -> str:
+    """Return the name of this package's method; it is empty for the baseline."""
+    return option.name.partition("(")[0] if option.tolerance or option.name == QUANTIZED else ""
+
+
+def _left_out(cluster: Cluster, optimizer: str) -> dict[str, str]:
+    """Return the methods that this job refuses or trains badly with, each with the reason."""
+    reasons = {}
+    if cluster.is_elastic:
+        reasons["quantized_gradients"] = "it needs the same ranks in every step"
+    elif cluster.offloads:
+        reasons["quantized_gradients"] = "it refuses an offloaded optimizer"
+    elif optimizer == "muon" and cluster.has_zero:
+        reasons["quantized_gradients"] = "it refuses Muon under ZeRO"
+    if optimizer == "lars":
+        reasons["controlled_streaming"] = "with LARS it ended far below the baseline's accuracy"
+    return reasons
+
+
 def _verdict(baseline: Option, best: Option) -> str:
     stay = f"Stay with {baseline.name}"
     if best is baseline:
-        return f"{stay}: nothing that was measured saves a tenth of its time."
-    action = f"Use {best.name}" if best.tolerance else f"{stay}, and send gradients in fp16"
+        return f"{stay}: nothing that keeps its accuracy saves a tenth of its time."
+    action = f"Use {best.name}" if _method(best) else f"{stay}, and send gradients in fp16"
     return f"{action}: the same loss in about {best.time / baseline.time:.0%} of the time."
 
 
-def _toss_up(found: list[Option], best: Option) -> str:
-    plain = estimates.choose([option for option in found if option.tolerance is None])
-    if plain.time > prices.CLEAR * best.time:
+def _accuracy_first(found: list[Option], best: Option) -> str:
+    fastest = min(found, key=lambda option: option.time)
+    if fastest.tolerance is None or fastest.time > 0.99 * best.time:
         return ""
     return (
-        "It is a toss-up: this line's lead is within the noise of our measurements. First try "
-        f'"{plain.name}", which costs no loss.'
+        f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is within "
+        "the noise of our measurements."
     )
+
+
+def _identical(cluster: Cluster) -> str:
+    text = (
+        "With this line all nodes stay identical, and your optimizer's settings stay as they are. "
+        "If the loss ends above the baseline's, try 8 bits."
+    )
+    if cluster.has_zero:
+        text += " Under ZeRO the backward pass hides nothing, which the estimate counts."
+    elif cluster.engine == "deepspeed":
+        text += " With ZeRO, ask again with --sharded: the exchange is not hidden there."
+    if cluster.engine == "deepspeed":
+        text += " MoE layers and sparse gradients are refused."
+    can_offload = cluster.is_sharded or cluster.engine == "deepspeed"
+    offload = ", and if its optimizer is offloaded, with --offload" * can_offload
+    return f"{text} If your job is elastic, ask again with --elastic{offload}."
 
 
 def _for_optimizer(optimizer: str | None, kind: str) -> str:
@@ -146,14 +186,15 @@ def _table(found: list[Option]) -> str:
     return "\n".join(f"{a:<{width}}{b:>10}{c:>24}{d:>7}" for a, b, c, d in rows)
 
 
-def _streaming_code(cluster: Cluster, best: Option) -> str:
+def _code(cluster: Cluster, best: Option) -> str:
     """Return the code, with each statement on one line: programs pick the lines out."""
+    method = _method(best)
     if cluster.engine == "deepspeed":
-        own = f'"tolerance": {best.tolerance:g}, ' * (best.tolerance != 1)
-        return f'"consensus": {{"method": "controlled_streaming", {own}"replica_size": "node"}}'
+        own = "" if best.tolerance in (None, 1) else f'"tolerance": {best.tolerance:g}, '
+        return f'"consensus": {{"method": "{method}", {own}"replica_size": "node"}}'
     if cluster.is_sharded:
         return (
-            "from consensus_opt import controlled_streaming\n"
+            f"from consensus_opt import {method}\n"
             "from consensus_opt.integrations import fsdp\n"
             f"optimizer = fsdp.consensus(model, optimizer, {best.name}, mesh)"
         )
@@ -161,17 +202,19 @@ def _streaming_code(cluster: Cluster, best: Option) -> str:
     if cluster.engine == "horovod":
         return (
             "import consensus_opt.integrations.horovod as hvd\n"
-            "from consensus_opt import controlled_streaming\n"
+            f"from consensus_opt import {method}\n"
             f"optimizer = hvd.DistributedOptimizer(optimizer, method={best.name}, {options})"
         )
     return (
-        "from consensus_opt import ConsensusOptimizer, controlled_streaming\n"
+        f"from consensus_opt import ConsensusOptimizer, {method}\n"
         f"optimizer = ConsensusOptimizer(optimizer, {best.name}, {options})"
     )
 
 
-def _setup(cluster: Cluster) -> str:
+def _setup(cluster: Cluster, best: Option) -> str:
     text = _SCRIPT_CHANGES[_library(cluster)]
+    if cluster.is_elastic:
+        text += " docs/elastic.md shows what an elastic job needs besides."
     if cluster.engine == "horovod" and cluster.backend == "gloo" and cluster.nodes > 2:
         text += ' Start with horovodrun --gloo, or add transport="gloo".'
     if cluster.gpus == 1:
@@ -179,7 +222,7 @@ def _setup(cluster: Cluster) -> str:
     text += f" Each node is one worker, as with replica_size={cluster.gpus}."
     if cluster.engine in ("horovod", "mpi"):
         return text
-    if not cluster.uses_nccl:
+    if best.tolerance and not cluster.uses_nccl:
         text += " Rounds go over gloo, so GLOO_SOCKET_IFNAME has to select this link."
     return (
         f"{text} Set NCCL_LAUNCH_ORDER_IMPLICIT=1, or NCCL may hang. That needs NCCL 2.26, and "
@@ -187,15 +230,22 @@ def _setup(cluster: Cluster) -> str:
     )
 
 
-def _source(cluster: Cluster, params: int, step: float) -> str:
-    workers = prices.measured_as(cluster.nodes)
-    text = (
-        f"The step counts and bytes come from the worst task in docs/speed.md ({workers} workers, "
-        "small models), which also compares other libraries. The costs of a step come from a "
-        "simulated GPU."
-    )
-    if cluster.nodes > max(prices.WORKERS):
-        text += f" For {cluster.nodes} they are a guess: no run had more."
+def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> str:
+    notes = []
+    if any(option.name == QUANTIZED for option in found):
+        notes += [
+            f"{QUANTIZED} is assumed to need the baseline's steps; docs/methods/quantized.md has "
+            "the losses that were measured."
+        ]
+    if any(option.tolerance for option in found):
+        notes += [
+            "The step counts and bytes of controlled_streaming() come from the worst task in "
+            f"docs/speed.md ({prices.measured_as(cluster.nodes)} workers, small models), which "
+            "also compares other libraries."
+        ]
+        if cluster.nodes > max(prices.WORKERS):
+            notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]
+    notes += ["The costs of a step come from a simulated GPU."]
     if cluster.link(params, step) > estimates.SLOWEST_LINK:
-        text += " No run had a link as slow as yours."
-    return f"{text} Compare the loss of your own model in a short run."
+        notes += ["No run had a link as slow as yours."]
+    return " ".join([*notes, "Compare the loss of your own model in a short run."])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
+from typing import NamedTuple
 
 import click
 
@@ -26,13 +28,32 @@ _OPTIMIZER = click.option(
     help="Yours: adam, sgd, muon, or a name such as lion.  [default: adam]",
 )
 _SHARDED = click.option("--sharded", is_flag=True, help="A node shards the model: FSDP, or ZeRO.")
+_ELASTIC = click.option("--elastic", is_flag=True, help="Nodes may join and leave the job.")
+_OFFLOAD = click.option("--offload", is_flag=True, help="FSDP or DeepSpeed offloads the optimizer.")
 
 
-def _check_sharding(engine: str, sharded: bool) -> None:
-    if sharded and engine not in ("torch", "deepspeed"):
-        raise click.UsageError(
-            f"--sharded is for FSDP and ZeRO, and the engine is {engine}; write --engine torch or "
-            "--engine deepspeed, or leave --sharded out."
+class _Job(NamedTuple):
+    """The flags that describe a training to both commands."""
+
+    sharded: bool
+    elastic: bool
+    offload: bool
+
+    def check(self, engine: str) -> None:
+        if self.sharded and engine not in ("torch", "deepspeed"):
+            raise click.UsageError(
+                f"--sharded is for FSDP and ZeRO, and the engine is {engine}; write --engine torch "
+                "or --engine deepspeed, or leave --sharded out."
+            )
+        if self.offload and not (self.sharded or engine == "deepspeed"):
+            raise click.UsageError(
+                f"--offload is for FSDP and DeepSpeed, and the engine is {engine} without "
+                "--sharded; add --sharded or --engine deepspeed, or leave --offload out."
+            )
+
+    def on(self, cluster: Cluster) -> Cluster:
+        return replace(
+            cluster, is_sharded=self.sharded, is_elastic=self.elastic, offloads=self.offload
         )
 
 
@@ -42,6 +63,8 @@ def _check_sharding(engine: str, sharded: bool) -> None:
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: torch]")
 @click.option("--through-horovod", is_flag=True, help='For rounds with transport="horovod".')
 @_SHARDED
+@_ELASTIC
+@_OFFLOAD
 @_OPTIMIZER
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
 @click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
@@ -56,6 +79,8 @@ def show_plan(
     engine: str | None,
     through_horovod: bool,
     sharded: bool,
+    elastic: bool,
+    offload: bool,
     optimizer: str | None,
     workers: int | None,
     flow: str | None,
@@ -71,15 +96,16 @@ def show_plan(
     size = texts.get("params")
     params = units.count("25.6M" if size is None else size)
     step = units.duration(texts["step_time"])
+    job = _Job(sharded, elastic, offload)
     if nodes and not workers:
         if size is None:
             raise click.UsageError("--nodes needs the size of your model: add --params 124M.")
         if through_horovod and engine != "horovod":
             raise click.UsageError("--through-horovod needs --engine horovod; add that.")
-        _check_sharding(engine := engine or "torch", sharded)
-        cluster = Cluster(nodes, gpus or 1, *link, engine, *tcp, sharded, through_horovod)
-        click.echo(advice.advise(cluster, params, step, optimizer))
-    elif workers and not (nodes or gpus or engine or optimizer or sharded or through_horovod):
+        job.check(engine := engine or "torch")
+        cluster = Cluster(nodes, gpus or 1, *link, engine, *tcp, through_horovod=through_horovod)
+        click.echo(advice.advise(job.on(cluster), params, step, optimizer))
+    elif workers and not (nodes or gpus or engine or optimizer or any(job) or through_horovod):
         cluster = Cluster(workers, 1, *link, "torch", *tcp)
         click.echo(planner.plan(cluster.all_reduce(4 * params) + cluster.slow_start, step))
         if note := advice.long_link(cluster, params, step):
@@ -88,7 +114,7 @@ def show_plan(
     else:
         raise click.UsageError(
             "Give either --nodes, as in --nodes 2 --gpus 8, or --workers without --nodes, "
-            "--gpus, --engine, --sharded and --optimizer."
+            "--gpus, --engine, --sharded, --elastic, --offload and --optimizer."
         )
 
 
@@ -97,6 +123,8 @@ def show_plan(
 @click.option("--step-time", help="Of an optimizer step on one node, for the plan: 250ms")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
 @_SHARDED
+@_ELASTIC
+@_OFFLOAD
 @_OPTIMIZER
 @click.option("--timeout", default="30s", show_default=True, help="To wait for the other ranks.")
 def show_check(
@@ -104,6 +132,8 @@ def show_check(
     step_time: str | None,
     engine: str | None,
     sharded: bool,
+    elastic: bool,
+    offload: bool,
     optimizer: str | None,
     timeout: str,
 ) -> None:
@@ -123,23 +153,25 @@ def show_check(
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
     model = (units.count(params), units.duration(step_time)) if params and step_time else None
     engine = engine or meeting.engine_of_launcher()
-    _check_sharding(engine, sharded)
+    job = _Job(sharded, elastic, offload)
+    job.check(engine)
     pause = model[1] if model else PAUSE
     if (found := check.examine(engine, units.duration(timeout), pause)) is not None:
-        click.echo(f"{found.describe()}\n\n{_plan(found, engine, sharded, model, optimizer)}")
+        click.echo(f"{found.describe()}\n\n{_plan(found, engine, job, model, optimizer)}")
 
 
 def _plan(
     found: check.Findings,
     engine: str,
-    sharded: bool,
+    job: _Job,
     model: tuple[int, float] | None,
     optimizer: str | None,
 ) -> str:
     link = found.link or Link(math.inf, 0.0)
     nodes, gpus = len(found.nodes), len(found.nodes[0])
     measured = link.bandwidth, link.latency, engine, link.flow, link.slow_start
-    cluster = Cluster(nodes, gpus, *measured, sharded, found.backend == check.THROUGH_HOROVOD)
+    through_horovod = found.backend == check.THROUGH_HOROVOD
+    cluster = job.on(Cluster(nodes, gpus, *measured, through_horovod=through_horovod))
     if cluster.nodes == 1:
         return advice.one_node(cluster)
     if not found.has_equal_blocks():
@@ -148,7 +180,7 @@ def _plan(
         return advice.advise(cluster, *model, optimizer)
     lines = [
         f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}"
-        + " --sharded" * sharded
+        + "".join(f" --{flag}" for flag, is_set in job._asdict().items() if is_set)
         + " --through-horovod" * cluster.through_horovod,
         f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --flow {8e-6 * link.flow:.1f}Mbit "
         f"--latency {1e6 * link.latency:.1f}us"

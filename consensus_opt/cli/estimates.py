@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from consensus_opt.cli.planner import all_reduce_seconds
 from consensus_opt.rounds.monitoring import prices
+from consensus_opt.transports.quantized.codec import BLOCK, row_bytes
 
 BASELINES = {
     "torch": "DDP",
@@ -42,6 +43,13 @@ HIDDEN = 0.5
 """Fraction of a step during which the baseline's all-reduce overlaps with the backward pass."""
 LAST_BUCKET = 1 / 12
 """Fraction of that all-reduce that starts after the backward pass, and never overlaps."""
+QUANTIZED = "quantized_gradients()"
+QUANTIZED_BYTES = row_bytes(4) / BLOCK
+"""Of a gradient's value in 4 bits, with its share of a scale."""
+ENCODED, DECODED = 14, 5
+"""Bytes of GPU memory moved for a value: by the rank that sends it, and by each that holds it."""
+DDP_BUCKET, SHARD_BUCKET = 25 << 20, 4 << 20
+"""Bytes of a rank's fp32 gradients in a bucket: under DDP, and under FSDP or DeepSpeed."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +63,8 @@ class Cluster:
         slow_start: The seconds that a message which fills the link loses after a step of silence.
         is_sharded: Whether the ranks of a node shard the model, as with FSDP or ZeRO.
         through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
+        is_elastic: Whether nodes may join and leave during the training.
+        offloads: Whether FSDP or DeepSpeed keeps the optimizer in host memory.
     """
 
     nodes: int
@@ -66,11 +76,18 @@ class Cluster:
     slow_start: float = 0.0
     is_sharded: bool = False
     through_horovod: bool = False
+    is_elastic: bool = False
+    offloads: bool = False
 
     @property
     def shards(self) -> int:
         """The number of ranks among which a model is divided."""
         return self.gpus if self.is_sharded else 1
+
+    @property
+    def has_zero(self) -> bool:
+        """Whether DeepSpeed shards the optimizer's state, and perhaps more."""
+        return self.is_sharded and self.engine == "deepspeed"
 
     @property
     def backend(self) -> str:
@@ -176,11 +193,29 @@ class Cluster:
             return step + sending + 2 * size / HOST_COPY_SPEED
         return step + max(LAST_BUCKET * sending, sending - HIDDEN * step)
 
+    def quantized(self, params: int, step: float) -> float:
+        """Return the seconds of a step that exchanges its gradients in 4 bits, bucket by bucket."""
+        stages = 1 if self.nodes == 2 else 2  # to the owners of the slices, and back
+        as_signs = params * QUANTIZED_BYTES / BYTES  # so many signs have the same bytes
+        sending = self.transfer(as_signs) + self.lost_to_pause(as_signs)
+        kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / MEMORY_SPEED
+        if self.engine in ("torch", "deepspeed"):  # NCCL sends one message after the other
+            bucket = SHARD_BUCKET if self.is_sharded or self.engine == "deepspeed" else DDP_BUCKET
+            buckets = math.ceil(4 * params / self.shards / bucket)
+            sending += (buckets - 1) * stages * self.latency
+            after = stages * self.latency
+        else:  # the buckets' latencies overlap; then the GPU waits while the ranks negotiate
+            after = HOST + (stages + 1) * self.host_message
+        hidden = (
+            0.0 if self.has_zero else HIDDEN * step
+        )  # ZeRO's exchange follows the backward pass
+        return step + max(LAST_BUCKET * sending, sending - hidden) + kernels + after
+
 
 class Option(NamedTuple):
     """A training option: seconds per step, and its steps to the baseline's loss, relative.
 
-    One of this package also has its ``tolerance``, and the ``gap`` in loss after as many steps.
+    One that streams also has its ``tolerance``, and the ``gap`` in loss after as many steps.
     """
 
     name: str
@@ -201,6 +236,7 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
     found = [Option(baseline, cluster.baseline(4 * params, step), 1)]
     if cluster.has_fp16:
         found.append(Option(f"{baseline}, fp16 gradients", cluster.baseline(2 * params, step), 1))
+    found.append(Option(QUANTIZED, cluster.quantized(params, step), 1))
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
         name = f"controlled_streaming({f'tolerance={tolerance:g}' * (tolerance != 1)})"
         seconds = cluster.step(params, step, price)
@@ -209,6 +245,11 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
 
 
 def choose(found: list[Option]) -> Option:
-    """Return the simplest option that is nearly as fast as the fastest."""
+    """Return the simplest option that is nearly as fast as the fastest.
+
+    Accuracy comes first: an option that lets the workers drift apart needs a clear lead.
+    """
+    bound = prices.CLEAR * min(option.time for option in found)
+    found = [each for each in found if each.tolerance is None and each.time <= bound] or found
     fastest = min(option.time for option in found)
     return next(option for option in found if fastest >= prices.WORTH_IT * option.time)

@@ -24,7 +24,7 @@ def test_a_step_that_waits_pays_for_bytes_latency_and_the_hosts_time() -> None:
     assert [len(measured[level]) for level in ("background", "waiting")] == [2, 2]
     links = [Cluster(4, 8, 1e7, 0.002, engine) for engine in step_cost.ENGINES]
     links.append(replace(links[1], through_horovod=True))
-    times = dict.fromkeys(measured, (0.01, 0.003))
+    times = dict.fromkeys(measured, (0.01, 0.003)) | {"quantized": (0, 0, 0, 0, 0.003)}
     (runs,) = run_ranks(1, simulated.simulate, SMALL, links, times)
     transfer, cycle = 1.5 * 2**20 * 34 / 256 / 1e7, 0.001 + 12 * 0.002
     on_host = 3 * 2 * 0.002 + 0.003  # round trips of the header and both phases; the host
@@ -33,6 +33,35 @@ def test_a_step_that_waits_pays_for_bytes_latency_and_the_hosts_time() -> None:
     assert added == pytest.approx([2 * 0.002, over_gloo, on_host, 3 * cycle + on_host], abs=0.001)
     assert [run["background"] / SMALL.seconds for run in runs] == pytest.approx([1] * 4, 0.01)
     assert [run["fp32"] > run.get("fp16", 0) > 0 for run in runs] == [True, True, False, True]
+    transfer *= 4  # one bucket in 4 bits, which starts when the backward pass has ended
+    added = [run["quantized"] - run["one node"] - transfer for run in runs]
+    assert added == pytest.approx([2 * 0.002, on_host, on_host, 3 * cycle + on_host], abs=0.002)
+
+
+def quantized_step(_: int, link: Cluster) -> float:
+    job = simulated.Job(SMALL._replace(shapes=[(4096, 1024)] * 12), link.nodes)
+    return job.quantized(link, [0] * 5) - job.on_one_node
+
+
+def test_through_host_memory_the_latencies_of_quantized_buckets_overlap() -> None:
+    link = Cluster(4, 8, 1e11, 0.01, "mpi")
+    (added,) = run_ranks(1, quantized_step, link)
+    assert added == pytest.approx(3 * 2 * 0.01, abs=0.002)  # the last bucket's two; negotiating
+
+
+def test_the_host_is_timed_in_each_stage_of_a_quantized_bucket() -> None:
+    (measured,) = run_ranks(1, host.measure_quantized, SMALL, 4, 8)
+    assert len(measured) == 5
+
+
+def test_the_kept_quantized_steps_hide_10_gigabits_among_8_nodes() -> None:
+    runs = [run for run in store.read(KEPT) if run["link"]["nodes"] == 8]
+    runs = [run for run in runs if run["link"]["bandwidth"] == 10e9 / 8]
+    assert len(runs) == 6
+    for run in runs:
+        assert run["quantized"] / run["one node"] < (
+            1.1 if run["link"]["engine"] == "torch" else 1.25
+        )
 
 
 @long

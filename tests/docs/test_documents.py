@@ -21,7 +21,7 @@ from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import packing
 from benchmarks.quality.tables import losses, quantized
 from benchmarks.step_cost import __main__ as step_cost
-from consensus_opt.cli import advice, estimates, main, units
+from consensus_opt.cli import estimates, main, units
 from consensus_opt.rounds.monitoring import prices
 from tests.docs import training_script
 
@@ -230,9 +230,17 @@ def test_the_plan_on_the_page_is_what_its_command_prints(
     assert capsys.readouterr().out in page
 
 
-def test_the_table_of_simulated_steps_is_that_of_the_results() -> None:
-    measured = step_cost.table(store.read(ROOT / "benchmarks" / "results" / "step_cost.json"))
-    assert measured in (ROOT / "docs" / "large-models.md").read_text()
+def test_the_simulated_steps_are_those_of_the_results() -> None:
+    runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
+    assert step_cost.table(runs) in (ROOT / "docs" / "large-models.md").read_text()
+    measured = step_cost.table(runs, is_quantized=True)
+    assert measured in (ROOT / "docs" / "methods" / "quantized.md").read_text()
+    (_, fp16, ours), (_, vit_fp16, vit) = (
+        re.findall(r"[\d.]+", cell) for cell in re.findall(r"\| 8 \| 10 \|([^|]+)", measured)
+    )
+    readme = (ROOT / "README.md").read_text()
+    assert f"takes {ours} or {vit} times" in readme
+    assert f"fp16 hook {fp16} or {vit_fp16} times" in readme
 
 
 def test_the_advice_for_three_models_is_that_of_plan() -> None:
@@ -249,11 +257,10 @@ def test_the_advice_for_three_models_is_that_of_plan() -> None:
             found = estimates.estimate(cluster, units.count(params), int(step) / 1000, kind)
             best = estimates.choose(found)
             fp32, fp16 = (f"{each.time / best.time:.1f}" for each in found[:2])
-            line = "yes" if best.tolerance == 1 else f"yes, `tolerance={best.tolerance}`"
-            said = advice.advise(cluster, units.count(params), int(step) / 1000, kind)
-            line = "toss-up" if "toss-up" in said else line
+            lines = {None: "quantized", 1: "streaming"}
+            line = lines.get(best.tolerance, f"streaming, `tolerance={best.tolerance}`")
             stay = "no: DDP" if best is found[0] else "no: DDP's fp16 hook"
-            expected.append(f"{line}: **{fp32}** ({fp16})" if best.tolerance else stay)
+            expected.append(stay if best in found[:2] else f"{line}: **{fp32}** ({fp16})")
         assert cells == " | ".join(expected)
 
 

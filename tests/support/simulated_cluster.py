@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import zip_longest
 from types import SimpleNamespace
 from typing import Any
 
@@ -111,8 +112,9 @@ class Cluster:
         sent = [each.tensor for each in operations if each.op is dist.isend]
         received = [each.tensor for each in operations if each.op is dist.irecv]
         if operations[0].tensor.is_cpu:
-            for target, source in zip(received, sent, strict=True):
-                target.copy_(source) if target.shape == source.shape else target.zero_()
+            for target, source in zip_longest(received, sent[: len(received)]):
+                is_echoed = source is not None and target.shape == source.shape
+                target.copy_(source) if is_echoed else target.zero_()
             return list(real(operations))
         assert self._has_nccl, "gloo sends no GPU tensors"
         return [self._call(operations[0].group, sum(t.nbytes for t in sent), 1, sent, received)]
@@ -127,13 +129,13 @@ def time_host_messages(
     operation begins when the one before has ended; under MPI not before the host waits for one.
     """
     start_gather, post = type(transport).start_gather, type(transport).post
-    link = SimpleNamespace(free_at=0.0, queued=[])
+    link = SimpleNamespace(free_at=0.0, queued=[], busy=[])
     is_serial = like in ("horovod", "mpi")
 
     def move() -> None:
         for message in link.queued:
-            ready = max(link.free_at + latency * is_serial, gpu.host.time + latency)
-            message.arrival = link.free_at = ready + message.seconds
+            ready = max(link.free_at * is_serial, gpu.host.time) + latency
+            message.arrival = link.free_at = _occupy(link.busy, ready, message.seconds)
         link.queued.clear()
 
     def block(message: Any) -> None:
@@ -163,6 +165,20 @@ def time_host_messages(
     transport.start_gather = timed_gather
     if speed is not None:
         transport.post = timed_post
+
+
+def _occupy(busy: list[tuple[float, float]], ready: float, seconds: float) -> float:
+    """Take so many free seconds of a link from ``ready`` on, and return when they end.
+
+    Threads do not run in the order of their simulated times, so a message may fill earlier gaps.
+    """
+    now = ready
+    for start, stop in sorted(busy):
+        if start >= now + seconds:
+            break
+        seconds, now = seconds - max(0.0, start - now), max(now, stop)
+    busy.append((ready, now + seconds))
+    return now + seconds
 
 
 def model_and_optimizer(gpu: SimulatedGPU, shapes: Shapes, kind: Any = torch.optim.AdamW) -> Any:

@@ -172,7 +172,7 @@ class SimulatedGPU:
         vars(quantized_fused)["launch"] = self._launch_quantized
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
-        vars(stages)["ThreadPoolExecutor"] = lambda *_: executor
+        vars(stages)["ThreadPoolExecutor"] = self._one_thread
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
 
     def pause(self, seconds: float) -> None:
@@ -275,13 +275,19 @@ class SimulatedGPU:
         self.check_downloads(vars(tensor.untyped_storage()).get("download", Counter()))
         return tensor
 
-    def _submit(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    def _one_thread(self, *_: Any) -> Any:
+        """Return an executor whose tasks each begin when the one before has ended."""
+        submit = partial(self._submit, thread=Timeline())
+        return SimpleNamespace(submit=submit, shutdown=lambda wait: None)
+
+    def _submit(self, function: Any, *arguments: Any, thread: Timeline | None = None) -> Any:
         """Start a thread in simulated time now, and in real time when any thread is joined.
 
         So only one runs at a time, and finds the next step queued on the compute stream.
         """
         host, outcome, work = Host("round"), [], [self.python_seconds]
         host.follow(self.host)
+        thread = thread or Timeline()
 
         def in_thread() -> Any:
             with _Dispatch(self):
@@ -289,8 +295,10 @@ class SimulatedGPU:
 
         def run() -> None:
             caller, self.host = self.host, host
+            host.follow(thread)
             with ThreadPoolExecutor(1) as pool:
                 outcome.append(pool.submit(in_thread))
+            thread.follow(host)
             self.host = caller
 
         def result() -> Any:

@@ -15,6 +15,7 @@ import torch
 
 from consensus_opt import ConsensusOptimizer, RankMismatchError, quantized_gradients, streaming
 from consensus_opt.backends import node
+from consensus_opt.backends.gradients.averager import averager_of
 from tests.engines import replicas
 from tests.engines.horovod.habits import assert_resumes
 from tests.engines.horovod.rank import (
@@ -222,6 +223,13 @@ def test_quantized_gradients_start_more_buckets_than_horovod_has_names_for() -> 
         return model, ConsensusOptimizer(inner, quantized_gradients(), transport=transport)
 
     quantized.follows_the_reference(in_six_buckets, hvd.rank(), 4, 1)
+
+
+@on_ranks(FOUR)
+def test_a_node_quantizes_buckets_of_the_size_of_ddps() -> None:
+    """Each bucket costs the host a millisecond, and a rank sends only its shard of one."""
+    optimizer = in_pairs(usual()[1], quantized_gradients())
+    assert averager_of(optimizer).transport.bucket_bytes == 25 << 20
 
 
 @on_ranks(FOUR)

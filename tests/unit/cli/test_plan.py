@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from dataclasses import replace
 from textwrap import dedent
 
@@ -19,16 +20,17 @@ from benchmarks.race.seconds import LINKS, SECONDS
 from benchmarks.race.tasks import OPTIMIZERS
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
-from consensus_opt import controlled_streaming
+from consensus_opt import Method, controlled_streaming, quantized_gradients
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.estimates import BYTES, Cluster, choose, estimate
+from consensus_opt.cli.estimates import BYTES, QUANTIZED, Cluster, Option, choose, estimate
 from consensus_opt.rounds.monitoring import prices
 from consensus_opt.rounds.monitoring.prices import Price
 
 PARAMS = 10**8
 RACED = 10**6
 """About the parameters of the largest model of the race."""
+ZERO = {"engine": "deepspeed", "is_sharded": True}
 RACES = (2, 1), (2, 4), (2, 10), (2, 48), (8, 10), (8, 48)
 
 
@@ -47,10 +49,17 @@ def code(text: str) -> str:
         (cluster(4, nodes=1), "Stay with DDP: all ranks are on one node"),
         (cluster(0.25), "Stay with DDP: nothing"),
         (cluster(0.8), "Stay with DDP, and send gradients in fp16"),
-        (cluster(4), "Use controlled_streaming():"),
+        (cluster(2), "Use quantized_gradients():"),
+        (cluster(4), "Use quantized_gradients():"),
+        (cluster(10), "Use controlled_streaming():"),
         (cluster(48), "Use controlled_streaming("),
-        (cluster(4, engine="horovod"), "Use controlled_streaming():"),
-        (cluster(4, engine="mpi"), "Use controlled_streaming():"),
+        (cluster(4, engine="horovod"), "Use quantized_gradients():"),
+        (cluster(0.25, engine="mpi"), "Use quantized_gradients():"),
+        (cluster(10, engine="horovod"), "Use controlled_streaming():"),
+        (cluster(10, engine="mpi"), "Use controlled_streaming():"),
+        (cluster(4, engine="deepspeed"), "Use quantized_gradients():"),
+        (replace(cluster(1.8), **ZERO), "Use quantized_gradients():"),
+        (replace(cluster(4), **ZERO), "Use controlled_streaming():"),
         (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
         (cluster(0.25, engine="deepspeed"), "Stay with DeepSpeed's all-reduce: nothing"),
         (cluster(4, nodes=1, engine="mpi"), "Stay with MPI's all-reduce: all ranks"),
@@ -97,7 +106,7 @@ def test_latency_is_free_in_the_background_and_paid_once_by_a_step_that_waits(
     priced(monkeypatch, {1: Price(0, 1, 0, 1, 4), 2: Price(0, 1, 0, 1, 1), 3: Price(0, 1, 1, 0, 0)})
     near, far = (estimate(replace(cluster(8), latency=each), PARAMS, 1.0) for each in (0.0, 0.1))
     added = [after.seconds - before.seconds for before, after in zip(near, far, strict=True)]
-    assert added[2:] == pytest.approx([0.1, 0.1, 0])
+    assert added[3:] == pytest.approx([0.1, 0.1, 0])
 
 
 def test_no_step_is_shorter_than_the_round_trip() -> None:
@@ -122,8 +131,99 @@ def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -
     assert "0.080 above the baseline's loss; train about 30% more steps" in said(cluster(48))
 
 
-def test_lars_stays_with_the_baseline() -> None:
-    assert advise(cluster(48), PARAMS, 1.0, "LARS").startswith("Stay with DDP: with LARS")
+def test_lars_never_streams() -> None:
+    shown = said(cluster(48), "LARS")
+    assert "Use quantized_gradients():" in shown
+    assert shown.count("controlled_streaming") == 1
+    assert "controlled_streaming() is left out: with LARS" in shown
+    assert "Stay with DDP, and send" in said(replace(cluster(48), is_elastic=True), "LARS")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "link", "job", "added"),
+    [
+        (2, 3, {}, 3 * 34 / 256 / 12),
+        (2, 16, {}, 16 * 34 / 256 - 0.5),
+        (4, 16, {}, 1.5 * 16 * 34 / 256 - 0.5),
+        (4, 16, {"is_sharded": True}, 1.5 * 16 * 34 / 256 - 0.5),
+        (2, 3, {"engine": "deepspeed"}, 3 * 34 / 256 / 12),
+        (2, 3, ZERO, 3 * 34 / 256),
+        (2, 16, {"engine": "mpi"}, 16 * 34 / 256 - 0.5 + 0.005),
+    ],
+)
+def test_the_backward_pass_hides_quantized_gradients_but_for_the_last_bucket_and_zero(
+    nodes: int, link: float, job: dict, added: float
+) -> None:
+    seconds = replace(cluster(link, nodes), **job).quantized(PARAMS, 1.0)
+    assert seconds == pytest.approx(1 + added, abs=0.001)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "job", "latencies"),
+    [
+        (2, {}, 16),
+        (4, {}, 2 * 16),
+        (4, {"is_sharded": True}, 2 * 12),
+        (2, {"engine": "deepspeed"}, 96),
+        (2, {"engine": "mpi"}, 2 * 2),
+        (4, {"engine": "horovod"}, 3 * 2),
+        (4, {"engine": "horovod", "through_horovod": True}, 3 * (2 + 12)),
+    ],
+)
+def test_only_nccl_pays_the_latency_of_each_quantized_bucket(
+    nodes: int, job: dict, latencies: int
+) -> None:
+    near, far = (replace(cluster(16, nodes), latency=each, **job) for each in (0.0, 0.01))
+    added = far.quantized(PARAMS, 1.0) - near.quantized(PARAMS, 1.0)
+    assert added == pytest.approx(0.01 * latencies)
+
+
+@pytest.mark.parametrize(
+    ("fp16", "quantized", "streaming", "chosen"),
+    [
+        (2.0, 1.2, 1.0, QUANTIZED),
+        (2.0, 1.3, 1.0, "streaming"),
+        (1.2, 1.15, 1.0, "fp16"),
+        (1.3, 1.2, 1.0, QUANTIZED),
+        (1.2, 1.0, 1.1, QUANTIZED),
+    ],
+)
+def test_an_option_that_costs_accuracy_needs_a_lead_of_a_quarter(
+    fp16: float, quantized: float, streaming: float, chosen: str
+) -> None:
+    found = [Option("DDP", 4, 1), Option("fp16", fp16, 1), Option(QUANTIZED, quantized, 1)]
+    assert choose([*found, Option("streaming", streaming, 1, tolerance=1)]).name == chosen
+
+
+def test_a_slower_choice_is_explained_and_claims_no_measured_loss() -> None:
+    assert "Accuracy comes first" not in said(cluster(2))
+    shown = said(cluster(5))
+    assert "Use quantized_gradients():" in shown
+    assert "Accuracy comes first: controlled_streaming() can end at a higher loss" in shown
+    assert "is assumed to need the baseline's steps" in shown
+    assert "above the baseline's loss" not in shown
+
+
+@pytest.mark.parametrize(
+    ("allowed", "refused", "reason"),
+    [
+        ("", "--elastic", "same ranks"),
+        ("--engine horovod", "--elastic", "same ranks"),
+        ("--sharded", "--offload", "offloaded optimizer"),
+        ("--engine deepspeed", "--offload", "offloaded optimizer"),
+        ("--engine deepspeed --optimizer muon", "--sharded", "Muon under ZeRO"),
+    ],
+)
+def test_quantized_gradients_are_not_advised_where_they_are_refused(
+    allowed: str, refused: str, reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    line = f"plan --nodes 2 --gpus 8 --params 100M --step-time 1s --bandwidth 1.8Gbit {allowed}"
+    assert main(line.split()) == 0
+    assert "Use quantized_gradients():" in capsys.readouterr().out
+    assert main([*line.split(), refused]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert shown.count("quantized_gradients") == 1
+    assert re.search(rf"quantized_gradients\(\) is left out: [^.]*{reason}", shown)
 
 
 def test_each_engine_gets_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,17 +276,18 @@ def test_a_faster_step_is_refused_where_it_costs_more_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     priced(monkeypatch, {1: Price(0, 1, 1, 0, 0)})
-    assert "Use controlled_streaming()" in said(cluster(2.5))
+    assert "Use controlled_streaming()" in said(cluster(10))
     priced(monkeypatch, {1: Price(0.5, 3, 1, 0, 0)})
-    assert "fp16_compress_hook" in said(cluster(2.5))
+    assert "Use quantized_gradients()" in said(cluster(10))
 
 
 @pytest.mark.parametrize("engine", ["torch", "mpi"])
-def test_the_lines_give_the_method(engine: str) -> None:
+@pytest.mark.parametrize(("link", "method"), [(4, quantized_gradients), (10, controlled_streaming)])
+def test_the_lines_give_the_method(engine: str, link: int, method: Callable[[], Method]) -> None:
     model = torch.nn.Linear(2, 1)
     script = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
-    exec(lines := code(advise(cluster(4, engine=engine), PARAMS, 1.0)), script)
-    assert script["optimizer"].method == controlled_streaming()
+    exec(lines := code(advise(cluster(link, engine=engine), PARAMS, 1.0)), script)
+    assert script["optimizer"].method == method()
     assert 'replica_size="node"' in lines
     assert len(lines.splitlines()) == 2, "released programs pick out the import and the assignment"
 
@@ -196,6 +297,7 @@ def test_the_lines_give_the_method(engine: str) -> None:
     [
         ("--bandwidth 2Gbit", 0, "fsdp.consensus(model, optimizer, controlled_streaming("),
         ("--bandwidth 2Gbit --engine deepspeed", 0, "Rounds go over gloo"),
+        ("--bandwidth 50Gbit", 0, "fsdp.consensus(model, optimizer, quantized_gradients(), mesh)"),
         ("--bandwidth 200Gbit", 0, "Stay with HSDP, and send gradients in fp16"),
         ("--bandwidth 2Gbit --engine mpi", 2, "--sharded is for FSDP and ZeRO"),
         ("--bandwidth 2Gbit --through-horovod", 2, "needs --engine horovod"),
@@ -211,13 +313,30 @@ def test_a_sharded_model_gets_its_own_baseline_and_code(
     assert "DDP" not in shown
 
 
-def test_the_json_block_gives_the_method() -> None:
-    block = json.loads("{" + code(advise(cluster(4, engine="deepspeed"), PARAMS, 1.0)) + "}")
-    assert block == {"consensus": {"method": "controlled_streaming", "replica_size": "node"}}
+@pytest.mark.parametrize("command", ["check", "plan --nodes 2 --bandwidth 1Gbit"])
+def test_only_fsdp_and_deepspeed_offload(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    line = f"{command} --params 1B --step-time 1s --engine torch --offload"
+    assert main(line.split()) == 2
+    assert "add --sharded or --engine deepspeed" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    "given", ["", "--gpus 8", "-n 16 --gpus 8", "-n 2 --nodes 2", "-n 2 --optimizer sgd"]
+    ("link", "method"), [(4, "quantized_gradients"), (10, "controlled_streaming")]
+)
+def test_the_json_block_gives_the_method(link: float, method: str) -> None:
+    block = json.loads("{" + code(advise(cluster(link, engine="deepspeed"), PARAMS, 1.0)) + "}")
+    assert block == {"consensus": {"method": method, "replica_size": "node"}}
+
+
+def test_horovod_gets_quantized_gradients_as_its_method() -> None:
+    lines = code(advise(cluster(4, engine="horovod"), PARAMS, 1.0))
+    assert "from consensus_opt import quantized_gradients\n" in lines
+    assert "hvd.DistributedOptimizer(optimizer, method=quantized_gradients(), model=" in lines
+
+
+@pytest.mark.parametrize(
+    "given",
+    ["", "--gpus 8", "-n 16 --gpus 8", "-n 2 --nodes 2", "-n 2 --optimizer sgd", "-n 2 --elastic"],
 )
 def test_workers_and_nodes_do_not_mix(given: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(f"plan --bandwidth 1Gbit --step-time 1s {given}".split()) == 2
@@ -288,7 +407,8 @@ def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_adv
 @pytest.mark.parametrize(
     ("changes", "verdict"),
     [
-        ("--bandwidth 10Gbit", "Use controlled_streaming()"),
+        ("--bandwidth 1Gbit", "Use controlled_streaming("),
+        ("--bandwidth 10Gbit", "Use quantized_gradients()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),
         ("--bandwidth 100Gbit", "Stay with DDP: nothing"),
         (
@@ -327,6 +447,7 @@ def test_the_printed_line_is_the_one_that_raced_and_no_baseline_beat_it(
     runs = store.read(report.KEPT)
     ours, *others = (best_time(runs, task, nodes, name, link) for name in (OURS, DDP, FP16))
     where = replace(cluster(link * SECONDS, nodes), latency=LINKS[link] / 2)
+    where = replace(where, is_elastic=True)  # quantized gradients did not race
     if line := re.search(r"^Use (.*\)):", advise(where, PARAMS, SECONDS, OPTIMIZERS[task]), re.M):
         assert eval(line[1]) == controlled_streaming(**planned(task, nodes, link))
         assert ours is None or ours < min(others)
