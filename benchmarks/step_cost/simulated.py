@@ -47,20 +47,20 @@ class Job(Cluster):
             parameter.grad = torch.empty_like(parameter)
         self.inside, self.across = self.transports()
         self.inside.bucket_bytes = estimates.DDP_BUCKET
-        self.buckets = list(fill([*self.parameters][::-1], self.inside))
+        self.buckets = list(fill([*self.parameters][::-1], self.inside, is_hidden=False))
         self.on_one_node = self._step(self.inside)
 
     def passes(self, averages_over: Any, host_seconds: float = 0.0) -> None:
         """Queue both passes, with the all-reduce of each bucket; then let the host compute."""
-        self._passes(lambda bucket: bucket.start(averages_over), _finish)
+        self._passes(self.buckets, lambda bucket: bucket.start(averages_over), _finish)
         self.gpu.pause(host_seconds)
 
-    def _passes(self, start: OnBucket, finish: OnBucket) -> None:
+    def _passes(self, buckets: Sequence[Bucket], start: OnBucket, finish: OnBucket) -> None:
         self._compute(1 / 3)
-        for bucket in self.buckets:
+        for bucket in buckets:
             self._compute(2 / 3 * len(bucket.parameters) / len(self.parameters))
             start(bucket)
-        for bucket in self.buckets:
+        for bucket in buckets:
             finish(bucket)
 
     def _compute(self, share: float) -> None:
@@ -115,6 +115,8 @@ class Job(Cluster):
         transport, speed = self._transport(link.uses_nccl), link.bandwidth / 8
         self.set_speed(transport.across, speed, link.latency)
         time_host_messages(self.gpu, transport.across, link.host_message, speed)
+        is_ours = link.engine != "torch"  # DDP fills its own buckets
+        buckets = list(fill([*self.parameters][::-1], self.inside, is_hidden=is_ours))
         names = {parameter: str(i) for i, parameter in enumerate(self.parameters)}
         (exchange := Exchange(4)).connect(transport)
         start = starting(lambda bucket: bucket.start_quantized(exchange, names))
@@ -123,7 +125,7 @@ class Job(Cluster):
             return real(stages, sending(send), receiving(receive), device)
 
         def passes() -> None:
-            self._passes(start, finishing(_finish))
+            self._passes(buckets, start, finishing(_finish))
             self.gpu.pause(of_step + link.host_message * (not link.uses_nccl))  # ranks negotiate
 
         self.gpu.python_seconds = 0.0

@@ -28,7 +28,7 @@ def simulate(rank: int, nodes: int, uses_nccl: bool) -> Steps:
     names = {p: str(i) for i, p in enumerate(model)}
     for parameter in model:
         parameter.grad = torch.empty_like(parameter)
-    buckets = list(fill([*model][::-1], transport.inside))
+    buckets = list(fill([*model][::-1], transport.inside, is_hidden=not uses_nccl))
     (exchange := Exchange(4)).connect(transport)
 
     def passes() -> None:
