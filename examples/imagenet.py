@@ -1,7 +1,7 @@
 """ResNet-50 and ViT on image folders, with any method or the plain baseline, under any launcher.
 
     torchrun --nnodes 2 --nproc-per-node 8 --node-rank $NODE --master-addr host1 \
-        examples/imagenet.py /data/imagenet --replica-size node
+        examples/imagenet.py /data/imagenet --method quantized_gradients --replica-size node
 
 The folder holds train/CLASS/IMAGE and val/CLASS/IMAGE. The same command resumes. docs/recipes.md
 has the commands for horovodrun, deepspeed, mpirun and Slurm, and a small folder to try them on.
@@ -44,6 +44,7 @@ def parse() -> argparse.Namespace:
     add("--set", action="append", default=[], metavar="KEY=JSON", help="an argument of the method")
     add("--period", type=int, help="short for --set period=N; alone it selects local_sgd")
     add("--baseline", action="store_true", help="no method: average gradients in every step")
+    add("--fp16-allreduce", action="store_true", help="the baseline sends its gradients in fp16")
     add("--replica-size", type=value, help="ranks that are one worker: node, or a number")
     add("--batch-size", type=int, default=128, help="images of a rank in a step (128)")
     add("--checkpoints", type=Path, default="runs/imagenet", help="also for records and model.pt")
@@ -63,6 +64,8 @@ def parse() -> argparse.Namespace:
     unread = options.method, options.set, options.period, options.replica_size
     if options.deepspeed and any(unread):
         parser.error('with --deepspeed, write the method and "replica_size" in the JSON')
+    if options.fp16_allreduce and (not options.baseline or options.engine == "mpi"):
+        parser.error("--fp16-allreduce is for --baseline, and MPI has no sum in fp16; leave it out")
     try:
         options.method = None if options.baseline or options.deepspeed else method_of(options)
     except ValueError as error:
@@ -139,6 +142,7 @@ def main() -> None:
             job.config.pop("torch_autocast", None)  # bf16 is very slow on many CPUs
     else:
         job = JOBS[options.engine](folder, options.replica_size, recipe.clip)
+    job.fp16_allreduce = options.fp16_allreduce
     train, shard, classes = load(recipe, options, job.rank, job.size)
     lr, steps = recipe.peak_lr(job.size * options.batch_size), recipe.epochs * len(train)
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from consensus_opt import ConsensusOptimizer, JsonLines, Method, checkpoint
@@ -25,6 +26,7 @@ class Job:
     """One rank of a job. `consensus` is its ConsensusOptimizer, and None in the baseline."""
 
     rank, size, consensus = 0, 1, None
+    fp16_allreduce = False
 
     def __init__(self, folder: Path, replica_size: int | str | None, clip: float) -> None:
         self.folder, self.replica_size, self.clip = folder, replica_size, clip
@@ -44,8 +46,11 @@ class Job:
     def prepare(self, model: nn.Module, optimizer: Any, method: Method | None, steps: int) -> None:
         self.model = self.forward = model
         self.optimizer = optimizer
-        if dist.is_initialized() and (self.replica_size or not method):
+        sends_gradients = not method or method.name == "quantized_gradients"
+        if dist.is_initialized() and (self.replica_size or sends_gradients):
             self.forward = DistributedDataParallel(model)
+            if self.fp16_allreduce:
+                self.forward.register_comm_hook(None, fp16_compress_hook)
         if method:
             self.consensus = self.optimizer = ConsensusOptimizer(
                 optimizer, method, model=self.forward, **self.options(steps)
@@ -53,7 +58,12 @@ class Job:
 
     def options(self, steps: int) -> dict[str, Any]:
         records = JsonLines(self.folder / f"rounds-{self.rank}.jsonl")
-        return {"replica_size": self.replica_size, "total_steps": steps, "telemetry": records}
+        return {
+            "replica_size": self.replica_size,
+            "total_steps": steps,
+            "telemetry": records,
+            "broadcast": False,  # as in the baselines, each rank builds the model from one seed
+        }
 
     def loss(self, images: Tensor, labels: Tensor, criterion: nn.Module) -> Tensor:
         with torch.autocast("cuda", enabled=images.is_cuda):
@@ -122,7 +132,8 @@ class Horovod(Job):
             import horovod.torch as plain
 
             model.to(memory_format=torch.contiguous_format)  # it refuses channels_last gradients
-            self.optimizer = plain.DistributedOptimizer(optimizer, model.named_parameters())
+            sent = plain.Compression.fp16 if self.fp16_allreduce else plain.Compression.none
+            self.optimizer = plain.DistributedOptimizer(optimizer, model.named_parameters(), sent)
 
     def reduced_gradients(self) -> AbstractContextManager[Any]:
         self.optimizer.synchronize()
@@ -179,6 +190,8 @@ class DeepSpeed(Job):
             block.setdefault("telemetry", str(self.folder / "rounds-{rank}.jsonl"))
             if block.get("total_steps", "auto") == "auto":
                 block["total_steps"] = steps
+        if self.fp16_allreduce:
+            self.config["communication_data_type"] = "fp16"
         self.model = model.to(memory_format=torch.contiguous_format)  # ZeRO flattens parameters
         self.engine, self.optimizer, *_ = self.deepspeed.initialize(
             model=model, optimizer=optimizer, config=self.config

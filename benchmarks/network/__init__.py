@@ -80,9 +80,15 @@ def cluster(n: int, bandwidth: float, round_trip: float = 0.0) -> Iterator[list[
             _ip(worker, "address", "add", f"{address(m)}/24", "dev", _LINK)
             _ip(worker, "link", "set", "lo", "up")
             _ip(worker, "link", "set", _LINK, "up")
-            _limit(switch, f"w{m}", bandwidth)
-            _limit(worker, _LINK, bandwidth)
+        set_bandwidth(workers, bandwidth)
         yield workers
+
+
+def set_bandwidth(workers: Sequence[str], bandwidth: float) -> None:
+    """Limit both ends of each link of a `cluster`; also while ranks run in it."""
+    for m, worker in enumerate(workers):
+        _limit(f"{worker.rpartition('-')[0]}-switch", f"w{m}", bandwidth)
+        _limit(worker, _LINK, bandwidth)
 
 
 def address(worker: int) -> str:
@@ -117,7 +123,7 @@ def token_bucket(bandwidth: float) -> list[str]:
 
 
 def _limit(namespace: str, device: str, bandwidth: float) -> None:
-    _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", *token_bucket(bandwidth))
+    _run("tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *token_bucket(bandwidth))
 
 
 def _remove(*names: str) -> None:

@@ -31,22 +31,27 @@ def write_ssh(folder: Path, nodes: Sequence[str]) -> dict[str, str]:
 
 
 def launch(
-    launcher: str, nodes: Sequence[str], folder: Path, module: str, arguments: Sequence[str]
+    launcher: str,
+    nodes: Sequence[str],
+    folder: Path,
+    module: str,
+    arguments: Sequence[str],
+    ranks: int = 2,
 ) -> None:
-    """Run a module on two ranks in each of the two namespaces of `network.cluster`."""
-    (folder / "hostfile").write_text("".join(f"{host} slots=2\n" for host in HOSTS))
+    """Run a module on so many ranks in each of the two namespaces of `network.cluster`."""
+    (folder / "hostfile").write_text("".join(f"{host} slots={ranks}\n" for host in HOSTS))
     port, environment = free_port(), write_ssh(folder, nodes)
 
     def run(host: str, line: Sequence[str]) -> None:
         execute([str(folder / "ssh"), host, shlex.join(line)], 540, environment, port).checked()
 
-    lines = _commands(launcher, folder / "hostfile", port, module, arguments)
+    lines = _commands(launcher, folder / "hostfile", port, module, arguments, ranks)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(run, HOSTS, lines))
 
 
 def _commands(
-    launcher: str, hostfile: Path, port: int, module: str, arguments: Sequence[str]
+    launcher: str, hostfile: Path, port: int, module: str, arguments: Sequence[str], ranks: int
 ) -> list[list[str]]:
     """Return the command of each node, or of the first alone where it starts the other by ssh."""
     program = [sys.executable, "-m", module, *arguments]
@@ -61,12 +66,12 @@ def _commands(
             "btl_tcp_if_include",
             "eth0",
         ]
-        return [["mpirun", "-n", "4", "--hostfile", str(hostfile), *options, *program]]
+        return [["mpirun", "-n", str(2 * ranks), "--hostfile", str(hostfile), *options, *program]]
     if launcher == "horovodrun":
         options = [
             "--gloo",
             "-np",
-            "4",
+            str(2 * ranks),
             "--network-interface",
             "eth0",
             "--disable-cache",
@@ -76,7 +81,7 @@ def _commands(
         return [[str(_BIN / launcher), *options, "--hostfile", str(hostfile), *program]]
     options = [f"--master_addr={HOSTS[0]}", f"--master_port={port}"]
     if launcher == "torchrun":
-        options += ["--nnodes=2", "--nproc-per-node=2"]
+        options += ["--nnodes=2", f"--nproc-per-node={ranks}"]
     else:
         options += ["--no_ssh", "--no_local_rank", f"--hostfile={hostfile}"]
     start = [str(_BIN / launcher), *options]

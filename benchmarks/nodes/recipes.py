@@ -3,9 +3,10 @@
     python -m benchmarks.nodes.recipes FOLDER [RUN ...] [--round-trip MS] [--epochs N]
     python -m benchmarks.nodes.recipes FOLDER [RUN ...] --restart
 
-Each short run is followed by its baseline. With --restart the commands for ImageNet run instead,
-with small images and a small model: one node is killed, and the same command has to resume. There
-the run `deepspeed` needs pdsh, and `slurm` needs slurmctld, slurmd and slurm-client.
+Each short run of streaming and DPPF is followed by its baseline; `benchmarks.nodes.jobs` has those
+of quantized gradients. With --restart the commands for ImageNet run instead, with small images and
+a small model: one node is killed, and the same command has to resume. There the run `deepspeed`
+needs pdsh, and `slurm` needs slurmctld, slurmd and slurm-client.
 
 The nodes are network namespaces behind a link of 1 Gbit/s. FOLDER takes the place of runs/, and
 gets the page's images unless it has images/.
@@ -36,14 +37,14 @@ VISION = ROOT / "tools" / "vision"
 SHORT = {
     "horovodrun": "horovodrun --gloo -np 4",
     "mpirun": "mpirun -n 4",
-    "torchrun": "torchrun --standalone",
-    "deepspeed": "deepspeed --num_accelerators",
+    "torchrun": "runs/vit-streaming",
+    "deepspeed": "runs/dppf\n",
 }
 IMAGENET = {
     "horovodrun": "horovodrun --gloo -np 16",
     "slurm": "sbatch",
-    "torchrun": "torchrun --nnodes",
-    "deepspeed": "deepspeed --hostfile",
+    "torchrun": "runs/vit-b\n",
+    "deepspeed": "runs/deepspeed-b\n",
 }
 """What finds the command of each run on the page."""
 _BANDWIDTH = 1e9 / 8
@@ -86,7 +87,7 @@ def compare(name: str, folder: Path, round_trip: float, epochs: int | None) -> l
         shutil.rmtree(f"{out}-baseline" if flags else out, ignore_errors=True)
         if HOSTS[1] in block:
             with network.cluster(2, _BANDWIDTH, round_trip) as nodes:
-                run = _on_nodes(block + flags, folder, write_ssh(folder, nodes)).checked()
+                run = on_nodes(block + flags, folder, write_ssh(folder, nodes)).checked()
         else:
             run = shell(block + flags, 1800).checked()
         title = f"`{name}`, `--baseline`" if flags else f"`{name}`"
@@ -95,11 +96,17 @@ def compare(name: str, folder: Path, round_trip: float, epochs: int | None) -> l
     return rows
 
 
+def epochs_of(run: Run) -> list[tuple[float, float]]:
+    """Return the accuracy after each epoch, and the seconds of its training steps."""
+    found = re.findall(r"epoch \d+: .*? ([\d.]+)% .* ([\d.]+) s$", run.output, re.M)
+    return [(float(accuracy), float(seconds)) for accuracy, seconds in found]
+
+
 def row(title: str, run: Run, steps: int) -> str:
     """Return the accuracy after each epoch of so many steps, the mean step, and the whole job."""
-    epochs = re.findall(r"epoch \d+: .*? ([\d.]+)% .* ([\d.]+) s$", run.output, re.M)
-    accuracies = ", ".join(accuracy for accuracy, _ in epochs)
-    step = sum(float(seconds) for _, seconds in epochs) / (len(epochs) * steps)
+    epochs = epochs_of(run)
+    accuracies = ", ".join(str(accuracy) for accuracy, _ in epochs)
+    step = sum(seconds for _, seconds in epochs) / (len(epochs) * steps)
     return f"| {title} | {accuracies} | {step:.1f} s | {run.seconds:.0f} s |"
 
 
@@ -117,16 +124,16 @@ def restart(name: str, folder: Path, model: str) -> None:
             environment |= slurm.start(nodes, folder / "slurm")
             environment["SBATCH_OUTPUT"] = log = str(folder / "slurm" / "job.out")
             block = f"trap 'cat {log}' EXIT; {block}"
-        first = pool.submit(_on_nodes, block, folder, environment)
+        first = pool.submit(on_nodes, block, folder, environment)
         _kill_after_a_checkpoint(nodes[1], out, first)
         print(f"==== {name}: killed, status {first.result().status}\n{first.result().output}")
-        resumed = _on_nodes(block, folder, environment).checked().output
+        resumed = on_nodes(block, folder, environment).checked().output
     print(f"==== {name}: resumed\n{resumed}", flush=True)
     if "resuming after epoch" not in resumed:
         sys.exit(f"{name} started again instead of resuming")
 
 
-def _on_nodes(block: str, folder: Path, environment: dict[str, str]) -> Run:
+def on_nodes(block: str, folder: Path, environment: dict[str, str]) -> Run:
     """Run commands on the first node, or on both if they have $NODE; neither reaches the Hub."""
     line = f'NODE=0 {folder}/ssh {HOSTS[0]} "$JOB"'
     if "$NODE" in block:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.nodes import __main__ as nodes
+from benchmarks.nodes import gradients
 from benchmarks.quality import real, runs
 from benchmarks.rounds import __main__ as rounds
 from tests.benchmarks.marks import long
@@ -174,6 +176,22 @@ def test_a_resnet_trains_between_two_nodes_with_a_node_as_one_worker(launcher: s
     run = nodes.measure(launcher, steps=8, turns=1)
     assert run["workers"] == 2
     assert run["loss"] == pytest.approx(2.2217, abs=0.002)  # as with DDP inside each node
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        "torchrun",
+        pytest.param("horovodrun", marks=[long, pytest.mark.horovod]),
+        pytest.param("mpirun", marks=[long, pytest.mark.mpi]),
+        pytest.param("deepspeed, ZeRO 2", marks=[long, pytest.mark.deepspeed]),
+    ],
+)
+@pytest.mark.usefixtures("as_root")
+def test_quantized_gradients_are_timed_beside_the_all_reduce_of_the_launcher(job: str) -> None:
+    *_, row = gradients.table(gradients.measure(job, turns=1, links=[2])).splitlines()
+    fp16 = "none" if job == "mpirun" else r"[\d.]+"
+    assert re.fullmatch(rf"\| {job} \| [\d.]+ \| {fp16} \| [\d.]+ \|", row)
 
 
 @pytest.mark.usefixtures("as_root")

@@ -16,6 +16,7 @@ import yaml
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
 from benchmarks.nodes import __main__ as nodes
+from benchmarks.nodes import gradients, jobs
 from benchmarks.papers import report as papers
 from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import packing
@@ -201,6 +202,22 @@ def test_the_tables_of_quality_are_those_of_the_results(
 def test_the_table_of_launchers_is_that_of_the_results() -> None:
     measured = nodes.table(store.read(ROOT / "benchmarks" / "results" / "nodes.json"))
     assert measured in (ROOT / "docs" / "speed.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("table", "file", "page"),
+    [
+        (gradients.table, "gradients.json", "methods/quantized.md"),
+        (jobs.table, "jobs.json", "recipes.md"),
+    ],
+    ids=["steps", "jobs"],
+)
+def test_the_times_of_quantized_gradients_are_those_of_the_results(
+    table: Callable[..., str], file: str, page: str
+) -> None:
+    runs = store.read(ROOT / "benchmarks" / "results" / file)
+    assert runs
+    assert table(runs) in (ROOT / "docs" / page).read_text()
 
 
 @of_each_document

@@ -25,12 +25,21 @@ def run_with_tiny_model(name: str, *arguments: str) -> str:
     return run_script(name, *arguments, "--model=tiny")
 
 
+def resumed_and_whole(out: Path, *flags: str) -> list[list[str]]:
+    resumed = [*flags, f"--checkpoints={out}"]
+    return [[*resumed, "--stop-after=1"], resumed, [*flags, f"--checkpoints={out}/whole"]]
+
+
 if __name__ == "__main__":
     page = [*sys.argv[1:], "--epochs=2", "--batch-size=8"]
     out = Path(page[page.index("--checkpoints") + 1])
-    runs = [["--stop-after=1"], [], [f"--checkpoints={out}/whole"]]
-    runs += [["--baseline", f"--checkpoints={out}/baseline", "--stop-after=1"]] * 2
+    runs = [["--baseline", f"--checkpoints={out}/baseline", "--stop-after=1"]] * 2
+    if not {"mpi", "--deepspeed"} & set(page):
+        runs.append(["--baseline", "--fp16-allreduce", f"--checkpoints={out}/fp16"])
     if "resnet50_short" in page:
-        runs.insert(0, ["--period=1", f"--checkpoints={out}/every_step"])
+        runs.append(["--method=local_sgd", "--period=1", f"--checkpoints={out}/every_step"])
+    if "--method" in page:
+        runs += resumed_and_whole(out / "streaming", "--method=controlled_streaming")
+    runs += resumed_and_whole(out)
     for more in runs:
         print(run_with_tiny_model("imagenet", *page, *more))

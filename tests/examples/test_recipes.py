@@ -14,13 +14,14 @@ import torch
 from torch.testing import assert_close
 
 from benchmarks.common.launchers import ROOT, Run, free_port
-from benchmarks.nodes import recipes
+from benchmarks.nodes import jobs, recipes
 from consensus_opt.cli import main
 from tests.examples.imagenet_worker import run_with_tiny_model
 from tests.examples.test_examples import needs_images, run_script
 from tests.support.harness import run_ranks
 
 pytestmark = needs_images
+BASELINES = "baseline", "fp16"
 
 
 @pytest.fixture(scope="module")
@@ -32,10 +33,10 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("command", "measured"),
     [
-        pytest.param("horovodrun --gloo -np 2", "target", marks=pytest.mark.horovod),
-        pytest.param("deepspeed --num_accelerators", "push", marks=pytest.mark.deepspeed),
-        pytest.param("mpirun -n 2", "target", marks=pytest.mark.mpi),
-        ("torchrun --standalone", "target"),
+        pytest.param("runs/resnet\n", "quantization_error", marks=pytest.mark.horovod),
+        pytest.param("runs/dppf\n", "push", marks=pytest.mark.deepspeed),
+        pytest.param("runs/mpi\n", "quantization_error", marks=pytest.mark.mpi),
+        ("runs/vit\n", "quantization_error"),
     ],
     ids=["horovodrun", "deepspeed", "mpirun", "torchrun"],
 )
@@ -50,22 +51,30 @@ def test_a_recipe_resumes_and_exports(runs: Path, command: str, measured: str) -
     def model(folder: str) -> dict[str, torch.Tensor]:
         return torch.load(out / folder / "model.pt")
 
-    assert output.count("resuming after epoch 1") == 2, "the method, and the baseline"
-    assert_close(model("."), model("whole"), rtol=0, atol=0)
+    def last_record(folder: str) -> dict[str, float]:
+        return json.loads((out / folder / "rounds-1.jsonl").read_text().splitlines()[-1])
+
+    methods = [".", "streaming"] if "--method" in block else ["."]
+    assert output.count("resuming after epoch 1") == len(methods) + 1, "and the baseline"
+    for folder in methods:
+        assert_close(model(folder), model(f"{folder}/whole"), rtol=0, atol=0)
+    assert last_record(".")[measured] > 0
+    assert "--method" not in block or last_record("streaming")["target"] > 0
     assert not list(out.glob("baseline/rounds-*"))
     assert len([*out.glob("step-*"), *out.glob("odd"), *out.glob("even")]) == 2
     if "resnet50" in block:  # SGD is linear, so averaging parameters is averaging gradients
         assert_close(model("baseline"), model("every_step"))
-    record = json.loads((out / "rounds-1.jsonl").read_text().splitlines()[-1])
-    assert record[measured] > 0
-    if "horovodrun" in command:
+    if block.startswith(("horovodrun", "torchrun")):  # with autocast, ZeRO chooses the dtype
+        exact, rounded = (torch.cat([*map(torch.ravel, model(f).values())]) for f in BASELINES)
+        assert 0 < (rounded - exact).norm() < 0.01 * exact.norm()
+    if "horovodrun" in block:
         check_the_export_and_the_report(runs, out, output)
 
 
 def check_the_export_and_the_report(runs: Path, out: Path, output: str) -> None:
     evaluate, report = recipes.commands(f"runs/{out.name}/model.pt", runs).splitlines()
     (exported,) = run_ranks(1, _evaluate, shlex.split(evaluate))
-    assert f"mean model {exported.split('accuracy ')[1].strip()}" in output.split("epoch 2:")[-3]
+    assert f"mean model {exported.split('accuracy ')[1].strip()}" in output.split("epoch 2:")[-2]
     *_, files, _, picture = words = shlex.split(report)
     assert main([words[1], *map(str, out.glob(Path(files).name)), "--out", picture]) == 0
     assert Path(picture).read_bytes().startswith(b"\x89PNG")
@@ -79,7 +88,7 @@ def _evaluate(rank: int, command: list[str]) -> str:
 def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
     listed = re.findall(r"`(--method [a-z][^`]*|--baseline)`", recipes.PAGE.read_text())
     flags = [each.split() for each in dict.fromkeys((*listed, "--method lsgd"))]
-    assert len(flags) == 9
+    assert len(flags) == 10
     run_ranks(2, _train_with_each, runs, flags, timeout=480)
     for number, words in enumerate(flags):
         assert (runs / str(number) / "model.pt").exists()
@@ -125,13 +134,13 @@ def _fine_tune(rank: int, runs: Path, folder: Path) -> None:
 
 
 def test_the_benchmark_finds_its_commands_and_reads_their_output() -> None:
-    for pattern in (*recipes.SHORT.values(), *recipes.IMAGENET.values()):
+    for pattern in (*recipes.SHORT.values(), *recipes.IMAGENET.values(), *jobs.JOBS.values()):
         assert recipes.output_folder(recipes.commands(pattern, Path("here"))).parts[0] == "here"
     output = "[0]<stdout>:epoch 1: loss 2.1, mean model 40.0% (loss 1.9), 9.0 s\nother lines\n"
     output += "epoch 2: loss 1.1, model 60.5% (loss 1.2), 3.0 s\n"
     assert recipes.row("a", Run((), 0, output, 30), 4) == "| a | 40.0, 60.5 | 1.5 s | 30 s |"
 
 
-@pytest.mark.parametrize("name", ["vit_dppf.json", "vit_dppf_long.json"])
+@pytest.mark.parametrize("name", ["vit_quantized.json", "vit_dppf.json", "vit_dppf_long.json"])
 def test_the_json_on_the_page_is_that_of_the_examples(name: str) -> None:
     assert (ROOT / "examples" / name).read_text() in recipes.PAGE.read_text()

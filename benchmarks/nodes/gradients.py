@@ -1,0 +1,71 @@
+"""Does the backward pass hide `quantized_gradients()` under each launcher? Needs root.
+
+    python -m benchmarks.nodes.gradients --json benchmarks/results/gradients.json [--kept]
+
+Two network namespaces with one rank each are joined by a link on which an all-reduce of the fp32
+gradients takes 1, 2 or 4 steps. The model and its sleeping steps are those of `benchmarks.race`.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from benchmarks import network
+from benchmarks.common import report, store
+from benchmarks.nodes.gradients_rank import bandwidth
+from benchmarks.nodes.launch import launch
+
+JOBS = {
+    "torchrun": ("torchrun", 0),
+    "horovodrun": ("horovodrun", 0),
+    "mpirun": ("mpirun", 0),
+    "deepspeed": ("deepspeed", 0),
+    "deepspeed, ZeRO 2": ("deepspeed", 2),
+}
+"""The launcher and the ZeRO stage of each row."""
+LINKS = (1, 2, 4)
+
+
+def measure(job: str, turns: int = 7, links: Sequence[int] = LINKS) -> list[store.Run]:
+    """Return the median seconds of a step: without a network, and with each way to average."""
+    launcher, stage = JOBS[job]
+    with tempfile.TemporaryDirectory() as folder, network.cluster(2, bandwidth(1)) as nodes:
+        file = Path(folder, "runs.json")
+        arguments = [launcher, str(stage), str(turns), ",".join(map(str, links)), str(file), *nodes]
+        launch(launcher, nodes, Path(folder), "benchmarks.nodes.gradients_rank", arguments, ranks=1)
+        return [{"job": job, **run} for run in json.loads(file.read_text())]
+
+
+def table(runs: Sequence[store.Run]) -> str:
+    """Return each step over the step without a network, behind each link."""
+
+    def cell(job: str, name: str) -> str:
+        found = [run for link in LINKS for run in store.select(runs, job=job, link=link)]
+        return "; ".join(f"{r[name] / r['alone']:.2f}" for r in found if name in r) or "none"
+
+    rows = [
+        [job, *(cell(job, name) for name in ("quantized", "fp16", "baseline"))]
+        for job in JOBS
+        if store.select(runs, job=job)
+    ]
+    return report.markdown(["launcher", "`quantized_gradients()`", "its fp16", "its fp32"], rows)
+
+
+def main() -> None:
+    parser = store.command_line("nodes.gradients", __doc__, jobs=False)
+    parser.set_defaults(json=Path("runs/gradients.json"))
+    parser.add_argument("--only", nargs="+", choices=JOBS, default=JOBS, help="rows to measure")
+    options = store.parse(parser)
+    runs = store.read(options.json)
+    missing = [(job,) for job in options.only if not store.select(runs, job=job)]
+    if missing and not options.kept and (obstacle := network.obstacle()):
+        sys.exit(obstacle)
+    print(table(store.extend(options, measure, missing, "{job}, link {link}: done")))
+
+
+if __name__ == "__main__":
+    main()
