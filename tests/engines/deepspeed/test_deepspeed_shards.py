@@ -258,5 +258,5 @@ def test_quantized_gradients(four: Reports, name: str) -> None:
 
 @engine
 @pytest.mark.parametrize("name", WITHOUT_ZERO)
-def test_R290_R291_the_backward_pass_exchanges_the_gradients(four: Reports, name: str) -> None:
+def test_R291_R292_the_backward_pass_exchanges_the_gradients(four: Reports, name: str) -> None:
     assert all(f"quantized_{name}" in report for report in four)
