@@ -4,6 +4,8 @@ It waits in Horovod's own join, which answers the script's all-reduces with zero
 answers the rounds of gloo groups, when their ranks call it. ``HorovodTransport`` can send nothing
 during that join: its ranks count each other before a round, and if one is missing they join too.
 That wakes it, and they send the port that identifies the transport of the round.
+
+Under ``quantized_gradients()`` it adds zeros to the others' gradients, as with Horovod's optimizer.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
+from consensus_opt.backends.gradients.coordinator import Call, add_zeros, in_scripts_call
 from consensus_opt.backends.horovod import (
     ATTACHED,
     HorovodTransport,
@@ -32,6 +34,7 @@ def join(device: int = -1) -> int:
 
     def answer_calls() -> None:
         time.sleep(_PAUSE)
+        add_zeros()
         for port, optimizer in optimizers.items():
             across = _across(optimizer)
             if not isinstance(across, HorovodTransport) and across.is_called():
@@ -58,7 +61,7 @@ def _adopt_largest_clocks(optimizers: dict[int, Any], answered: set[int]) -> Non
     ranks = hvd.allgather_object(own, "consensus_opt clocks")
     for port, optimizer in optimizers.items():
         found = {ranks[rank].get(port) for rank in _across(optimizer).job_ranks}
-        if len(found) > 1 and None not in found:
+        if len(found) > 1 and None not in found and not optimizer.method.gradient_bits:
             _answer(optimizer)
 
 

@@ -213,6 +213,10 @@ class Works:
                 self.works[0][0].wait()  # a local reference would defeat abandon()
             self.works.popleft()
 
+    def is_complete(self) -> bool:
+        """Tell whether :meth:`wait` would return or raise at once."""
+        return all(work.is_completed() for work, _ in self.works)
+
 
 def _check(group: dist.ProcessGroup | None) -> None:
     if not dist.is_initialized():

@@ -272,6 +272,18 @@ class GradientAverager:
         self._started = 0
         self._arrived.clear()
 
+    @contextmanager
+    def without_gradients(self) -> Iterator[None]:
+        """Let a joined rank add zeros to the mean, and keep the gradients that it has."""
+        held = {p: p.grad for p in self._parameters()}
+        for p in held:
+            p.grad = None
+        self._begin_step()
+        yield
+        self._begin_step()
+        for p, gradient in held.items():
+            p.grad = gradient
+
     def _start_remaining_buckets(self) -> None:
         for bucket in self._buckets[self._started :]:
             self._started += 1

@@ -9,6 +9,7 @@ them a request, and all ranks decide alike from the same requests:
 - Otherwise they average nothing: a rank that is behind may not have cleared its old gradients yet.
 - A rank leaves ``backward()`` after one negotiation, ``synchronize()`` when no rank is in a
   backward pass, and ``step()`` when all ranks are in it.
+- Under ``quantized_gradients()`` a rank in ``hvd.join()`` asks for nothing, and adds zeros.
 
 Requests have a transport of their own, because ranks start buckets before they negotiate.
 """
@@ -20,16 +21,17 @@ import threading
 import zlib
 from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from enum import IntEnum
 from itertools import count
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
@@ -97,6 +99,8 @@ class Averager(Protocol):
 
     def discard_buckets(self) -> None: ...
 
+    def without_gradients(self) -> AbstractContextManager[None]: ...
+
 
 class Coordinator:
     """Negotiates for all optimizers of a worker, over the transport that was connected last.
@@ -112,12 +116,17 @@ class Coordinator:
         self._is_open = False
         self._largest: deque[str] = deque(maxlen=2)  # the keys of the last two backward passes
         self._awaited: Call | None = None  # the script's call in which other ranks are waiting
+        self._is_quantized = False
+        self._joined: tuple[Any, Tensor] | None = None  # the gather that a joined rank has started
 
     @staticmethod
-    def connect(transport: BackendTransport) -> tuple[Coordinator, Iterator[str]]:
+    def connect(
+        transport: BackendTransport, is_quantized: bool = False
+    ) -> tuple[Coordinator, Iterator[str]]:
         """Return the coordinator of these ranks, and keys for new optimizers; on all of them."""
         self = _COORDINATORS.setdefault(tuple(transport.job_ranks), Coordinator())
         self._transport, self._is_open = transport, True
+        self._is_quantized = is_quantized
         self._largest.clear()
         number = next(self._numbers)
         return self, (f"{number}.{each}" for each in count())
@@ -161,21 +170,32 @@ class Coordinator:
         self._is_open = False  # unless the negotiation succeeds
         if self._awaited is not Call.JOIN:
             rows = self._transport.gather(_header(call, text))
-            calls = {Call(each) for each in rows[:, 0].tolist()}
+            calls = self._calls_in(rows)
             self._awaited = max(calls) if max(calls) >= Call.COLLECTIVE else None
         if self._awaited is Call.JOIN:
             self._transport.give_up(
                 "a rank waits in hvd.join() while another rank of its worker goes on training, and "
                 "the two would no longer hold one model; with replica_size, give the ranks of a "
                 "worker equally many steps, and write 'with optimizer.join():' around the loop. "
-                "Under quantized_gradients(), all ranks of the job need equally many steps"
+                'Under quantized_gradients(), leave transport="horovod" out, or give all ranks of '
+                "the job equally many steps"
             )
         if self._awaited is None:
             is_same = bool(rows.eq(rows[0]).all())
             texts = [text] if is_same else gather_texts(self._transport, text)
-            self._serve([_parse(each) for each in texts])
+            self._serve([_parse(each) for each in texts if each])
         self._is_open = True
         return calls
+
+    @property
+    def _adds_zeros(self) -> bool:
+        """Whether ranks may train on while others have joined; Horovod could send them nothing."""
+        return self._is_quantized and isinstance(self._transport, GlooTransport)
+
+    def _calls_in(self, rows: Tensor) -> set[Call]:
+        """Return the calls in gathered headers, without those of the ranks that add zeros."""
+        calls = {Call(each) for each in rows[:, 0].tolist()}
+        return calls - {Call.JOIN} if self._adds_zeros else calls
 
     def _serve(self, requests: list[Request]) -> None:
         keys = [set(request.optimizers) for request in requests]
@@ -229,24 +249,56 @@ class Coordinator:
         A rank with more backward passes then leaves them unaveraged, and comes to that call too.
         Our timeout does not limit that call: rank 0 may be validating alone.
         """
+        if call is Call.JOIN and self._adds_zeros and self._is_open:
+            self._awaited, self._joined = None, self._tell(call)
+            yield
+            self.add_zeros(until_all_join=True)
+            return
         if self._awaited is not None or not self._is_open:
             yield  # the others' requests were received earlier
             self._awaited = None if self._awaited is call else self._awaited
             return
+        pending, rows = self._tell(call)
+        if call is Call.JOIN and self._is_quantized:
+            pending.wait()  # Horovod cannot complete a gather once a rank has joined
+        yield
+        pending.wait()
+        if call is Call.COLLECTIVE and Call.JOIN in self._calls_in(rows):
+            self._awaited = Call.JOIN
+
+    def _tell(self, call: Call) -> tuple[Any, Tensor]:
         header = _header(call)
         with torch.inference_mode(False):  # the backend's own thread writes to it
             rows = torch.zeros(self._transport.size, len(header), dtype=header.dtype, device="cpu")
-        pending = self._transport.start_patient_gather(header, rows)
-        yield
-        pending.wait()
-        if call is Call.COLLECTIVE and Call.JOIN in rows[:, 0].tolist():
-            self._awaited = Call.JOIN
+        return self._transport.start_patient_gather(header, rows), rows
+
+    def add_zeros(self, until_all_join: bool = False) -> None:
+        """In ``hvd.join()``, take part in the negotiations that the other ranks have begun."""
+        while self._joined is not None and (until_all_join or self._joined[0].is_complete()):
+            (pending, rows), self._joined = self._joined, None
+            self._is_open = False  # unless the negotiation succeeds
+            pending.wait()
+            if (calls := self._calls_in(rows)) and Call.COLLECTIVE not in calls:
+                with ExitStack() as stack:
+                    for averager in list(self.averagers.values()):
+                        stack.enter_context(averager.without_gradients())
+                    self._serve(
+                        [_parse(each) for each in gather_texts(self._transport, "") if each]
+                    )
+            self._is_open = True
+            self._joined = self._tell(Call.JOIN) if calls else None
 
 
 def end_passes() -> None:
     """Tell the coordinators that a backward pass has ended."""
     for coordinator in list(_COORDINATORS.values()):
         coordinator.end_pass()
+
+
+def add_zeros() -> None:
+    """Let the coordinators of a rank in ``hvd.join()`` answer the ranks that still train."""
+    for coordinator in list(_COORDINATORS.values()):
+        coordinator.add_zeros()
 
 
 @contextmanager

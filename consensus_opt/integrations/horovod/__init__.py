@@ -119,7 +119,8 @@ class DistributedOptimizer(ConsensusOptimizer):
     - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
       ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter changes no parameter. At
       the start or after a load it sends the method's state and the clock too.
-    - A rank in ``hvd.join()`` takes part in rounds with its current model.
+    - A rank in ``hvd.join()`` takes part in rounds with its current model. Under
+      ``quantized_gradients()`` it adds zeros to the gradients, as with Horovod's optimizer.
     - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
       latest clock, and restarts the topology's cycle and the control over the current workers;
       starting from equal models is left to ``TorchState``. A failed peer raises an error that
@@ -131,9 +132,11 @@ class DistributedOptimizer(ConsensusOptimizer):
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
         backward_passes_per_step: With ``replica_size``, gradients are averaged only after this many
             backward passes. ``num_groups``, ``groups`` and ``sparse_as_dense`` are ignored.
-        compression: Only ``Compression.none``.
+        compression: Only ``Compression.none``. ``quantized_gradients()`` also takes
+            ``Compression.fp16``, and sends its own 4 or 8 bits in place of the 16.
         op: Only ``Average``.
-        gradient_predivide_factor: Only 1.
+        gradient_predivide_factor: Only 1. ``quantized_gradients()`` takes any: its sums cannot
+            overflow, and the factor does not change the mean.
         process_set: The ranks that average; all if not given. Any other rank trains alone.
         method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
         replica_size: Number of ranks that are one worker and average their gradients in every step,
@@ -241,16 +244,20 @@ class DistributedOptimizer(ConsensusOptimizer):
 def _refuse_gradient_options(
     compression: Any, op: Any, predivide_factor: float, method: Any
 ) -> None:
+    reason = "is for sending gradients, and here models are sent"
     compress = "; to halve the bytes, pass compress='bf16' to the method"
     if kind := getattr(method, "compress", None):
         compress = f"; the method has compress={kind!r} already"
+    is_quantized = bool(getattr(method, "gradient_bits", None))
+    if is_quantized:
+        reason = "is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own"
+        compress = ", because the method compresses the gradients"
+    allowed = hvd.Compression.none, *[hvd.Compression.fp16] * is_quantized
     scale = "; in place of hvd.Sum, multiply the loss by hvd.size()" if op == hvd.Sum else ""
     for name, is_set, advice in (
-        ("compression", compression is not hvd.Compression.none, compress),
+        ("compression", compression not in allowed, compress),
         ("op", op != hvd.Average, scale),
-        ("gradient_predivide_factor", predivide_factor != 1.0, ""),
+        ("gradient_predivide_factor", predivide_factor != 1.0 and not is_quantized, ""),
     ):
         if is_set:
-            raise ValueError(
-                f"{name} is for sending gradients, and here models are sent; leave it out{advice}"
-            )
+            raise ValueError(f"{name} {reason}; leave it out{advice}")
