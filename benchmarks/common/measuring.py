@@ -87,7 +87,12 @@ def write_json(file: Path | None, content: Any) -> None:
 
 
 def among_ranks(
-    kind: str, ranks: int, module: str, arguments: Sequence[str], timeout: float = 540
+    kind: str,
+    ranks: int,
+    module: str,
+    arguments: Sequence[str],
+    timeout: float = 540,
+    environment: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """Run a module under a launcher and return what its rank 0 wrote to the file `--rank-of`.
 
@@ -96,5 +101,5 @@ def among_ranks(
     """
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "results.json")
-        run(kind, ranks, module, [*arguments, f"--rank-of={file}"], timeout).checked()
+        run(kind, ranks, module, [*arguments, f"--rank-of={file}"], timeout, environment).checked()
         return json.loads(file.read_text())

@@ -12,16 +12,27 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 import consensus_opt
 from benchmarks.common import report, store
 from benchmarks.common.measuring import among_ranks, be_a_rank
-from benchmarks.rounds.runs import peak_growth
+from benchmarks.common.shapes import resnet50
+from benchmarks.rounds.runs import Summed, peak_growth
 
 ROUNDS = 12
+STEPS = 4
+"""With DDP, which changes its buckets in the second step."""
 SHAPES = [(50257, 768), (1024, 768), *6 * [(768, 2304), (768, 768), (768, 3072), (3072, 768)]]
 """The matrices of distilgpt2: 82 M values."""
 EVAL = "local_sgd(2), and eval()"
+NODES = {
+    "quantized_gradients(), and three nodes of one rank": (3, 1),
+    "quantized_gradients(), and two nodes of eight ranks": (2, 8),
+}
+"""The cases with DDP and ResNet-50's shapes, with their numbers of nodes and of ranks in each."""
+_RETURNS_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "131072"}
+"""glibc would keep freed tensors of up to 32 MB, which is a third of ResNet-50."""
 CASES = (
     "controlled_streaming()",
     'controlled_streaming(topology="ring")',
@@ -43,6 +54,7 @@ CASES = (
     'local_sgd(2, state="average")',
     'local_sgd(2, state="quasi_global")',
     'local_sgd(2, state="control_variates")',
+    *NODES,
 )
 
 
@@ -53,9 +65,18 @@ def copies(case: str, shapes: Sequence[tuple[int, ...]] = SHAPES) -> float:
         weight.grad = torch.full_like(weight, dist.get_rank())
     inner = torch.optim.SGD(weights, lr=1e-3, momentum=0.9, fused=True)
     inner.step()
+    method = eval(case.partition(", and ")[0], dict(vars(consensus_opt)))
+
+    def train_with_ddp() -> None:
+        ddp = DistributedDataParallel(Summed(weights), init_sync=False)
+        options = {"model": ddp, "replica_size": NODES[case][1]}
+        optimizer = consensus_opt.ConsensusOptimizer(inner, method, **options)
+        for _ in range(STEPS):
+            optimizer.zero_grad(set_to_none=False)
+            ddp().backward()
+            optimizer.step()
 
     def train() -> None:
-        method = eval(case.partition(", and ")[0], dict(vars(consensus_opt)))
         optimizer = consensus_opt.ConsensusOptimizer(inner, method, total_steps=2 * ROUNDS)
         while optimizer.rounds < ROUNDS:
             optimizer.step()
@@ -63,22 +84,42 @@ def copies(case: str, shapes: Sequence[tuple[int, ...]] = SHAPES) -> float:
             optimizer.eval()
         optimizer.connect()  # waits for the round in flight
 
-    growth = torch.tensor(peak_growth(train) / sum(weight.nbytes for weight in weights))
+    peak = peak_growth(train_with_ddp if case in NODES else train)
+    buckets = int(case in NODES)  # those of DDP are one copy
+    growth = torch.tensor(peak / sum(weight.nbytes for weight in weights) - buckets)
     dist.all_reduce(growth, dist.ReduceOp.MAX)
     return round(growth.item(), 2)
 
 
+def of_a_rank(case: str) -> float:
+    """Measure a case. Beside ResNet-50 torch's code would count, so a small model loads it."""
+    if case not in NODES:
+        return copies(case)
+    copies(case, [(100, 100), (3,)])
+    return copies(case, resnet50())
+
+
 def measure(case: str) -> store.Run:
-    """Start two ranks for a case."""
-    found = among_ranks("torchrun", 2, "benchmarks.memory", [f"--case={case}"])
+    """Start the ranks of a case: two, unless it has nodes."""
+    nodes, ranks = NODES.get(case, (2, 1))
+    settings = _RETURNS_MEMORY if case in NODES else None
+    found = among_ranks(
+        "torchrun", nodes * ranks, "benchmarks.memory", [f"--case={case}"], 1200, settings
+    )
     return {"case": case, "copies": found}
 
 
 def table(runs: Sequence[store.Run]) -> str:
     """Return the table of docs/large-models.md."""
-    found = {run["case"]: f"{run['copies']:.1f}" for run in runs}
-    rows = [[f"`{c}`".replace(", and ", "` and `"), found[c]] for c in CASES if c in found]
+    found = {run["case"]: run["copies"] for run in runs}
+    rows = [_row(case, found[case]) for case in CASES if case in found]
     return report.markdown(["method", "extra copies of the model"], rows)
+
+
+def _row(case: str, copies: float) -> list[str]:
+    if case in NODES:
+        return [f"`{case}".replace(", and ", "` on "), f"{copies:.2f}"]
+    return [f"`{case}`".replace(", and ", "` and `"), f"{copies:.1f}"]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -88,7 +129,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--case", choices=CASES, help=argparse.SUPPRESS)
     options = store.parse(parser, arguments)
     if options.rank_of:
-        be_a_rank(options.rank_of, partial(copies, options.case))
+        be_a_rank(options.rank_of, partial(of_a_rank, options.case), timeout=500)
         return
     done = {run["case"] for run in store.read(options.json)}
     missing = [(case,) for case in CASES if case not in done]

@@ -6,7 +6,8 @@ All contenders run interleaved, in the same processes, on ResNet-50's parameter 
 is the median over the repetitions of the slowest rank's time. Beside time stand the bytes that were
 sent, with the formula that they must equal, and the memory that the first rounds took on top of the
 model's own. A streamed step includes an update by plain SGD, which moves the workers apart, and the
-wait for its round in the background.
+wait for its round in the background. A step of quantized gradients includes that update, and DDP's
+backward pass through a model that computes nothing; its memory includes DDP's buckets.
 
 With ``--bandwidth 1Gbit``, as root, each rank is in a network namespace of its own and behind a
 link of that speed (see :mod:`benchmarks.network`), as if it were a machine; otherwise all of them

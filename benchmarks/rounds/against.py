@@ -2,7 +2,7 @@
 
 They step in pairs whose order alternates, so that the machine's load favours neither. They share
 the parameters, and so their place in memory, unless the method is streamed: it would take the other
-one's steps for a script's writes.
+one's steps for a script's writes. With quantized gradients each has a DDP of its own.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ import numpy as np
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.measuring import Action, slowest
 from benchmarks.rounds.runs import (
-    STREAMED,
     WARM_UP,
+    WITH_UPDATE,
     Shapes,
     make_parameters,
     methods,
@@ -51,7 +51,7 @@ def rounds_of(tree: Path, shared: list[Any], only: str) -> dict[str, Action]:
     shapes = [each.shape for each in shared]
     steps = {}
     for name, method in methods(package, only).items():
-        parameters = make_parameters(shapes, with_gradients=True) if name in STREAMED else shared
+        parameters = make_parameters(shapes, with_gradients=True) if name in WITH_UPDATE else shared
         steps[name] = partial(take_steps, wrap(parameters, method, package))
         steps[name](WARM_UP)  # also imports the rest from this tree
     return steps

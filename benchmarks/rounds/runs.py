@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.nn.parallel import DistributedDataParallel
 
 import consensus_opt
 from benchmarks.common.measuring import Action, medians
@@ -28,7 +29,11 @@ STREAMED = {
 
 With ``delay=1`` no message is still in flight when a timing ends.
 """
+QUANTIZED = "quantized_gradients()"
+WITH_UPDATE = *STREAMED, QUANTIZED
+"""The methods whose steps have gradients."""
 RECIPES = STREAMED | {
+    QUANTIZED: ("quantized_gradients", {}),
     "hard averaging": ("local_sgd", {"period": 1}),
     "one-peer gossip": ("gossip_sgd", {"topology": "one_peer_exponential"}),
     "ring gossip": ("gossip_sgd", {"topology": "ring"}),
@@ -37,6 +42,18 @@ RECIPES = STREAMED | {
 """The function and the arguments of each method that is timed; all have a round in every step."""
 WARM_UP = 3
 """Steps until a streamed method has its buffers, and sends its whole share."""
+
+
+class Summed(nn.Module):
+    """A model whose backward pass adds 1 to each gradient, and needs no memory for that."""
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(parameters)
+
+    def forward(self) -> torch.Tensor:
+        """Return a loss."""
+        return sum(weight.sum() for weight in self.weights)
 
 
 def methods(package: Any = consensus_opt, only: str = "") -> dict[str, Any]:
@@ -60,34 +77,48 @@ def make_parameters(shapes: Shapes, with_gradients: bool = False) -> list[nn.Par
 def formula(name: str, size: int, values: int) -> float:
     """Return the payload bytes that a rank sends in a step."""
     bytes_per_value = {BACKGROUND: 0.25 * 34 / 256, WAITING: 2 * 34 / 256, "streaming()": 1}
+    bytes_per_value[QUANTIZED] = 34 / 64
     messages = {"one-peer gossip": 1, "ring gossip": min(2, size - 1)}
     return values * bytes_per_value.get(name, 4) * messages.get(name, 2 * (size - 1) / size)
 
 
 def wrap(parameters: list[nn.Parameter], method: Any, package: Any = consensus_opt) -> Any:
     """Return an optimizer around plain SGD; without gradients its step is only a round."""
-    optimizer = package.ConsensusOptimizer(torch.optim.SGD(parameters, lr=1e-3), method)
+    inner = torch.optim.SGD(parameters, lr=1e-3)
+    if _quantizes(method):
+        ddp = DistributedDataParallel(Summed(parameters))
+        return package.ConsensusOptimizer(inner, method, model=ddp)
+    optimizer = package.ConsensusOptimizer(inner, method)
     if parameters[0].grad is None:
         with torch.no_grad():  # replicas that never differ are compared in each round
             parameters[0].add_(dist.get_rank())
     return optimizer
 
 
+def _quantizes(method: Any) -> bool:
+    """Tell whether a method sends in the backward pass; those of earlier commits lack the field."""
+    return bool(getattr(method, "gradient_bits", None))
+
+
 def take_steps(optimizer: Any, steps: int = 1) -> None:
     """Step, and wait for the round in the background, or it would run in another one's time."""
     for _ in range(steps):
+        if _quantizes(optimizer.method):
+            optimizer.models[0]().backward()
         optimizer.step()
         optimizer.connect()
 
 
 def baselines(shapes: Shapes) -> dict[str, Action]:
-    """Return what torch has for a round, and the update that streamed steps include."""
+    """Return what torch has for a round, and the update and backward pass that steps include."""
     theirs = make_parameters(shapes, with_gradients=True)
     flat = torch.randn(sum(each.numel() for each in theirs))
+    ddp = DistributedDataParallel(Summed(make_parameters(shapes, with_gradients=True)))
     return {
         "bare all-reduce": partial(dist.all_reduce, flat),
         "torch PeriodicModelAverager": partial(PeriodicModelAverager(1).average_parameters, theirs),
         "SGD's update alone": torch.optim.SGD(theirs, lr=1e-3).step,
+        "DDP's backward pass alone": lambda: ddp().backward(),
     }
 
 
@@ -120,7 +151,7 @@ def measure(
     with torch.device(device):
         theirs = baselines(shapes)
         ours = {
-            name: wrap(make_parameters(shapes, name in STREAMED), method)
+            name: wrap(make_parameters(shapes, name in WITH_UPDATE), method)
             for name, method in methods(only=only).items()
         }
     for action in theirs.values():  # what torch allocates once is not counted

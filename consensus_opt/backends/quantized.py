@@ -24,6 +24,8 @@ from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.layout import Gradient
 
+_PIECE_BYTES, _PIECE_BYTES_ALONE = 32 << 20, 8 << 20
+"""DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
 _HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
 _NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
 _NEGOTIATIONS = WeakKeyDictionary()
@@ -42,7 +44,7 @@ def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> 
                 f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
                 'the job; leave transport= out, and write replica_size="node"'
             )
-        _NEGOTIATIONS[transport] = requests, *Coordinator.connect(requests)
+        _NEGOTIATIONS[transport] = requests, *Coordinator.connect(requests, is_quantized=True)
     averager_of(optimizer).use(*_NEGOTIATIONS[transport], exchange)
 
 
@@ -80,7 +82,7 @@ class _Hook:
 
     def __init__(self, ddp: DDP) -> None:
         self._ddp: Any = ref(ddp)
-        self._started: list[tuple[Pending, Any, torch.Tensor]] = []
+        self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
 
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
@@ -92,16 +94,38 @@ class _Hook:
             reals = flat.numel() // max(1, sum(p.numel() for p in parameters))  # 2 if complex
             gradients = [Gradient(self.names[id(p)], reals * p.numel()) for p in parameters]
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
-            self._started.append((self.exchange.start(flat, gradients), future, flat))
+            most = _PIECE_BYTES_ALONE if self.exchange.is_alone else _PIECE_BYTES
+            pieces = [self.exchange.start(*each) for each in _pieces(flat, gradients, most)]
+            self._started.append((pieces, future, flat))
         may_be_last = getattr(ddp, "skip_all_reduce_unused_params", False)
         while self._started and (bucket.is_last() or may_be_last):
-            pending, waiting, result = self._started.pop(0)
-            pending.wait()
+            pieces, waiting, result = self._started.pop(0)
+            while pieces:
+                pieces.pop(0).wait()
             waiting.set_result(result)
         return future
 
     def __reduce__(self) -> tuple[Any, ...]:
         return tuple, ()
+
+
+def _pieces(
+    flat: torch.Tensor, gradients: list[Gradient], most_bytes: int
+) -> Iterator[tuple[torch.Tensor, list[Gradient]]]:
+    """Divide a large bucket between its gradients; in DDP's first step one bucket has them all.
+
+    When the buckets change, residuals are copied. Those of one piece are then held twice, and not
+    those of the whole model. A gradient that is a piece by itself keeps its residuals in place.
+    """
+    piece: list[Gradient] = []
+    start = stop = 0
+    for gradient in gradients:
+        if piece and (stop - start + gradient.size) * flat.itemsize > most_bytes:
+            yield flat[start:stop], piece
+            piece, start = [], stop
+        piece.append(gradient)
+        stop += gradient.size
+    yield flat[start:stop], piece
 
 
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings

@@ -13,6 +13,9 @@ system, or on each node's local disk.
 Frozen tensors that are identical on all workers are stored only in ``mean.pt``. A node that cannot
 see that file stores them in a ``frozen.pt``.
 
+Under ``quantized_gradients()`` each rank has a file, for its residuals. The weights are then stored
+like frozen tensors, and the optimizer's state in one ``optimizer.pt`` on each disk.
+
 ``save``, ``load`` and ``save_mean`` are collective. When they return, all ranks are done.
 """
 
@@ -40,6 +43,7 @@ __all__ = ["latest", "load", "members", "read", "save", "save_mean", "worker_nam
 _FROZEN = "frozen.pt"
 _COMPLETE = "complete.pt"
 _MEAN = "mean.pt"
+_OPTIMIZER = "optimizer.pt"
 
 
 def save(
@@ -64,6 +68,9 @@ def save(
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
+    if optimizer.method.gradient_bits:
+        _handshake(optimizer, Call.SAVE)
+        _handshake(optimizer, Call.START)  # this takes the largest clock; they differ after a join
     state = _step_folder(folder, optimizer.clock)
     return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra))
 
@@ -80,12 +87,19 @@ def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Pa
     with optimizer.averaged():
         frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
         mean = copy.deepcopy(others.state_dict())
+    identical = {}
+    if optimizer.method.gradient_bits:
+        identical = _write_optimizer(state, optimizer)
     with raise_on_all_ranks(transport, f"write {state}"):
+        own = optimizer.state_dict()
+        if identical:
+            rest = model_state.omit(model_state.of_optimizer(own), identical)
+            own = model_state.into_optimizer(own, rest)
         worker = {
             "model": model_state.omit(model.state_dict(), frozen),
             "others": others.state_dict(),
             "mean of others": mean,
-            "optimizer": optimizer.state_dict(),
+            "optimizer": own,
             "extra": extra,
         }
         write(state / worker_name(number, files), worker)
@@ -139,7 +153,10 @@ def _load(
         model_state.load_into(model, worker["model"] if same else read(state / _MEAN))
         others = worker["others" if same else "mean of others"]
         _extra_parameters(model, optimizer).load_state_dict(others)
-        optimizer.load_state_dict(worker["optimizer"])
+        held = model_state.of_optimizer(own := worker["optimizer"])
+        if model_state.omitted(held):
+            own = model_state.into_optimizer(own, _filled(held, state / _OPTIMIZER))
+        optimizer.load_state_dict(own)
     return worker["extra"]
 
 
@@ -196,10 +213,10 @@ def _write_shared(
     """Write the mean model; return the fingerprints of the tensors that workers may omit."""
     transport = optimizer.transport
     trained = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    frozen = model_state.common(mean, transport, keep=trained)
+    frozen = model_state.common(mean, transport, () if optimizer.method.gradient_bits else trained)
     with raise_on_all_ranks(transport, f"write {state}"):
         state.mkdir(parents=True, exist_ok=True)
-        for name in (_COMPLETE, _MEAN, _FROZEN):
+        for name in (_COMPLETE, _MEAN, _FROZEN, _OPTIMIZER):
             (state / name).unlink(missing_ok=True)
     with raise_on_all_ranks(transport, f"write {state}"):
         if transport.rank == 0:
@@ -214,17 +231,33 @@ def _write_shared(
     return frozen
 
 
+def _write_optimizer(state: Path, optimizer: ConsensusOptimizer) -> dict[str, int]:
+    """Write the optimizer's tensors that all ranks have alike, and return their fingerprints."""
+    held = model_state.of_optimizer(optimizer.state_dict())
+    identical = model_state.common(held, optimizer.transport)
+    with raise_on_all_ranks(optimizer.transport, f"write {state}"), suppress(FileExistsError):
+        if identical:
+            (state / _OPTIMIZER).touch(exist_ok=False)  # the first rank on a disk writes it
+            write(state / _OPTIMIZER, {name: held[name] for name in identical})
+    return identical
+
+
 def _read_worker(state: Path, worker: int, workers: int) -> Any:
     """Read a worker's file, with the frozen tensors back in its model."""
     saved = read(state / worker_name(worker, workers))
     if model_state.omitted(saved["model"]):
-        path = state / (_FROZEN if (state / _FROZEN).exists() else _MEAN)
-        if wrong := model_state.fill(saved["model"], read(path) if path.exists() else {}):
-            raise RuntimeError(
-                f"{path} is missing or was replaced, and held frozen tensors of all workers, such "
-                f"as {wrong[0]!r}; copy or move the folder of a state with all its files"
-            )
+        _filled(saved["model"], state / (_FROZEN if (state / _FROZEN).exists() else _MEAN))
     return saved
+
+
+def _filled(tensors: dict[str, Any], path: Path) -> dict[str, Any]:
+    """Put the omitted tensors back from a file that all workers share."""
+    if wrong := model_state.fill(tensors, read(path) if path.exists() else {}):
+        raise RuntimeError(
+            f"{path} is missing or was replaced, and held tensors of all workers, such as "
+            f"{wrong[0]!r}; copy or move the folder of a state with all its files"
+        )
+    return tensors
 
 
 def _extra_parameters(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.ParameterList:

@@ -27,7 +27,7 @@ _SMALL = 1024
 
 
 def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
-    """Return by name the fingerprints of tensors that are identical on all workers; collective.
+    """Return by name the fingerprints of tensors that are identical on all ranks; collective.
 
     Names and shapes may differ between workers. Each saves the tensors of ``keep`` in any case.
     """
@@ -37,12 +37,12 @@ def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> d
         for name, value in state.items()
         if _is_dense(value) and value.nbytes > _SMALL and value.data_ptr() not in kept
     }
-    longest = int(gather_numbers(transport, [len(own)]).max())
-    if not longest:
-        return {}
-    rows = gather_numbers(transport, [*own.values(), *[-1] * (longest - len(own))])
-    everywhere = set.intersection(*map(set, rows.tolist()))
-    return {name: number for name, number in own.items() if number in everywhere}
+    for level in transport.levels():
+        if longest := int(gather_numbers(level, [len(own)]).max()):
+            rows = gather_numbers(level, [*own.values(), *[-1] * (longest - len(own))])
+            everywhere = set.intersection(*map(set, rows.tolist()))
+            own = {name: number for name, number in own.items() if number in everywhere}
+    return own
 
 
 def omit(state: State, fingerprints: Mapping[str, int]) -> State:
@@ -68,6 +68,21 @@ def fill(state: State, source: State) -> list[str]:
         if placeholder != f"{_OMITTED}{fingerprint(name, state[name])}":
             wrong.append(name)
     return wrong
+
+
+def of_optimizer(saved: State) -> State:
+    """Return what an optimizer's state dict holds for its parameters, as a model's would."""
+    held = {index: each for index, each in saved.get("state", {}).items() if type(each) is dict}
+    return {f"{index}.{key}": value for index in held for key, value in held[index].items()}
+
+
+def into_optimizer(saved: State, values: State) -> State:
+    """Return an optimizer's state dict with other values; the reverse of :func:`of_optimizer`."""
+    held = {
+        index: {key: values[f"{index}.{key}"] for key in each} if type(each) is dict else each
+        for index, each in saved.get("state", {}).items()
+    }
+    return saved | {"state": held} if held else saved
 
 
 def load_into(model: nn.Module, state: State) -> None:

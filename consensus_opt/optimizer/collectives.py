@@ -69,7 +69,8 @@ class Collectives(Wrapper):
         """Swap in the mean model for a ``with`` block, and restore this worker's own afterwards.
 
         A collective call. Changes to the mean model inside the block are undone, with a warning.
-        Memory: one more model during the block.
+        Memory: one more model during the block. Under ``quantized_gradients()`` the weights are the
+        mean model already: they are not copied, and changes to them stay.
 
         Args:
             buffers: The mean model's buffers. "average" averages the floating-point ones, "local"

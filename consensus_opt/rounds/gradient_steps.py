@@ -35,9 +35,10 @@ class GradientSteps:
             return
         for name, parameter in context.inventory.shared().items():
             if (gradient := parameter.grad) is not None:
-                rows = gradient.to_dense().reshape(len(gradient), -1).contiguous()
+                parameter.grad = dense = gradient.to_dense().resolve_conj().contiguous()
+                reals = torch.view_as_real(dense) if dense.is_complex() else dense
+                rows = reals.view(len(reals), reals[0].numel())
                 self._exchange.start(rows, [Gradient(name, rows.shape[1])]).wait()
-                parameter.grad = rows.view(gradient.shape)
 
     def record(self, context: Context, clock: int) -> RoundRecord:
         """Return the record of the step that has ended."""

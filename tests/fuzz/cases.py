@@ -32,6 +32,7 @@ from consensus_opt import (
     local_sgd,
     post_local,
     quadratic_sync,
+    quantized_gradients,
     streaming,
 )
 from consensus_opt.methods import schedules
@@ -301,6 +302,12 @@ STREAMING_CASES = st.builds(
 DELAYS = st.sampled_from([2, 2, 1, 3, 8])
 LARGE_SPECS = st.builds(replace, SPECS, shape=st.sampled_from([(257,), (256,), (3, 200), (1500,)]))
 """Parameters that fill one block of signs, or several."""
+QUANTIZED_CASES = st.builds(
+    replace,
+    CASES,
+    specs=st.lists(st.one_of(LARGE_SPECS, SPECS), min_size=1, max_size=4),
+    method=st.builds(quantized_gradients, st.sampled_from([4, 8])),
+)
 WORKERS = {
     "two": (st.sampled_from([2, 2, 2, 2, 1]), st.none()),
     "more": (st.sampled_from([3, 4, 5, 8]), st.none()),

@@ -48,6 +48,9 @@ class Odd(nn.Module):
 class Run:
     """A training, and beside it the workers of the oracle."""
 
+    has_rounds = True
+    """If not, a record is of a step, and the mean model is no copy whose changes are undone."""
+
     def __init__(self, case: Case, log: Path) -> None:
         self.case, self.n, self.method = case, case.n, case.method
         self.model = Odd(case)
@@ -85,7 +88,7 @@ class Run:
         }
         calls[name](argument)
         assert self.optimizer.clock == self.clock
-        assert self.optimizer.rounds == len(self.records)
+        assert self.optimizer.rounds == (len(self.records) if self.has_rounds else 0)
         assert self.method.overlap or self.optimizer.bytes_sent == self.bytes
         assert self.model.get_buffer("count").tolist() == list(range(self.n))
 
@@ -313,7 +316,7 @@ class Run:
         with self.optimizer.averaged():
             self._check_mean(before, indices)
             with torch.no_grad():
-                for tensor in [self.parameters[i] for i in indices]:
+                for tensor in [self.parameters[i] for i in indices if self.has_rounds]:
                     tensor.zero_()
                 for tensor in self.model.buffers():
                     tensor.add_(1)
@@ -372,8 +375,11 @@ class Run:
             self.added, self.spreads = [], self.spreads and how != "new"
         if how in ("same", "new"):
             self.workers.reload()  # torch casts some of the state
-        assert same(self.optimizer.state_dict()["consensus"], saved["consensus"])
+        self._check_loaded(self.optimizer.state_dict()["consensus"], saved["consensus"])
         assert same(self._bits(), before)
+
+    def _check_loaded(self, loaded: dict[str, Any], saved: dict[str, Any]) -> None:
+        assert same(loaded, saved)
 
     def _go_on_with(self, model: Odd, optimizer: ConsensusOptimizer) -> None:
         self.model, self.optimizer = model, optimizer

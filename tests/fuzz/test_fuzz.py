@@ -1,6 +1,6 @@
 """Random trainings of stacked workers, call by call against matrices in float64 or invariants.
 
-About 200 of them in CI; 4,000 fresh ones with CONSENSUS_OPT_LONG=1.
+About 250 of them in CI; 5,000 fresh ones with CONSENSUS_OPT_LONG=1.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from tests.fuzz.cases import CASES, STREAMING_CASES, WORKERS, Case, one_bit_cases
+from tests.fuzz.cases import CASES, QUANTIZED_CASES, STREAMING_CASES, WORKERS, Case, one_bit_cases
 from tests.fuzz.one_bit import Twins
+from tests.fuzz.quantized import QuantizedRun
 from tests.fuzz.run import Run
 from tests.fuzz.streaming import StreamingRun
 from tests.support.thoroughness import examples
@@ -53,6 +54,13 @@ def test_each_call_of_a_random_training_does_what_matrices_say(case: Case) -> No
 def test_each_call_of_a_random_streaming_training_moves_the_part_in_turn(case: Case) -> None:
     with quiet_log() as log:
         follow(StreamingRun(case, log), case, log)
+
+
+@examples(50, 1000)
+@given(QUANTIZED_CASES)
+def test_R273_each_quantized_step_is_the_plain_one_with_the_references_mean(case: Case) -> None:
+    with quiet_log() as log:
+        follow(QuantizedRun(case, log), case, log)
 
 
 @contextmanager

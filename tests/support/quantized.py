@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +11,7 @@ import torch
 from torch import nn
 
 from consensus_opt.transports.quantized.reference import Reference
-from tests.support.problems import flat, loss_of
+from tests.support.problems import embedding, flat, loss_of, same
 
 Wrap = Callable[[nn.Module, torch.optim.Optimizer], tuple[nn.Module, Any]]
 """Returns the model to call, and the wrapped optimizer."""
@@ -62,3 +63,46 @@ def resumes_bitwise(wrap: Wrap, rank: int) -> None:
         step(called, optimizer, rank, number)
         step(other_called, other, rank, number)
     assert torch.equal(flat(resumed), flat(model))
+
+
+def keeps_habits(wrap: Wrap, rank: int, gather: Callable[[Any], list[Any]]) -> None:
+    """What scripts do around the backward pass, without DDP; ``gather`` is over all ranks."""
+
+    def assert_identical(model: nn.Module) -> None:
+        assert all(same(flat(model), each) for each in gather(flat(model)))
+
+    sparse = embedding()
+    _, optimizer = wrap(sparse, torch.optim.SparseAdam(sparse.parameters()))
+    for number in range(3):
+        step(sparse, optimizer, rank, number)
+    assert sparse[0].weight.grad.is_sparse
+    assert not same(flat(sparse), flat(embedding()))
+    assert_identical(sparse)
+
+    model, plain = network(), network()
+    model[0].unused, plain[0].unused = (nn.Parameter(torch.ones(70)) for _ in range(2))
+    step(plain, earlier := torch.optim.AdamW(plain.parameters()), 0, 0)
+    _, optimizer = wrap(model, torch.optim.AdamW(model.parameters()))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        optimizer.load_state_dict(earlier.state_dict())
+        step(model, optimizer, rank, 0)
+    once = optimizer.bytes_sent
+    optimizer.backward_passes_per_step = 2
+    model[2].weight.register_hook(lambda gradient: gradient.tril())
+    scaler = torch.amp.GradScaler("cpu", 1024.0)
+    for number in range(1, 4):
+        before = flat(model)
+        optimizer.zero_grad()
+        for factor in torch.inf if (number, rank) == (2, 1) else 1.0, 1.0:
+            scaler.scale(factor * loss_of(model, rank, number)).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        scaler.step(optimizer)
+        scaler.update()
+        assert same(flat(model), before) == (number == 2)
+    assert optimizer.bytes_sent == 4 * once
+    assert model[0].unused.grad is None
+    assert not model[2].weight.grad.triu(1).any()
+    assert flat(model).isfinite().all()
+    assert_identical(model)

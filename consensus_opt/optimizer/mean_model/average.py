@@ -199,8 +199,11 @@ class MeanModel:
                 buffers.run(model, self._rounds.context.transport)
 
     def _measure(self) -> dict[int, float]:
-        with self._rounds.context.guard.hold():
-            return means.distances(self._rounds.context, self._parameters(self._frozen()))
+        context = self._rounds.context
+        identical = [] if context.exchange is None else distinct(self._trained())
+        with context.guard.hold():
+            measured = means.distances(context, self._parameters(self._frozen()))
+        return dict.fromkeys(map(id, identical), 0.0) | measured
 
     def _restore(self, modes: Modes, in_training: Snapshot, at_first: Snapshot) -> None:
         if sys.is_finalizing():  # a block that was never left ends with Python

@@ -66,6 +66,11 @@ class Exchange:
         """The number of ranks over which gradients are averaged."""
         return self._place.workers * self._place.ranks
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether this rank is the only one of its node."""
+        return self._place.ranks == 1
+
     # ------------------------------------------------------------------ a bucket
 
     @torch.no_grad()
@@ -162,8 +167,8 @@ class _Bucket:
         rows, owned, width = layout.codec.rows, layout.of_slice.rows, row_bytes(bits)
         self._received = self._messages(workers, owned)
         self._result = self._received if workers == 2 else self._messages(1, rows)
-        has_slices = len(self._slices) > 1
-        self._own = self._messages(rows) if has_slices else self._received[self._worker]
+        has_slices = len(self._slices) > 1  # the means then replace the slices that were sent
+        self._own = self._result[0] if has_slices else self._received[self._worker]
         if place.worker is None:
             self.bytes_sent = 2 * (workers - 1) * rows * width
         else:

@@ -6,7 +6,10 @@ import copy
 import os
 import tempfile
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,10 +26,10 @@ from consensus_opt import (
     controlled_streaming,
     quantized_gradients,
 )
-from consensus_opt.backends import failure_detection
+from consensus_opt.backends import failure_detection, quantized
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks, run_checks
-from tests.support.problems import embedding, flat, loss_of
+from tests.support.problems import embedding, flat, loss_of, same
 from tests.support.quantized import follows_the_reference, network, resumes_bitwise, start, step
 
 CHECKS = Checks()
@@ -46,6 +49,14 @@ in_pairs = partial(wrap, size=2)
 def assert_identical(values: torch.Tensor) -> None:
     dist.all_gather(rows := [torch.empty_like(values) for _ in range(4)], values)
     assert all(torch.equal(row, rows[0]) for row in rows)
+
+
+@contextmanager
+def shared_folder() -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as own:
+        dist.broadcast_object_list(folders := [own])
+        yield folders[0]
+        dist.barrier()
 
 
 @CHECKS.add
@@ -88,17 +99,74 @@ def a_checkpoint_resumes_bitwise_and_under_the_other_method(rank: int) -> None:
         checkpoint.save(folder, model, optimizer)
         return model, (ddp, optimizer)
 
-    with tempfile.TemporaryDirectory() as own:
-        dist.broadcast_object_list(folders := [own])
-        model, going_on = resume(folders[0], 0)
+    with shared_folder() as folder:
+        model, going_on = resume(folder, 0)
         for number in range(3, 6):
             step(*going_on, rank, number)
-        assert torch.equal(flat(resume(folders[0], 3)[0]), flat(model))
-        resume(folders[0], 6, method=controlled_streaming())
-        model, (_, optimizer) = resume(folders[0], 9)
+        assert torch.equal(flat(resume(folder, 3)[0]), flat(model))
+        resume(folder, 6, method=controlled_streaming())
+        model, (_, optimizer) = resume(folder, 9)
         assert_identical(flat(model))
         assert optimizer.clock == 12
+
+
+@CHECKS.add
+def a_checkpoint_has_the_weights_and_the_state_once_and_opens_on_other_nodes(rank: int) -> None:
+    model, ddp, optimizer = start(in_pairs)
+    step(ddp, optimizer, rank, 0)
+    with shared_folder() as folder:
+        state = checkpoint.save(folder, model, optimizer)
+        own = checkpoint.read(state / checkpoint.worker_name(rank, 4))
+        large = own["model"]["2.weight"], own["optimizer"]["state"][2]["exp_avg"]
+        assert not any(isinstance(each, torch.Tensor) for each in large)
+        assert same(checkpoint.members(folder)[rank], model.state_dict())
+        resumed, ddp, other = start(wrap)
+        checkpoint.load(folder, resumed, other)
+        assert same(flat(resumed), flat(model))
+        assert same(other.state_dict()["state"], optimizer.state_dict()["state"])
+        step(ddp, other, rank, 1)
+        assert_identical(flat(resumed))
         dist.barrier()
+        (state / "optimizer.pt").unlink(missing_ok=True)
+        dist.barrier()
+        with pytest.raises(RuntimeError, match=r"optimizer.pt is missing.*with all its files"):
+            checkpoint.load(folder, resumed, other)
+
+
+@CHECKS.add
+def a_checkpoint_on_the_disks_of_the_nodes_resumes(rank: int) -> None:
+    model, ddp, optimizer = start(in_pairs)
+    step(ddp, optimizer, rank, 0)
+    optimizer.state[model[2].weight]["exp_avg"] += rank == 1
+    with shared_folder() as folder:
+        checkpoint.save(disk := Path(folder, str(rank // 2)), model, optimizer)
+        resumed, _, other = start(in_pairs)
+        checkpoint.load(disk, resumed, other)
+    assert same(flat(resumed), flat(model))
+    assert same(other.state_dict()["state"], optimizer.state_dict()["state"])
+
+
+@CHECKS.add
+def a_checkpoint_of_plain_ddp_resumes(rank: int) -> None:
+    plain, ddp, earlier = start(lambda model, inner: (DDP(model), inner))
+    step(ddp, earlier, rank, 0)
+    model, ddp, optimizer = start(in_pairs)
+    model.load_state_dict(plain.state_dict())
+    optimizer.load_state_dict(earlier.state_dict())
+    step(ddp, optimizer, rank, 1)
+    assert optimizer.state[model[0].bias]["step"] == 2
+    assert_identical(flat(model))
+
+
+@CHECKS.add
+def large_buckets_are_sent_in_pieces_with_the_same_result(rank: int) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(quantized, "_PIECE_BYTES", 2600)
+        follows_the_reference(in_pairs, rank, 2, 2)
+        _, ddp, optimizer = start(in_pairs)
+        step(ddp, optimizer, rank, 0)
+    residuals = optimizer.state_dict()["consensus"]["history"]["residuals"]
+    assert len(residuals["sent"]) == 3, "the large matrix is alone, between two pieces"
 
 
 @CHECKS.add
@@ -194,6 +262,8 @@ def ddps_join_serves_ranks_with_fewer_batches(rank: int) -> None:
         for number in range(2 + rank):
             step(ddp, optimizer, rank, number)
     assert_identical(flat(model))
+    with shared_folder() as folder:
+        assert checkpoint.save(folder, model, optimizer).name == "step-00000005"
     with pytest.raises(RuntimeError, match=r"write 'with ddp_model.join\(\):'"), optimizer.join():
         pass
 
@@ -215,17 +285,29 @@ def results() -> list[dict[str, tuple[bool, Any]]]:
 
 
 @pytest.mark.parametrize("name", CHECKS)
-def test_quantized_gradients(results: list[dict[str, tuple[bool, Any]]], name: str) -> None:
+def test_R270_quantized_gradients(results: list[dict[str, tuple[bool, Any]]], name: str) -> None:
     for passed, error in (each[name] for each in results):
         assert passed, error
 
 
-def three_nodes_of_two_ranks(rank: int) -> None:
-    follows_the_reference(in_pairs, rank, 3, 2)
+def three_nodes_of_two_ranks(rank: int, folder: Path) -> Any:
+    optimizer = follows_the_reference(in_pairs, rank, 3, 2)
+    checkpoint.save(folder, optimizer.models[0], optimizer)
+    return flat(optimizer.models[0]), optimizer.state_dict()["state"]
 
 
-def test_three_nodes_of_two_ranks_follow_the_reference() -> None:
-    run_ranks(6, three_nodes_of_two_ranks)
+def resume_on_two_ranks(rank: int, folder: Path, saved: Any) -> torch.Tensor:
+    warnings.filterwarnings("error", module="consensus_opt")
+    model, ddp, optimizer = start(wrap)
+    checkpoint.load(folder, model, optimizer)
+    assert same((flat(model), optimizer.state_dict()["state"]), saved)
+    step(ddp, optimizer, rank, 4)
+    return flat(model)
+
+
+def test_R272_three_nodes_follow_the_reference_and_two_resume_them(tmp_path: Path) -> None:
+    saved = run_ranks(6, three_nodes_of_two_ranks, tmp_path)[0]
+    assert same(*run_ranks(2, resume_on_two_ranks, tmp_path, saved))
 
 
 def lose_rank_2(rank: int) -> Any:
@@ -242,5 +324,5 @@ def lose_rank_2(rank: int) -> Any:
     return raised.value.ranks
 
 
-def test_a_dead_rank_is_named_in_the_backward_pass() -> None:
+def test_R271_a_dead_rank_is_named_in_the_backward_pass() -> None:
     assert run_ranks_loosely(3, lose_rank_2, lost=[2])[:2] == [(2,), (2,)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import time
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -13,9 +12,8 @@ from unittest import mock
 import pytest
 import torch
 
-from consensus_opt import ConsensusOptimizer, RankMismatchError, quantized_gradients, streaming
+from consensus_opt import ConsensusOptimizer, RankMismatchError, streaming
 from consensus_opt.backends import node
-from consensus_opt.backends.gradients.averager import averager_of
 from tests.engines import replicas
 from tests.engines.horovod.habits import assert_resumes
 from tests.engines.horovod.rank import (
@@ -28,7 +26,6 @@ from tests.engines.horovod.rank import (
     usual,
     wrap,
 )
-from tests.support import quantized
 from tests.support.problems import embedding, flat, loss_of, mlp, same, train
 
 in_pairs = partial(wrap, replica_size=2)
@@ -199,37 +196,6 @@ def test_a_rank_that_trains_while_its_partner_has_joined_raises_at_once() -> Non
         with pytest.raises(RankMismatchError, match="give the ranks of a worker equally many"):
             loss_of(model, hvd.rank(), 0).backward()
     hvd.join()
-
-
-@on_ranks(FOUR)
-def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None:
-    def quantizing(model: Any, inner: Any, **options: Any) -> Any:
-        return model, wrap(inner, quantized_gradients(), **options)
-
-    quantized.follows_the_reference(quantizing, hvd.rank(), 4, 1)
-    quantized.follows_the_reference(partial(quantizing, transport="horovod"), hvd.rank(), 4, 1)
-    quantized.follows_the_reference(partial(quantizing, replica_size=2), hvd.rank(), 2, 2)
-    quantized.resumes_bitwise(partial(quantizing, replica_size=2), hvd.rank())
-    hvd.join()
-
-
-@on_ranks(FOUR)
-def test_quantized_gradients_start_more_buckets_than_horovod_has_names_for() -> None:
-    """While rank 0 is late, two threads of each other rank wait for the first bucket."""
-
-    def in_six_buckets(model: Any, inner: Any) -> Any:
-        model.register_forward_hook(lambda *_: time.sleep(0.1 * (hvd.rank() == 0)))
-        transport = hvd.HorovodTransport(timeout=TIMEOUT, bucket_bytes=400)
-        return model, ConsensusOptimizer(inner, quantized_gradients(), transport=transport)
-
-    quantized.follows_the_reference(in_six_buckets, hvd.rank(), 4, 1)
-
-
-@on_ranks(FOUR)
-def test_a_node_quantizes_buckets_of_the_size_of_ddps() -> None:
-    """Each bucket costs the host a millisecond, and a rank sends only its shard of one."""
-    optimizer = in_pairs(usual()[1], quantized_gradients())
-    assert averager_of(optimizer).transport.bucket_bytes == 25 << 20
 
 
 @on_ranks(FOUR)

@@ -379,6 +379,7 @@ def test_R130_ranks_go_on_without_those_that_ended_and_stop_with_the_first() -> 
 
 from tests.engines.horovod.groups import *  # noqa: E402, F403
 from tests.engines.horovod.nodes import *  # noqa: E402, F403
+from tests.engines.horovod.quantized import *  # noqa: E402, F403
 
 
 @on_ranks(FOUR)

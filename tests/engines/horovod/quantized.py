@@ -1,0 +1,127 @@
+"""Tests of ``quantized_gradients()`` under Horovod."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+import warnings
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+
+from consensus_opt import ConsensusOptimizer, RankMismatchError, checkpoint, quantized_gradients
+from consensus_opt.backends.gradients.averager import averager_of
+from consensus_opt.transports.quantized.reference import Reference
+from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, TIMEOUT, hvd, on_ranks, wrap
+from tests.support import quantized as checks
+from tests.support.problems import flat, loss_of, same
+
+
+def quantizing(model: Any, inner: Any, **options: Any) -> Any:
+    return model, wrap(inner, quantized_gradients(), **options)
+
+
+quantizing_in_pairs = partial(quantizing, replica_size=2)
+
+
+@on_ranks(FOUR)
+def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None:
+    checks.follows_the_reference(quantizing, hvd.rank(), 4, 1)
+    checks.follows_the_reference(partial(quantizing, transport="horovod"), hvd.rank(), 4, 1)
+    checks.follows_the_reference(quantizing_in_pairs, hvd.rank(), 2, 2)
+    checks.resumes_bitwise(quantizing_in_pairs, hvd.rank())
+    hvd.join()
+
+
+@on_ranks(FOUR)
+def test_quantized_gradients_start_more_buckets_than_horovod_has_names_for() -> None:
+    """While rank 0 is late, two threads of each other rank wait for the first bucket."""
+
+    def in_six_buckets(model: Any, inner: Any) -> Any:
+        model.register_forward_hook(lambda *_: time.sleep(0.1 * (hvd.rank() == 0)))
+        transport = hvd.HorovodTransport(timeout=TIMEOUT, bucket_bytes=400)
+        return model, ConsensusOptimizer(inner, quantized_gradients(), transport=transport)
+
+    checks.follows_the_reference(in_six_buckets, hvd.rank(), 4, 1)
+
+
+@on_ranks(FOUR)
+def test_a_node_quantizes_buckets_of_the_size_of_ddps() -> None:
+    """Each bucket costs the host a millisecond, and a rank sends only its shard of one."""
+    *_, optimizer = checks.start(quantizing_in_pairs)
+    assert averager_of(optimizer).transport.bucket_bytes == 25 << 20
+
+
+@on_ranks(FOUR)
+def test_quantized_gradients_keep_the_habits_of_a_script() -> None:
+    checks.keeps_habits(quantizing_in_pairs, hvd.rank(), hvd.allgather_object)
+
+
+@on_ranks(FOUR)
+def test_quantized_gradients_take_the_options_that_only_change_how_a_mean_is_sent() -> None:
+    options = {"compression": hvd.Compression.fp16, "gradient_predivide_factor": 2.0}
+    checks.follows_the_reference(partial(quantizing, **options), hvd.rank(), 4, 1)
+    for text, wrong in {
+        "^compression .* the method compresses the gradients$": {"compression": object},
+        "^op .* a mean of its own; leave it out; .* multiply the loss": {"op": hvd.Sum},
+    }.items():
+        with pytest.raises(ValueError, match=text):
+            checks.start(partial(quantizing, **wrong))
+
+
+def train_until_joined(ranks: int, steps: list[int]) -> tuple[Any, Any]:
+    """Each rank takes its number of steps, and has the reference's mean with zeros for the rest."""
+    model, _, optimizer = checks.start(partial(quantizing, replica_size=ranks))
+    reference = Reference(90, 4 // ranks, 4)
+    for number in range(steps[hvd.rank()]):
+        losses = [loss_of(model, rank, number) * (number < steps[rank]) for rank in range(4)]
+        own = torch.stack([torch.autograd.grad(loss, model[0].bias)[0] for loss in losses])
+        loss_of(model, hvd.rank(), number).backward()
+        assert hvd.allreduce(torch.ones(1), op=hvd.Sum) == sum(number < each for each in steps)
+        optimizer.synchronize()
+        assert torch.equal(model[0].bias.grad, reference.mean(own.view(-1, ranks, 90).mean(1)))
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        with optimizer.skip_synchronize():
+            optimizer.step()
+        optimizer.zero_grad()
+    hvd.join()
+    assert all(p.grad is None for p in model.parameters())
+    return model, optimizer
+
+
+@on_ranks(FOUR, FOUR_OVER_MPI)
+def test_a_joined_rank_adds_zeros_to_quantized_gradients() -> None:
+    for ranks, steps in (1, [1, 4, 0, 3]), (2, [3, 4, 0, 1]), (2, [1, 4, 1, 1]):
+        model, optimizer = train_until_joined(ranks, steps)
+        hvd.broadcast_parameters(model.state_dict(), 1)
+        hvd.broadcast_optimizer_state(optimizer, 1)
+        checks.step(model, optimizer, hvd.rank(), 4)
+        assert all(same(flat(model), each) for each in hvd.allgather_object(flat(model)))
+
+
+@on_ranks(FOUR)
+def test_ranks_that_have_joined_at_different_steps_evaluate_and_save() -> None:
+    with tempfile.TemporaryDirectory() as own, warnings.catch_warnings():
+        warnings.filterwarnings("error", module="consensus_opt")
+        folder = hvd.broadcast_object(own)
+        model, optimizer = train_until_joined(2, [1, 3, 2, 2])
+        assert checkpoint.save(folder, model, optimizer).name == "step-00000003"
+        resumed, _, other = checks.start(quantizing_in_pairs)
+        checkpoint.load(folder, resumed, other)
+        assert same(flat(resumed), flat(model))
+        assert same(other.state_dict()["state"], optimizer.state_dict()["state"])
+        model, optimizer = train_until_joined(2, [1, 3, 2, 2])
+        optimizer.eval()
+        assert all(same(flat(model), each) for each in hvd.allgather_object(flat(model)))
+
+
+@on_ranks(FOUR)
+def test_if_horovod_carries_quantized_gradients_a_joined_rank_is_an_error() -> None:
+    model, _, _optimizer = checks.start(partial(quantizing, transport="horovod"))
+    if hvd.rank():
+        with pytest.raises(RankMismatchError, match='leave transport="horovod" out'):
+            loss_of(model, hvd.rank(), 0).backward()
+    hvd.join()
+    checks.start(quantizing)  # it replaces the failed transport, for the tests that follow
