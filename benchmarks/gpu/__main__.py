@@ -1,4 +1,4 @@
-"""Does `controlled_streaming()` work on this node's GPUs, under every launcher? Do the others?
+"""Do `controlled_streaming()`, `quantized_gradients()` and the others work on this node's GPUs?
 
     make gpu
 
@@ -27,6 +27,7 @@ from typing import Any, NoReturn
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim import SGD
 
@@ -37,7 +38,7 @@ from benchmarks.common.measuring import among_ranks, command_line, medians, writ
 from benchmarks.common.shapes import resnet50
 from benchmarks.gpu import example, hidden
 from benchmarks.parity import runs as parity
-from benchmarks.parity.runs import RECOMMENDED, SETUPS, Setup
+from benchmarks.parity.runs import IN_FEW_BITS, QUANTIZED, SETUPS, Setup
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.elastic import store
@@ -51,10 +52,10 @@ TIME = 1200.0
 LIMIT = 180.0
 APART = 0.01
 """How far a parameter may be from that of stacked workers, relative to the largest one."""
-APART_IN_ONE_BIT = 0.2
+APART_IN_FEW_BITS = 0.2
 """The same for the norm of all differences, relative to the way that the worker has come.
 
-A GPU may round differently for stacked workers. That turns a few signs, and those turn others.
+A GPU may round differently for stacked workers. That turns a few codes, and those turn others.
 """
 Findings = dict[str, Any]
 
@@ -78,14 +79,14 @@ def replicas(worker: Worker) -> Findings:
         "delay": Setup(co.local_sgd(4, delay=2)),
         "streaming": Setup(co.streaming()),
     }
-    return differences(RECOMMENDED | others, worker, "node")
+    return differences(IN_FEW_BITS | others, worker, "node")
 
 
 def differences(setups: dict[str, Setup], worker: Worker, sharding: str | None = None) -> Findings:
     found = {n: parity.against_stacked(each, worker, 12, sharding) for n, each in setups.items()}
     for name, each in found.items():
         key, most = (
-            ("share_of_way", APART_IN_ONE_BIT) if name in RECOMMENDED else ("difference", APART)
+            ("share_of_way", APART_IN_FEW_BITS) if name in IN_FEW_BITS else ("difference", APART)
         )
         assert each[key] < most, f"{name}: {each}"
     return {"largest difference, relative": {n: each["difference"] for n, each in found.items()}}
@@ -97,7 +98,7 @@ def learns_in_shards(worker: Worker, sharding: str) -> Findings:
         return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
     split = data.load("digits").to(worker.device)
     found = {}
-    for name, setup in RECOMMENDED.items():
+    for name, setup in IN_FEW_BITS.items():
         ended, decisions, _ = parity.train(setup, split, worker, 60, sharding)
         model = parity.model_of(split)
         vector_to_parameters(ended, model.parameters())
@@ -105,7 +106,12 @@ def learns_in_shards(worker: Worker, sharding: str) -> Findings:
         *_, distance, target = decisions[-1].tolist()
         found[name] = {"accuracy": least, "distance": distance, "target": target}
         assert least > 0.8, found
-        assert 0 < distance < 2 * target, found
+        if name in QUANTIZED:
+            rows = worker.transport.gather(ended)
+            assert bool(rows.eq(rows[0]).all()), "the workers are not identical"
+            found[name] = {"accuracy": least}
+        else:
+            assert 0 < distance < 2 * target, found
     return found
 
 
@@ -211,6 +217,7 @@ def waits(worker: Worker) -> Findings:
         return {"left out": "there is no GPU to wait for"}
     allowed = {  # one wait of each round checks that the parameters are finite
         "controlled_streaming": (co.controlled_streaming(share=0.25), 0),
+        "quantized_gradients": (co.quantized_gradients(), 0),
         "local SGD": (co.local_sgd(2), 1),
         "gossip": (co.gossip_sgd("ring", 2), 1),
         "streaming": (co.streaming(), 0),
@@ -244,6 +251,7 @@ def overlap(worker: Worker) -> Findings:
         "no round": co.local_sgd(1 << 20),
         "controlled_streaming(share=0.25)": co.controlled_streaming(share=0.25),
         "controlled_streaming(share=2)": co.controlled_streaming(share=2),
+        "quantized_gradients()": co.quantized_gradients(),
         "streaming()": co.streaming(),
         "a round": co.local_sgd(4),
         "overlap=True": co.local_sgd(4, overlap=True),
@@ -264,6 +272,7 @@ def stepper(worker: Worker, method: co.Method, transport: Any = None) -> Callabl
     """Return a training step of eight layers: on a GPU 8.4 M parameters, and 0.1 M without one."""
     batch, width = (2048, 1024) if worker.device.type == "cuda" else (64, 128)
     model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8))).to(worker.device)
+    model = DistributedDataParallel(model) if method.gradient_bits else model
     x = torch.randn(batch, width, device=worker.device)
     optimizer = co.ConsensusOptimizer(
         SGD(model.parameters(), lr=1e-3),

@@ -1,4 +1,4 @@
-"""What a step of `controlled_streaming()` costs on GPUs, and whether its round is hidden.
+"""What a step of `controlled_streaming()` and of `quantized_gradients()` costs on GPUs.
 
 These are the trainings of `benchmarks.step_cost`, with the recommended lines under one launcher.
 Control is held at its usual levels, so that timings repeat.
@@ -35,6 +35,7 @@ from benchmarks.step_cost.models import MODELS, Model
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.backends.launcher import local_size
 from consensus_opt.transports.compressors.self_check import has_kernels
+from consensus_opt.transports.quantized import self_check as quantized
 
 LAUNCHERS = {
     "torchrun": ("torch", "torchrun", "torch"),
@@ -47,6 +48,7 @@ STEPS = {"cuda": 8, "cpu": 3}
 """By device, the steps of a timing."""
 TIMINGS = "fp32", "fp16", "background", "background, awaited", "waiting"
 """The launcher's own all-reduce, and our steps; each is compared with steps without rounds."""
+QUANTIZED = "quantized gradients"
 _MEASURABLE = 0.03
 """The share of a step that an awaited round has to take, for its hidden share to mean something."""
 
@@ -117,7 +119,7 @@ def _all_reduce_on_host(worker: Worker, model: Paced) -> None:
 
 
 def measure(worker: Worker, model: Model) -> dict[str, Any]:
-    """Return the seconds of a step without rounds, and for each of the `TIMINGS`."""
+    """Return the seconds of a step without rounds, with `QUANTIZED`, and of the `TIMINGS`."""
     steps, is_on_gpu = STEPS[worker.device.type], worker.device.type == "cuda"
     ranks = local_size() or worker.size
     workers = max(2, worker.size // ranks)
@@ -137,6 +139,7 @@ def measure(worker: Worker, model: Model) -> dict[str, Any]:
                 optimizer.connect()  # waits for the round in flight
 
     methods = {"no rounds": co.local_sgd(1 << 20), **model.levels(workers)}
+    methods[QUANTIZED] = co.quantized_gradients()
     streamed = {n: start(ours, method=m, replica_size=replica_size) for n, m in methods.items()}
     dtypes = TIMINGS[: 1 if worker.engine == "mpi" else 2]
     trainings = streamed | {dtype: start(theirs, dtype=dtype) for dtype in dtypes}
@@ -146,11 +149,14 @@ def measure(worker: Worker, model: Model) -> dict[str, Any]:
     for _, optimizer in streamed.values():
         with optimizer.averaged():  # no message stays in flight
             pass
+    optimizer = streamed["waiting"][1]
     return seconds | {
         "mean": model.mean_step(workers, seconds["background"], seconds["waiting"]),
         "workers": f"{optimizer.transport.size} x {worker.size // optimizer.transport.size}",
         "rounds": optimizer.rounds,
-        "kernels": is_on_gpu and has_kernels(worker.device),
+        "kernels": is_on_gpu
+        and has_kernels(worker.device)
+        and quantized.has_kernels(worker.device),
     }
 
 
@@ -166,7 +172,7 @@ def measure_all(worker: Worker) -> dict[str, Any]:
 def table(results: Mapping[str, Mapping[str, Any]]) -> str:
     """Return a Markdown table of what `measure_all` found; steps are multiples of "no rounds"."""
     headings = ["launcher", "model", "workers x ranks", "kernels", "no rounds"]
-    headings += [*TIMINGS, "mean", "hidden"]
+    headings += [*TIMINGS, "mean", "hidden", QUANTIZED]
     rows = []
     for launcher, found in results.items():
         cells = [[name, *_cells(found[name])] for name in MODELS if name in found]
@@ -181,7 +187,8 @@ def _cells(found: Mapping[str, Any]) -> list[str]:
     hidden = f"{(awaited - streamed) / (awaited - none):.0%}" if is_measurable else "too short"
     ratios = (f"{found[each] / none:.2f}" if each in found else "" for each in (*TIMINGS, "mean"))
     kernels = "fused" if found["kernels"] else "plain"
-    return [found["workers"], kernels, f"{1000 * none:.1f} ms", *ratios, hidden]
+    in_few_bits = f"{found[QUANTIZED] / none:.2f}"
+    return [found["workers"], kernels, f"{1000 * none:.1f} ms", *ratios, hidden, in_few_bits]
 
 
 def setting(device: str) -> str:

@@ -3,11 +3,11 @@
     python -m benchmarks.parity --json runs/parity.json
 
 Each launcher trains with each method from the same seeds on the same images, and so do stacked
-workers in one process, to which all others are compared. Gossip and `controlled_streaming()` add
-the same terms in the same order everywhere. They must give identical bits, and make the same
-exchanges in each round on all ranks. In an all-reduce each engine sums in its own order, and the
-parameters may differ by rounding: by 1e-6 of the largest of them. The exit status is 1 where a
-method does worse.
+workers in one process, to which all others are compared. Gossip, `controlled_streaming()` and
+`quantized_gradients()` add the same terms in the same order everywhere. They must give identical
+bits, and make the same exchanges in each round on all ranks. In an all-reduce each engine sums in
+its own order, and the parameters may differ by rounding: by 1e-6 of the largest of them. The exit
+status is 1 where a method does worse.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch import Tensor
 
 from benchmarks.common import data, launchers, report
 from benchmarks.common.measuring import command_line, write_json
-from benchmarks.parity.runs import RECOMMENDED, SETUPS, stacked
+from benchmarks.parity.runs import IN_FEW_BITS, SETUPS, stacked
 from consensus_opt import Gossip
 
 ROUNDING = 1e-6
@@ -105,7 +105,7 @@ def _difference(name: str, found: Trained, expected: Trained) -> Difference:
     largest = (found.parameters - expected.parameters).abs().max().item()
     relative = largest / expected.parameters.abs().max().item()
     same_bits = torch.equal(found.parameters, expected.parameters)
-    if name in RECOMMENDED or isinstance(SETUPS[name].method.average, Gossip):
+    if name in IN_FEW_BITS or isinstance(SETUPS[name].method.average, Gossip):
         allowed = same_bits and decided_alike(found, expected)
     else:
         allowed = relative <= ROUNDING
@@ -127,7 +127,7 @@ def decided_alike(found: Trained, expected: Trained) -> bool:
 def show(differences: dict[str, dict[str, Difference]], n: int, steps: int) -> None:
     """Print a table: a line for each launcher, a column for each method."""
     title = f"Largest difference of a parameter from {n} stacked workers after {steps} steps"
-    caption = f"allowed: none in one bit and gossip, else {ROUNDING:g} of the largest parameter"
+    caption = f"allowed: none in few bits and gossip, else {ROUNDING:g} of the largest parameter"
     rows = [[kind, *map(_cell, row.values())] for kind, row in differences.items()]
     report.show(report.table(title, ["launcher", *SETUPS], rows, caption))
 

@@ -47,7 +47,10 @@ RECOMMENDED = {
     "controlled, AdamW": Setup(co.controlled_streaming(), adamw),
     "controlled, SGD": Setup(co.controlled_streaming()),
 }
-SETUPS = RECOMMENDED | {
+QUANTIZED = {"quantized gradients": Setup(co.quantized_gradients())}
+IN_FEW_BITS = RECOMMENDED | QUANTIZED
+"""These round to a few bits, so a difference in a last bit can grow into a whole level."""
+SETUPS = IN_FEW_BITS | {
     "local_sgd": Setup(co.local_sgd(4)),
     "ring gossip": Setup(co.gossip_sgd("ring")),
     "one-peer gossip": Setup(co.gossip_sgd("one_peer_exponential")),

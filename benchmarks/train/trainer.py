@@ -78,6 +78,8 @@ def distribute(
         )
     if worker.engine == "deepspeed":
         return _engine(model, optimizer, method, **more)
+    if method.gradient_bits and worker.engine == "torch":
+        model = DistributedDataParallel(model)
     more |= {"model": model, "transport": worker.transport}
     return model, ConsensusOptimizer(optimizer, method, **more)
 

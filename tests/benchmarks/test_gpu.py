@@ -13,7 +13,7 @@ import torch
 from benchmarks.gpu import __main__ as gpu
 from benchmarks.gpu import hidden
 from benchmarks.gpu.paced import Paced, batch_for
-from benchmarks.parity.runs import RECOMMENDED
+from benchmarks.parity.runs import IN_FEW_BITS
 from benchmarks.train.launch import choose_gpu
 from tests.benchmarks.marks import long
 
@@ -25,7 +25,7 @@ def test_the_recommended_method_is_checked_without_a_gpu_through_the_same_code(
     file = tmp_path / "gpu.json"
     assert gpu.main(["--device=cpu", f"--json={file}", "--ranks=2", "--checks", "methods"]) == 0
     found = json.loads(file.read_text())["methods"]["largest difference, relative"]
-    assert list(found.items())[:2] == [(name, 0) for name in RECOMMENDED]
+    assert list(found.items())[:3] == [(name, 0) for name in IN_FEW_BITS]
     assert found["ring gossip"] == 0
 
 
@@ -40,8 +40,8 @@ def test_the_recommended_method_is_checked_without_a_gpu_through_the_same_code(
         ("waits", 2, "left out"),
         ("overlap", 2, "times local steps"),
         ("cost", 2, "controlled_streaming(), waiting"),
-        ("fsdp2", 4, "controlled, AdamW"),
-        pytest.param("zero3", 4, "controlled, AdamW", marks=pytest.mark.deepspeed),
+        ("fsdp2", 4, "quantized gradients"),
+        pytest.param("zero3", 4, "quantized gradients", marks=pytest.mark.deepspeed),
         ("ddp", 2, "accuracy"),
         pytest.param("horovod", 2, "accuracy", marks=pytest.mark.horovod),
         pytest.param("mpi", 2, "accuracy", marks=pytest.mark.mpi),
@@ -77,7 +77,8 @@ def test_the_recommended_lines_are_timed_under_each_launcher(
 def test_the_table_gives_the_hidden_share_of_a_round() -> None:
     def timed(*seconds: float) -> dict[str, object]:
         names = "no rounds", "fp32", *hidden.TIMINGS[2:], "mean"
-        return {"workers": "2 x 8", "kernels": True, **dict(zip(names, seconds, strict=True))}
+        fixed = {"workers": "2 x 8", "kernels": True, hidden.QUANTIZED: 0.12}
+        return {**fixed, **dict(zip(names, seconds, strict=True))}
 
     results = {
         "a": {"ViT-B": timed(0.1, 0.5, 0.11, 0.2, 0.3, 0.15) | {"fp16": 0.4}},
@@ -85,9 +86,9 @@ def test_the_table_gives_the_hidden_share_of_a_round() -> None:
         "c": {"failed": "why"},
     }
     assert hidden.table(results).replace(" ViT-B | 2 x 8 |", "").splitlines()[2:] == [
-        "| a | fused | 100.0 ms | 5.00 | 4.00 | 1.10 | 2.00 | 3.00 | 1.50 | 90% |",
-        "| b | plain | 100.0 ms | 5.00 |  | 1.00 | 1.01 | 2.00 | 1.00 | too short |",
-        "| c | failed |" + 10 * "  |",
+        "| a | fused | 100.0 ms | 5.00 | 4.00 | 1.10 | 2.00 | 3.00 | 1.50 | 90% | 1.20 |",
+        "| b | plain | 100.0 ms | 5.00 |  | 1.00 | 1.01 | 2.00 | 1.00 | too short | 1.20 |",
+        "| c | failed |" + 11 * "  |",
     ]
 
 
@@ -122,7 +123,7 @@ def test_without_a_gpu_nothing_is_written(
 def test_replicas_with_a_round_in_flight_train_as_stacked_workers() -> None:
     found = gpu.check("replicas", "cpu", 4, timeout=500)
     expected = pytest.approx(
-        dict.fromkeys([*RECOMMENDED, "overlap", "delay", "streaming"], 0), abs=1e-3
+        dict.fromkeys([*IN_FEW_BITS, "overlap", "delay", "streaming"], 0), abs=1e-3
     )
     assert found.get("largest difference, relative") == expected, found
 

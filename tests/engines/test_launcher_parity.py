@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.parity import __main__ as parity
-from benchmarks.parity.runs import RECOMMENDED
+from benchmarks.parity.runs import QUANTIZED, RECOMMENDED
 from tests.support.problems import same
 
 STEPS = 8  # local_sgd(4) ends with a round
@@ -37,8 +37,10 @@ def test_four_workers_train_and_decide_as_stacked_workers_do(
     trained = parity.run(kind, 4, STEPS)
     differences = parity.compare(trained, stacked)
     for name, ended in trained.items():
-        assert (len(torch.unique(ended.parameters, dim=0)) == 1) == (name == "local_sgd")
-    for name in (*RECOMMENDED, "ring gossip", "one-peer gossip", "control"):
+        are_identical = len(torch.unique(ended.parameters, dim=0)) == 1
+        assert are_identical == (name in ("local_sgd", *QUANTIZED))
+        assert differences[name].allowed, name
+    for name in (*RECOMMENDED, *QUANTIZED, "ring gossip", "one-peer gossip", "control"):
         assert torch.equal(trained[name].parameters, stacked[name].parameters)
     for name in ("local_sgd", "dppf"):
         assert differences[name].relative <= 1e-6
@@ -75,7 +77,7 @@ def test_the_benchmark_fails_where_streaming_or_gossip_differs_in_one_bit(
     def one_bit(rows: Tensor) -> None:
         rows[2, 7] = torch.nextafter(rows[2, 7], torch.tensor(9.0))
 
-    assert verdicts(one_bit) == [False, False, True, False, False, True, False]
+    assert verdicts(one_bit) == [False, False, False, True, False, False, True, False]
     assert not any(verdicts(lambda rows: rows.mul_(1 + 2e-6)))
 
 
