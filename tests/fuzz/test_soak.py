@@ -1,6 +1,6 @@
 """Many rounds of all kinds in one job: memory, tensors, files and threads stay as they are.
 
-240 rounds in CI; 2,400 with CONSENSUS_OPT_LONG=1.
+280 rounds in CI; 2,800 with CONSENSUS_OPT_LONG=1.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from typing import NamedTuple
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import (
     ConsensusOptimizer,
@@ -25,6 +27,7 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
     quadratic_sync,
+    quantized_gradients,
     streaming,
 )
 from tests.support.harness import run_ranks
@@ -32,7 +35,7 @@ from tests.support.launchers import launch, report
 from tests.support.problems import batch
 from tests.support.thoroughness import LONG
 
-ROUNDS = 2400 if LONG else 240
+ROUNDS = 2800 if LONG else 280
 ADAM = partial(torch.optim.AdamW, lr=0.001)
 SGD = partial(torch.optim.SGD, lr=0.01, momentum=0.9)
 SETUPS = [
@@ -48,6 +51,8 @@ SETUPS = [
     (gossip_sgd("base2"), SGD),
     (consensus_control("ring", 0.1, (0.0, 1.0)), SGD),
     (quadratic_sync(0.1, min_period=1), SGD),
+    (quantized_gradients(), SGD),
+    (quantized_gradients(8), ADAM),
 ]
 
 
@@ -75,6 +80,10 @@ def soak(rank: int, rounds: int) -> list[tuple[int, ...]]:
     """What is held after 10 rounds of each method, which warm up, and at the end."""
     torch.manual_seed(0)
     models = [nn.Sequential(nn.Linear(6, 400), nn.Tanh(), nn.Linear(400, 3)) for _ in SETUPS]
+    models = [
+        DDP(model) if method.gradient_bits and dist.is_initialized() else model
+        for model, (method, _) in zip(models, SETUPS, strict=True)
+    ]
     optimizers = [
         ConsensusOptimizer(inner(model.parameters()), method, timeout=60)
         for model, (method, inner) in zip(models, SETUPS, strict=True)

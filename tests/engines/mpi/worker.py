@@ -221,6 +221,7 @@ def quantized_gradients_follow_their_reference() -> None:
     quantized.follows_the_reference(wrap, RANK, 4, 1)
     quantized.follows_the_reference(partial(wrap, replica_size=2), RANK, 2, 2)
     quantized.resumes_bitwise(wrap, RANK)
+    quantized.keeps_habits(wrap, RANK, WORLD.allgather)
 
 
 @CHECKS.add
