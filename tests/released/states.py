@@ -29,6 +29,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 import consensus_opt as co
 from consensus_opt import ConsensusOptimizer, checkpoint
@@ -73,6 +74,11 @@ ONE_BIT = _FIRST_ONE_BIT | {
     "tolerance": OneBit(co.controlled_streaming(tolerance=0.5), False, 3, near=0.04, width=90),
     "target": OneBit(co.controlled_streaming(target=0.33), False, 2),
 }
+QUANTIZED = {
+    "gradients_two": OneBit(co.quantized_gradients(), True, 2, width=90),
+    "gradients_three": OneBit(co.quantized_gradients(8), False, 3, width=90),
+}
+"""They have the fields of a training in one bit, and DDP around the model."""
 CONTROL = co.consensus_control("star", co.GradientNorm(0.01), (0.0, 1.0), accelerated=False)
 METHODS = {
     "frozen_midway": co.local_sgd(3, state="average"),
@@ -111,6 +117,7 @@ RELEASES = {
         *product(("streaming_int8", "pushed_from_leader"), (*FORMS, "state_dict")),
         ("sharded", "fsdp"),
     ],
+    "0.4.0.dev0": [*product(QUANTIZED, (*FORMS, "state_dict"))],
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
 
@@ -121,7 +128,7 @@ def cases_of(release: str, workers: int) -> list[tuple[str, str]]:
 
 
 def workers_of(name: str) -> int:
-    return ONE_BIT[name].workers if name in ONE_BIT else RANKS
+    return found.workers if (found := (ONE_BIT | QUANTIZED).get(name)) else RANKS
 
 
 def reached_file(folder: Path, rank: int, workers: int) -> Path:
@@ -183,8 +190,9 @@ class Run:
 
 
 def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
-    one_bit = ONE_BIT.get(name)
+    one_bit = (ONE_BIT | QUANTIZED).get(name)
     model = network(one_bit.width) if one_bit else network()
+    model = DistributedDataParallel(model) if name in QUANTIZED else model
     if name == "sharded":
         mesh = init_device_mesh("cpu", (RANKS, 1), mesh_dim_names=("replica", "shard"))
         fully_shard(model, mesh=mesh["shard"])

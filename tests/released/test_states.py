@@ -123,6 +123,13 @@ def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: An
         assert (worker.reached - worker.released)[:-2].abs().max() > 1e-4  # without the counts
 
 
+@pytest.mark.parametrize("name", states.QUANTIZED)
+def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], name: str) -> None:
+    """A plain optimizer has loaded the state, and has dropped them."""
+    without, whole = (resumed["0.4.0.dev0", name, f][0] for f in ("before_wrapping", "state_dict"))
+    assert (without.reached - whole.released).abs().max() > 1e-5
+
+
 @pytest.mark.parametrize("release", states.RELEASES)
 def test_a_released_state_with_a_numpy_learning_rate_loads(folder: Path, release: str) -> None:
     run = states.start("period")
