@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import time
 import warnings
 from functools import partial
 from typing import Any
@@ -11,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
-from consensus_opt import ConsensusOptimizer, RankMismatchError, checkpoint, quantized_gradients
+from consensus_opt import RankMismatchError, checkpoint, quantized_gradients
 from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.transports.quantized.reference import Reference
-from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, TIMEOUT, hvd, on_ranks, wrap
+from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, hvd, on_ranks, wrap
 from tests.support import quantized as checks
 from tests.support.problems import flat, loss_of, same
 
@@ -33,18 +32,6 @@ def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None
     checks.follows_the_reference(quantizing_in_pairs, hvd.rank(), 2, 2)
     checks.resumes_bitwise(quantizing_in_pairs, hvd.rank())
     hvd.join()
-
-
-@on_ranks(FOUR)
-def test_quantized_gradients_start_more_buckets_than_horovod_has_names_for() -> None:
-    """While rank 0 is late, two threads of each other rank wait for the first bucket."""
-
-    def in_six_buckets(model: Any, inner: Any) -> Any:
-        model.register_forward_hook(lambda *_: time.sleep(0.1 * (hvd.rank() == 0)))
-        transport = hvd.HorovodTransport(timeout=TIMEOUT, bucket_bytes=400)
-        return model, ConsensusOptimizer(inner, quantized_gradients(), transport=transport)
-
-    checks.follows_the_reference(in_six_buckets, hvd.rank(), 4, 1)
 
 
 @on_ranks(FOUR)

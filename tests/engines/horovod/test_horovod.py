@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+import time
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.testing import assert_close
 
-from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd, local_sgd
+from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd, local_sgd, quantized_gradients
 from tests.engines.horovod.beside import *  # noqa: F403
 from tests.engines.horovod.broadcasts import *  # noqa: F403
 from tests.engines.horovod.habits import *  # noqa: F403
@@ -36,7 +37,7 @@ from tests.engines.horovod.rank import (
 )
 from tests.engines.horovod.surface import *  # noqa: F403
 from tests.engines.horovod.transport import *  # noqa: F403
-from tests.support import uneven
+from tests.support import quantized, uneven
 from tests.support.harness import error_of, run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, train
 
@@ -380,6 +381,18 @@ def test_R130_ranks_go_on_without_those_that_ended_and_stop_with_the_first() -> 
 from tests.engines.horovod.groups import *  # noqa: E402, F403
 from tests.engines.horovod.nodes import *  # noqa: E402, F403
 from tests.engines.horovod.quantized import *  # noqa: E402, F403
+
+
+@on_ranks(FOUR)
+def test_R290_quantized_gradients_start_more_buckets_than_horovod_has_names_for() -> None:
+    """While rank 0 is late, two threads of each other rank wait for the first bucket."""
+
+    def in_six_buckets(model: Any, inner: Any) -> Any:
+        model.register_forward_hook(lambda *_: time.sleep(0.1 * (hvd.rank() == 0)))
+        transport = hvd.HorovodTransport(timeout=TIMEOUT, bucket_bytes=400)
+        return model, ConsensusOptimizer(inner, quantized_gradients(), transport=transport)
+
+    quantized.follows_the_reference(in_six_buckets, hvd.rank(), 4, 1)
 
 
 @on_ranks(FOUR)
