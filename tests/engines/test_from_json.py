@@ -110,6 +110,7 @@ def test_no_argument_or_component_is_left_out() -> None:
         "Method",  # "replace" has its fields
         *("Weighted", "Topology", "Undirected", "_ByRows", "_FixedSize"),  # base classes
         *("Distance", "Outcome", "MixingMatrix"),  # results
+        *("Rule", "FixedShare", "StepTarget", "DefaultRule"),  # Steering selects one of them
     }
 
     of_the_engine = {"optimizer", "model", "transport", "shards", "engine"}

@@ -117,7 +117,7 @@ RELEASES = {
         *product(("streaming_int8", "pushed_from_leader"), (*FORMS, "state_dict")),
         ("sharded", "fsdp"),
     ],
-    "0.4.0.dev0": [*product(QUANTIZED, (*FORMS, "state_dict"))],
+    "c76e9a1": [*product(QUANTIZED, (*FORMS, "state_dict"))],  # 0.4.0.dev0
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
 

@@ -126,7 +126,7 @@ def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: An
 @pytest.mark.parametrize("name", states.QUANTIZED)
 def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], name: str) -> None:
     """A plain optimizer has loaded the state, and has dropped them."""
-    without, whole = (resumed["0.4.0.dev0", name, f][0] for f in ("before_wrapping", "state_dict"))
+    without, whole = (resumed["c76e9a1", name, f][0] for f in ("before_wrapping", "state_dict"))
     assert (without.reached - whole.released).abs().max() > 1e-5
 
 
