@@ -13,8 +13,8 @@ from consensus_opt.transports.quantized.layout import Gradient, bucket_values
 
 Named: TypeAlias = Mapping[str, Tensor]
 
-BUCKET_VALUES = 1 << 20
-"""The most values in a bucket of several gradients; in 4 bits they take half a megabyte."""
+BUCKET_VALUES = 25 << 18
+"""The most values in a bucket of several gradients. As under DDP, they take 25 MB in fp32."""
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
