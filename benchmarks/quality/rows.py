@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.common.store import Run, select
-from benchmarks.quality.runs import DDP, LINE, ddp_workers
+from benchmarks.quality.runs import DDP, EIGHT_BITS, FOUR_BITS, LINE, ddp_workers
 
 SEEDS = (3, 4, 5)
 """No default of the package is chosen on these."""
@@ -65,11 +65,17 @@ ROWS = (
     Row("wide-resnet", 8, (LINE, EVEN), seeds=2),
     Row("distilgpt2", 2),
 )
+QUANTIZED_ROWS = (
+    *(Row(task, n, (FOUR_BITS,)) for task, n in dict.fromkeys(row[:2] for row in ROWS)),
+    Row("vit", 8, (FOUR_BITS,)),
+    Row("muon", 8, (EIGHT_BITS,)),
+)
 
 
 def chosen(tasks: Sequence[str], workers: Sequence[int], methods: Sequence[str]) -> list[Row]:
     """Return the rows of these tasks, and further ones for `methods` and for other `workers`."""
-    rows = [row for row in ROWS if row.task in tasks and (not workers or row.workers in workers)]
+    rows = [row for row in (*ROWS, *QUANTIZED_ROWS) if row.task in tasks]
+    rows = [row for row in rows if not workers or row.workers in workers]
     listed = [row[:2] for row in rows]
     rows += [Row(task, n) for task in tasks for n in workers if (task, n) not in listed]
     cells = dict.fromkeys(row[:2] for row in rows)

@@ -23,7 +23,8 @@ from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecor
 from consensus_opt.transports.quantized.exchange import Exchange
 
 DDP, LINE = "DDP", "controlled_streaming()"
-QUANTIZED = "quantized_gradients("
+FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
+QUANTIZED = FOUR_BITS.removesuffix(")")
 """How the methods of the second table begin."""
 
 

@@ -17,6 +17,7 @@ from benchmarks.common.models import resnet8
 from benchmarks.quality import data, models
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.training import Inner, Single, Training, constant, fit, linear
+from benchmarks.race.tasks import TASKS as RACE
 
 
 class Subclass(optim.AdamW):
@@ -128,5 +129,6 @@ TASKS = {
     "language-model": _shared(common.LANGUAGE_MODEL),
     "resnet": _RESNET,
     "wide-resnet": replace(_RESNET, model=partial(resnet8, channels=3, width=32), steps=500),
+    "vit": _shared(RACE["vit"], **_CIFAR),
     "distilgpt2": _shared(replace(common.DISTILGPT2, batch=4), in_turn=True),
 }
