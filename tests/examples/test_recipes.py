@@ -40,7 +40,10 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ],
     ids=["horovodrun", "deepspeed", "mpirun", "torchrun"],
 )
-def test_a_recipe_resumes_and_exports(runs: Path, command: str, measured: str) -> None:
+def test_a_recipe_resumes_and_exports(
+    runs: Path, command: str, measured: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOROVOD_GLOO_TIMEOUT_SECONDS", "120")  # ranks of a busy host start apart
     block, port = recipes.commands(command, runs), free_port()
     block = block.replace("examples/imagenet.py", "tests/examples/imagenet_worker.py")
     if block.startswith("deepspeed"):  # ImageNet's recipe has an EMA, mixed labels and bf16 too
