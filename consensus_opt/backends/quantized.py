@@ -24,7 +24,7 @@ from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.layout import Gradient
 
-_PIECE_BYTES, _PIECE_BYTES_ALONE = 32 << 20, 8 << 20
+_CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
 """DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
 _HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
 _NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
@@ -94,14 +94,14 @@ class _Hook:
             reals = flat.numel() // max(1, sum(p.numel() for p in parameters))  # 2 if complex
             gradients = [Gradient(self.names[id(p)], reals * p.numel()) for p in parameters]
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
-            most = _PIECE_BYTES_ALONE if self.exchange.is_alone else _PIECE_BYTES
-            pieces = [self.exchange.start(*each) for each in _pieces(flat, gradients, most)]
-            self._started.append((pieces, future, flat))
+            most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
+            chunks = [self.exchange.start(*each) for each in _chunks(flat, gradients, most)]
+            self._started.append((chunks, future, flat))
         may_be_last = getattr(ddp, "skip_all_reduce_unused_params", False)
         while self._started and (bucket.is_last() or may_be_last):
-            pieces, waiting, result = self._started.pop(0)
-            while pieces:
-                pieces.pop(0).wait()
+            chunks, waiting, result = self._started.pop(0)
+            while chunks:
+                chunks.pop(0).wait()
             waiting.set_result(result)
         return future
 
@@ -109,23 +109,23 @@ class _Hook:
         return tuple, ()
 
 
-def _pieces(
+def _chunks(
     flat: torch.Tensor, gradients: list[Gradient], most_bytes: int
 ) -> Iterator[tuple[torch.Tensor, list[Gradient]]]:
     """Divide a large bucket between its gradients; in DDP's first step one bucket has them all.
 
-    When the buckets change, residuals are copied. Those of one piece are then held twice, and not
-    those of the whole model. A gradient that is a piece by itself keeps its residuals in place.
+    When the buckets change, residuals are copied. Those of one chunk are then held twice, and not
+    those of the whole model. A gradient that is a chunk by itself keeps its residuals in place.
     """
-    piece: list[Gradient] = []
+    chunk: list[Gradient] = []
     start = stop = 0
     for gradient in gradients:
-        if piece and (stop - start + gradient.size) * flat.itemsize > most_bytes:
-            yield flat[start:stop], piece
-            piece, start = [], stop
-        piece.append(gradient)
+        if chunk and (stop - start + gradient.size) * flat.itemsize > most_bytes:
+            yield flat[start:stop], chunk
+            chunk, start = [], stop
+        chunk.append(gradient)
         stop += gradient.size
-    yield flat[start:stop], piece
+    yield flat[start:stop], chunk
 
 
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings

@@ -159,9 +159,9 @@ def a_checkpoint_of_plain_ddp_resumes(rank: int) -> None:
 
 
 @CHECKS.add
-def large_buckets_are_sent_in_pieces_with_the_same_result(rank: int) -> None:
+def large_buckets_are_sent_in_chunks_with_the_same_result(rank: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(quantized, "_PIECE_BYTES", 2600)
+        patch.setattr(quantized, "_CHUNK_BYTES", 2600)
         follows_the_reference(in_pairs, rank, 2, 2)
         _, ddp, optimizer = start(in_pairs)
         step(ddp, optimizer, rank, 0)
