@@ -3,6 +3,8 @@
 A member votes when it has the result of a call, and *commits* if it receives all votes. Otherwise
 it asks for a new roster, and so does every other member at its next call. The roster says whether
 any member has committed: then all have the result, and keep it. Otherwise all undo the call.
+After the loop, a member that has committed may never make another call. So there the others commit
+as soon as they see its record, and leave the new roster to their own next call.
 
 A node that fails the check between ranks leaves the job, and the others recover as from its death.
 The first rank of a node decides for all its ranks, so that they never diverge.
@@ -24,7 +26,7 @@ from typing import Any
 import torch
 
 from consensus_opt.elastic import schema
-from consensus_opt.elastic.membership import LOG, Membership
+from consensus_opt.elastic.membership import LOG, Membership, Watched
 from consensus_opt.elastic.roster import Progress, Record, Roster, Wish
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
@@ -188,6 +190,10 @@ class Job:
             pass
         self._close()
         (kind, content), before = answer, self.roster
+        if kind == "committed":
+            self.membership.postpone()
+            self.membership.report(progress=Progress(self.progress.commits + 1))
+            return before
         self.roster, self.transport = None, self._alone
         if kind == "roster":
             roster = schema.parse(Roster, content.encode())
@@ -226,6 +232,8 @@ class Job:
             if is_listed or (self.roster and self.roster.key != roster.key):
                 answer = ("roster", json.dumps(roster)) if is_listed else ("left out", None)
                 return self._count_failure(view.records.keys() - view.silent) or answer
+            if self.roster and view.has_committed_after_loop(membership.record):
+                return "committed", None
             if not self.roster and view.has_ended():
                 return "error", f"{where} has ended; for a new job start consensus-opt store again"
             if view.holders():
@@ -270,7 +278,8 @@ class Job:
             levels = {f"inside {rank}": inside} | levels
         self.roster, self._run, self.transport = roster, roster.run, across
         self._levels = list(levels.values())
-        self.membership.watch(roster, partial(_abandon, self._levels))
+        has_failed = partial(_has_failed, self._levels)
+        self.membership.watch(Watched(roster, partial(_abandon, self._levels), has_failed))
         try:
             for name, level in levels.items():
                 level.connect(self.address, f"{roster.key}/{name}", self._device)
@@ -307,6 +316,10 @@ class Job:
 def _abandon(levels: list[MemberTransport]) -> None:
     for level in levels:
         level.abandon()
+
+
+def _has_failed(levels: list[MemberTransport]) -> bool:
+    return any(level.failure for level in levels)
 
 
 def _mismatch(where: str, membership: Membership) -> str:

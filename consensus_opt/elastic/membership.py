@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from consensus_opt.elastic import roster as rules
 from consensus_opt.elastic.roster import Record, Roster, View, Wish
@@ -27,12 +27,25 @@ _SHORTEST_PAUSE = 0.03
 """Seconds between heartbeats of a node that waits for a roster."""
 
 
+class Watched(NamedTuple):
+    """The roster that this rank has adopted, and its connections to the members.
+
+    Attributes:
+        alarm: Interrupts this rank; it is called when a call among the members cannot complete.
+        has_failed: Tells whether this rank has given up its connections.
+    """
+
+    roster: Roster
+    alarm: Callable[[], None]
+    has_failed: Callable[[], bool]
+
+
 class Membership:
     """What one process knows of the job's nodes.
 
     Args:
         address: Of the store.
-        name: Of this node; None on its other ranks, which only read.
+        name: Of this node; None on its other ranks, which send no heartbeats.
         record: The first one of this node.
         description: What all members must have in common.
         timeout: Seconds for which a rendezvous waits for a member that is alive.
@@ -61,9 +74,10 @@ class Membership:
         self.settings, self.has_store = Settings(), True
         self.view: View | None = None
         self._backup: Roster | None = None
-        self._watched: tuple[Roster, Callable[[], None]] | None = None
+        self._watched: Watched | None = None
         self._ages: dict[str, tuple[int, float]] = {}  # the last beat, and seconds since it came
         self._is_asking, self._asked = False, 0.0  # and for how many seconds
+        self._is_postponed = False
         self._beats, self._heard, self._confirmed = 0, 0.0, 0.0
         self._reporting = threading.RLock()  # a finalizer may call stop() at any time
         self._has_warned = False
@@ -84,16 +98,24 @@ class Membership:
         self._wake.set()
 
     def ask(self, wish: Wish) -> None:
-        """Ask for a new roster."""
-        self.report(wish=wish, ticket=self.record.ticket + 1)
+        """Ask for a new roster, or wait again for the one that was postponed."""
+        if not self._is_postponed:
+            self.report(wish=wish, ticket=self.record.ticket + 1)
+        self._is_postponed = False
         self._is_asking, self._asked = True, 0.0
         self._wake.set()
 
-    def watch(self, roster: Roster, alarm: Callable[[], None]) -> None:
-        """Adopt a roster; ``alarm`` is called when a call among its members cannot complete."""
+    def postpone(self) -> None:
+        """Stop waiting for a roster. The request stays, because a node may just be answering it."""
+        self._is_postponed = True
+        self._is_asking = False
+
+    def watch(self, watched: Watched) -> None:
+        """Adopt a roster."""
+        roster = watched.roster
         self.report(key=roster.key, progress=roster.progress._replace(in_flight=0))
         self._confirmed = time.monotonic()
-        self._watched, self._backup, self._is_asking = (roster, alarm), roster, False
+        self._watched, self._backup, self._is_asking = watched, roster, False
 
     def is_confirmed(self) -> bool:
         """Tell whether the store has shown the adopted roster lately."""
@@ -124,7 +146,7 @@ class Membership:
 
     def _interrupt(self) -> None:
         if self._watched:
-            self._watched[1]()
+            self._watched.alarm()
 
     def _stay_connected(self, waiter: Waiter) -> None:
         def run(call: Callable[..., Any], *arguments: Any) -> Any:
@@ -151,6 +173,8 @@ class Membership:
             self._note_faults(client, living)
             view = View(roster, records, silent) if roster else None
             self._publish(view, watched, begun)
+            if watched and run(client.has_any_rank_failed, watched.roster, watched.has_failed()):
+                watched.alarm()
             if self.name and record.has_stopped and view and view.has_passed(record.position):
                 self.report(has_left=True)
                 continue
@@ -197,18 +221,15 @@ class Membership:
             has_backup = self._backup or any(record.key for record in living.values())
             self.obstacle = "" if has_backup else faults.get("roster", "")
 
-    def _publish(
-        self, view: View | None, watched: tuple[Roster, Callable[[], None]] | None, begun: float
-    ) -> None:
+    def _publish(self, view: View | None, watched: Watched | None, begun: float) -> None:
         """Publish a view, and check against it the roster that was adopted before it was read."""
         if view and self._backup and view.roster.run == self._backup.run:
             self._backup = view.roster
         if watched:
-            roster, alarm = watched
-            if view and view.roster.key == roster.key and view.is_intact():
+            if view and view.roster.key == watched.roster.key and view.is_intact():
                 self._confirmed = begun
             elif view or not self.is_confirmed():
-                alarm()
+                watched.alarm()
         self.view = view
         self.changed.set()
 
@@ -217,7 +238,7 @@ class Membership:
             if self.name in view.asking("join") and not view.holders() and not view.has_ended():
                 self._warn_of_dead_job()
                 return rules.restarted(view, self.settings.nodes)
-            is_asking = self.name in view.asking("admit", "repair")
+            is_asking = self._is_asking and self.name in view.asking("admit", "repair")
             return rules.following(view, self._asked > self._timeout) if is_asking else None
         if self._backup:
             return rules.restored(living, self.settings.is_settled)

@@ -1,7 +1,7 @@
 """Who is a member of the job: pure functions of what the store holds.
 
 Any node may propose the next roster, and the store's ``compare_set`` lets one proposal win. A
-roster lists only nodes that have asked for it and wait, so no member can miss one.
+roster lists only nodes that have asked for it and will read the answer, so no member can miss one.
 """
 
 from __future__ import annotations
@@ -150,6 +150,12 @@ class View(NamedTuple):
         """Tell whether all members have left the loop at this position, as in early stopping."""
         records = (self.records[name] for name in self.present())
         return all(each.has_stopped and each.position == position for each in records)
+
+    def has_committed_after_loop(self, own: Record) -> bool:
+        """Tell whether the loop is over, and a member has committed a call that ``own`` has not."""
+        is_over = own.has_stopped or self.has_ended()
+        is_behind = own.key == self.roster.key and own.progress.commits < self.progress().commits
+        return is_over and is_behind
 
     def has_ended(self) -> bool:
         """Tell whether a member has taken the last step, or all members have exited."""

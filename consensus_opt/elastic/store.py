@@ -180,6 +180,17 @@ class Client:
         }
         return self._parse("settings", Settings), roster, self._records
 
+    def has_any_rank_failed(self, roster: Roster, has_failed: bool) -> bool:
+        """Report whether this rank has given up a roster's connections, and tell whether any has.
+
+        gloo can miss that a connection was closed. A node cannot ask for a repair while one of its
+        ranks still waits in gloo, so that rank has to learn of the failure here.
+        """
+        key = f"{roster.key}/failed"
+        if has_failed:
+            self.write(key, True)
+        return bool(self._store.check([key]))
+
     def update_names(self, own: str, dead: Collection[str]) -> None:
         """List this node, whose record is written, and remove dead nodes from the list."""
         names = [name for name in dict.fromkeys([*self._names, own]) if name not in dead]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from queue import SimpleQueue
 from typing import Any
 
@@ -14,6 +15,7 @@ import consensus_opt as co
 from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
 from consensus_opt.elastic import store
+from consensus_opt.elastic.job import Job
 from consensus_opt.integrations import STORE
 from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group, lose_votes
 
@@ -114,3 +116,72 @@ def test_a_round_that_breaks_between_its_exchanges_counts_once_on_all_members(ap
         assert len(site.events("break")) > 3
         first, second = (event["seen"] for event in site.events("result"))
     assert first == second
+
+
+def with_the_last_vote_lost(node: Node, last_call: str) -> None:
+    """The nodes then wait for each other outside of the job, as they do in a second training."""
+    training, vote = Training(co.local_sgd(2)), Job._vote
+    optimizer = training.optimizer
+
+    def lost(job: Job) -> None:
+        Job._vote = vote
+        vote(job)
+        node.say("break")
+        while not (node.folder / "0").exists():
+            time.sleep(0.01)
+
+    def reach(call: str) -> None:
+        if node.number == 1 and call == last_call:
+            Job._vote = lost
+
+    for step in optimizer.steps(4):
+        training.step()
+        if step == 2 and last_call == "after a break":
+            break
+        if step == 3:
+            reach("the loop's barrier")
+    if last_call.startswith("after"):
+        reach(last_call)
+        assert optimizer.mean_of(node.number) == 0.5
+    (node.folder / str(node.number)).touch()
+    while not (node.folder / str(1 - node.number)).exists():
+        time.sleep(0.01)
+    node.say("result", mean=optimizer.mean_of(node.number), state=training.state())
+
+
+@pytest.mark.parametrize("last_call", ["the loop's barrier", "after the loop", "after a break"])
+def test_no_member_waits_for_a_repair_after_the_last_call_of_the_others(last_call: str) -> None:
+    with Site() as site:
+        site.start_store(2, SILENCE)
+        for _ in range(2):
+            site.start(with_the_last_vote_lost, last_call)
+        site.finish()
+        assert len(site.events("break")) == 1
+        first, second = site.events("result")
+    assert first["mean"] == second["mean"] == 0.5
+    assert first["state"] == second["state"]
+
+
+def with_an_unnoticed_failure(node: Node) -> None:
+    """The second rank gives up, and its connections stay open, as if gloo had missed their end."""
+    join_group(node, 2)
+    training = Training(co.local_sgd(2), replica_size=2)
+    optimizer = training.optimizer
+    for step in optimizer.steps(4):
+        if step == 1 and node.number == 1:
+            inside, _ = optimizer.transport.levels()
+            inside._closer = threading.Thread(target=inside._is_disconnected.set)
+            inside.abandon()
+        training.step()
+    node.say("result", state=training.state())
+
+
+def test_a_rank_that_gives_up_interrupts_its_node_without_the_help_of_gloo() -> None:
+    with Site() as site:
+        site.start_store(1, SILENCE)
+        for _ in range(2):
+            site.start(with_an_unnoticed_failure)
+        site.finish()
+        first, second = (event["state"] for event in site.events("result"))
+    assert first == second
+    assert first["clock"] == 4
