@@ -22,7 +22,7 @@ from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient
+from consensus_opt.transports.quantized.layout import Gradient, in_buckets
 
 _CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
 """DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
@@ -117,15 +117,9 @@ def _chunks(
     When the buckets change, residuals are copied. Those of one chunk are then held twice, and not
     those of the whole model. A gradient that is a chunk by itself keeps its residuals in place.
     """
-    chunk: list[Gradient] = []
-    start = stop = 0
-    for gradient in gradients:
-        if chunk and (stop - start + gradient.size) * flat.itemsize > most_bytes:
-            yield flat[start:stop], chunk
-            chunk, start = [], stop
-        chunk.append(gradient)
-        stop += gradient.size
-    yield flat[start:stop], chunk
+    chunks = list(in_buckets(gradients, most_bytes // flat.itemsize))
+    sizes = [sum(each.size for each in chunk) for chunk in chunks]
+    return zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True)
 
 
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings

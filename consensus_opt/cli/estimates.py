@@ -13,6 +13,7 @@ from typing import NamedTuple
 from consensus_opt.cli.planner import all_reduce_seconds
 from consensus_opt.rounds.monitoring import prices
 from consensus_opt.transports.quantized.codec import BLOCK, row_bytes
+from consensus_opt.transports.quantized.layout import BUCKET_VALUES, bucket_values
 
 BASELINES = {
     "torch": "DDP",
@@ -48,8 +49,6 @@ QUANTIZED_BYTES = row_bytes(4) / BLOCK
 """Of a gradient's value in 4 bits, with its share of a scale."""
 ENCODED, DECODED = 14, 5
 """Bytes of GPU memory moved for a value: by the rank that sends it, and by each that holds it."""
-DDP_BUCKET, SHARD_BUCKET = 25 << 20, 4 << 20
-"""Bytes of a rank's fp32 gradients in a bucket: under DDP, and under FSDP or DeepSpeed."""
 
 
 @dataclass(frozen=True)
@@ -200,15 +199,16 @@ class Cluster:
         sending = self.transfer(as_signs) + self.lost_to_pause(as_signs)
         kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / MEMORY_SPEED
         if self.engine in ("torch", "deepspeed"):  # NCCL sends one message after the other
-            bucket = SHARD_BUCKET if self.is_sharded or self.engine == "deepspeed" else DDP_BUCKET
-            buckets = math.ceil(4 * params / self.shards / bucket)
+            values = math.ceil(params / self.shards)
+            buckets = math.ceil(values / BUCKET_VALUES)
+            if self.is_sharded or self.engine == "deepspeed":  # we make the buckets, and not DDP
+                buckets = max(buckets, values // bucket_values(values))
             sending += (buckets - 1) * stages * self.latency
             after = stages * self.latency
         else:  # the buckets' latencies overlap; then the GPU waits while the ranks negotiate
             after = HOST + (stages + 1) * self.host_message
-        hidden = (
-            0.0 if self.has_zero else HIDDEN * step
-        )  # ZeRO's exchange follows the backward pass
+        # ZeRO's exchange follows the backward pass.
+        hidden = 0.0 if self.has_zero else HIDDEN * step
         return step + max(LAST_BUCKET * sending, sending - hidden) + kernels + after
 
 

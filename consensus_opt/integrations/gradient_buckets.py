@@ -3,36 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import groupby
 from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
 from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient, bucket_values
+from consensus_opt.transports.quantized.layout import (
+    BUCKET_VALUES,
+    Gradient,
+    bucket_values,
+    in_buckets,
+)
 
 Named: TypeAlias = Mapping[str, Tensor]
-
-BUCKET_VALUES = 25 << 18
-"""The most values in a bucket of several gradients. As under DDP, they take 25 MB in fp32."""
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
     """Yield the names in each bucket, in their order; a shard without values is in none."""
-    names: list[str] = []
-    values = 0
-    most = min(BUCKET_VALUES, bucket_values(sum(each.numel() for each in tensors.values())))
-    for name, tensor in tensors.items():
-        if not tensor.numel():
-            continue
-        is_full = values + tensor.numel() > most
-        if names and (is_full or tensor.dtype != tensors[names[0]].dtype):
-            yield names
-            names, values = [], 0
-        names.append(name)
-        values += tensor.numel()
-    if names:
-        yield names
+    gradients = [Gradient(name, each.numel()) for name, each in tensors.items() if each.numel()]
+    most = min(BUCKET_VALUES, bucket_values(sum(each.size for each in gradients)))
+    for _, of_one_dtype in groupby(gradients, lambda each: tensors[each.name].dtype):
+        for bucket in in_buckets(of_one_dtype, most):
+            yield [each.name for each in bucket]
 
 
 class Bucket:

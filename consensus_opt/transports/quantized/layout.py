@@ -7,13 +7,16 @@ change, as DDP's do after the first step, and the result does not depend on the 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import torch
 
 from consensus_opt.transports.quantized.codec import BLOCK
 from consensus_opt.transports.quantized.self_check import codec_for
+
+BUCKET_VALUES = 25 << 18
+"""The most values in a bucket of several gradients. As under DDP, they take 25 MB in fp32."""
 
 
 class Gradient(NamedTuple):
@@ -71,6 +74,20 @@ def bucket_values(total: int) -> int:
     65,536 values, starting a bucket takes longer than sending it.
     """
     return max(total // 12, 1 << 16)
+
+
+def in_buckets(gradients: Iterable[Gradient], most: int) -> Iterator[list[Gradient]]:
+    """Yield consecutive gradients of at most ``most`` values together; a larger one stays whole."""
+    bucket: list[Gradient] = []
+    values = 0
+    for gradient in gradients:
+        if bucket and values + gradient.size > most:
+            yield bucket
+            bucket, values = [], 0
+        bucket.append(gradient)
+        values += gradient.size
+    if bucket:
+        yield bucket
 
 
 def _runs(

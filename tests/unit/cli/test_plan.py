@@ -164,7 +164,7 @@ def test_the_backward_pass_hides_quantized_gradients_but_for_the_last_bucket_and
         (2, {}, 16),
         (4, {}, 2 * 16),
         (4, {"is_sharded": True}, 2 * 12),
-        (2, {"engine": "deepspeed"}, 96),
+        (2, {"engine": "deepspeed"}, 16),
         (2, {"engine": "mpi"}, 2 * 2),
         (4, {"engine": "horovod"}, 3 * 2),
         (4, {"engine": "horovod", "through_horovod": True}, 3 * (2 + 12)),
