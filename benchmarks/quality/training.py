@@ -156,8 +156,11 @@ class Stacked(Single):
         rows = [each.view(self.n, -1) for each in gradients]
         for each in rows if self.as_ddp else ():
             each[:] = each.mean(0)
-        for name, each in zip(self.parameters, rows, strict=True) if self.exchange else ():
-            self.exchange.start(each, [Gradient(name, each.shape[1])]).wait()
+        if self.exchange:
+            sizes = [each.shape[1] for each in rows]
+            bucket = torch.cat(rows, 1)
+            self.exchange.start(bucket, list(map(Gradient, self.parameters, sizes))).wait()
+            torch._foreach_copy_(rows, bucket.split(sizes, 1))
         if self.training.clip:
             norms = torch.stack([each.norm(dim=1) for each in rows]).norm(dim=0)
             scales = (self.training.clip / norms).clamp(max=1)[:, None]
