@@ -49,7 +49,6 @@ class Monitor:
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
         self._heterogeneity: heterogeneity.Heterogeneity | None = None  # under the default rule
-        self._has_noted_sgd = False
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
 
@@ -57,10 +56,11 @@ class Monitor:
         """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context)
         self._limited = state.steering.limited
-        if (steering := context.method.steering) is not None and steering.is_automatic:
-            self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
-            known_gaps.check(context)
         self.log.start(context, state)
+        if (steering := context.method.steering) is not None and steering.is_automatic:
+            if self._heterogeneity is None:  # a load does not repeat the advice
+                known_gaps.check(context, steering.tolerance)
+            self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
         idle_settings.check_workers(context)
         if context.exchange is not None:
             self.saves.stop()  # each worker's model is the mean model
@@ -92,9 +92,6 @@ class Monitor:
             if (found := self._heterogeneity.find(reading.updates)) is not None:
                 text = heterogeneity.warning(found, state.clock)
                 context.diagnostics.warn_once("heterogeneity", text)
-            if state.normalizes is False and not self._has_noted_sgd:
-                self._has_noted_sgd = True
-                known_gaps.note_sgd(context)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
         self._first = record if repeats(context, state) else None

@@ -49,7 +49,6 @@ def test_an_optimizer_is_judged_by_what_it_does(
     with caplog.at_level(logging.INFO, "consensus_opt"):
         Run(controlled_streaming(), 4, partial(inner, lr=0.01)).train(3)
     assert f"{verdict}, as measured" in caplog.text
-    assert ("tolerance=0.5 came closer" in caplog.text) == (inner is sgd_with_eps)
 
 
 def test_the_gradients_of_a_closure_are_measured(caplog: pytest.LogCaptureFixture) -> None:
@@ -141,25 +140,26 @@ def test_lars_keeps_its_rate_and_is_warned_of() -> None:
     assert max(rates) <= 1e-4
 
 
-@pytest.mark.parametrize(
-    ("inner", "n", "advice"),
-    [
-        (type("Muon", (Signs,), {}), 4, "Muon with 4 workers may end.*tolerance=0.7"),
-        (optim.Adamax, 4, "Adamax with 4 workers may end.*tolerance=0.7"),
-        (optim.AdamW, 64, "64 workers may end worse.*quantized_gradients.*replica_size"),
-    ],
-)
-def test_a_known_gap_is_warned_of_unless_the_user_has_lowered_the_tolerance(
-    inner: Any, n: int, advice: str
+@pytest.mark.parametrize("inner", [ADAM, SGD], ids=["Adam", "SGD"])
+@pytest.mark.parametrize(("tolerance", "lines"), [(0.7, 0), (1, 1), (2, 1)])
+def test_one_line_names_the_cost_in_accuracy_unless_the_user_has_lowered_the_tolerance(
+    inner: Any, tolerance: float, lines: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    inner = partial(inner, lr=0.01)
+    with caplog.at_level(logging.INFO, "consensus_opt"):
+        run = Run(controlled_streaming(tolerance=tolerance), 2, inner).train(2)
+        run.optimizer.load_state_dict(run.optimizer.state_dict())
+        run.train(2)
+    assert caplog.text.count("lower accuracy than DDP") == lines
+
+
+def test_many_workers_are_warned_of_unless_the_user_has_lowered_the_tolerance() -> None:
     for tolerance in 1, 2:
-        with pytest.warns(UserWarning, match=advice):
-            Run(controlled_streaming(tolerance=tolerance), n, inner).train(1)
+        with pytest.warns(UserWarning, match="64 workers may.*quantized_gradients.*replica_size"):
+            Run(controlled_streaming(tolerance=tolerance), 64).train(1)
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
-        Run(controlled_streaming(tolerance=0.7), n, inner).train(1)
-        Run(controlled_streaming(), 2, inner).train(1)
+        Run(controlled_streaming(tolerance=0.7), 64).train(1)
+        Run(controlled_streaming(), 32).train(1)
 
 
 def test_sparse_gradients_count_as_the_all_gather_that_ddp_makes() -> None:
