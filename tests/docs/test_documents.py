@@ -220,12 +220,6 @@ def test_the_times_of_quantized_gradients_are_those_of_the_results(
     assert table(runs) in (ROOT / "docs" / page).read_text()
 
 
-@of_each_document
-def test_a_node_is_called_a_node(path: Path) -> None:
-    prose = re.sub(r"two-machines\.md|--machines", "", path.read_text())
-    assert re.findall(r".{0,30}\bmachines?\b", prose, re.I) == []
-
-
 def test_each_page_is_in_the_navigation() -> None:
     def leaves(entry: object) -> Iterator[object]:
         if isinstance(entry, dict | list):

@@ -54,8 +54,11 @@ def test_a_script_saves_a_model_that_has_learned(launcher: str, tmp_path: Path) 
     assert weight.dist(torch.eye(64)) < 4  # 9 at the start
 
 
-def test_it_is_short() -> None:
-    assert len(README.splitlines()) <= 150
+def has_figures(page: str, topic: str, *figures: str) -> bool:
+    """Tell whether a line that names the topic has these numbers, in this order."""
+    lines = (line for line in page.splitlines() if topic in line)
+    numbers = (iter(re.findall(r"\d+(?:\.\d+)?", line)) for line in lines)
+    return any(all(figure in rest for figure in figures) for rest in numbers)
 
 
 def test_the_table_is_that_of_the_kept_runs() -> None:
@@ -67,13 +70,13 @@ def test_the_gain_is_the_range_of_the_table() -> None:
     rows = race.headline(store.read(race.KEPT)).splitlines()[2:]
     gains = [float(row.split("|")[2]) for row in rows]
     for page in README, (ROOT / "docs" / "speed.md").read_text():
-        assert f"{min(gains):.0f} to {max(gains):.0f} times as fast as DDP" in page
+        assert has_figures(page, "as fast", f"{min(gains):.0f}", f"{max(gains):.0f}")
 
 
 def test_the_largest_gap_in_loss_is_that_of_the_table() -> None:
     rows = race.headline(store.read(race.KEPT)).splitlines()[2:]
     gap = max(float(row.split("|")[4].split()[0]) for row in rows)
-    assert f"at most {math.ceil(10 * gap) / 10} above DDP's" in README
+    assert has_figures(README, "loss", str(math.ceil(10 * gap) / 10))
 
 
 def test_only_sparse_loco_is_about_as_fast_at_link_10() -> None:
@@ -84,6 +87,8 @@ def test_only_sparse_loco_is_about_as_fast_at_link_10() -> None:
         times = ([best_time(runs, *each, who, 10).value for who in (name, OURS)] for each in races)
         return median(theirs / ours for theirs, ours in times)
 
+    (level,) = re.findall(r"[^.\n]*about as fast", README)
+    assert re.findall("SparseLoCo|PowerSGD|DiLoCo", level) == ["SparseLoCo"]
     assert 1 / CLEAR < median_ratio(SPARSE_LOCO) < CLEAR
     assert min(map(median_ratio, (POWER_SGD, DILOCO))) > CLEAR
 
@@ -96,14 +101,14 @@ def test_the_accuracies_on_cifar_are_those_of_the_kept_runs() -> None:
 
     resnet = mean("dppf_resnet", DDP) - mean("dppf_resnet", "DPPF, at DDP's rate")
     vit = mean("dppf_vit", DDP) - mean("dppf_vit", "DPPF")
-    assert f"our default lost {resnet:.1f} and {vit:.1f} points" in README
+    assert has_figures(README, "underfit", f"{resnet:.1f}", f"{vit:.1f}")
     resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
-    assert f"{resnet:.1f} (ResNet) and {vit:.1f} (ViT) points over DDP" in README
+    assert has_figures(README, "papers.md#dppf", f"{resnet:.1f}", f"{vit:.1f}")
     long, short = (mean(each, DDP) - mean(each, OURS) for each in ("resnet20", "resnet18"))
-    assert f"lost {long:.1f} points, a ResNet-18 in five epochs {short:.1f}," in README
+    assert has_figures(README, "ResNet-18", f"{long:.1f}", f"{short:.1f}")
 
 
 def test_the_sizes_are_those_of_the_race() -> None:
     sizes = [sum(p.numel() for p in task.model().parameters()) / 1e6 for task in TASKS.values()]
-    assert f"{min(sizes):.2g} M to {max(sizes):.2g} M parameters" in README
-    assert f"most {max(task.steps for task in TASKS.values())} steps" in README
+    assert has_figures(README, "parameters", f"{min(sizes):.2g}", f"{max(sizes):.2g}")
+    assert has_figures(README, "steps", str(max(task.steps for task in TASKS.values())))

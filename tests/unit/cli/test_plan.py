@@ -381,7 +381,7 @@ def test_our_estimated_steps_are_within_a_fifth_of_the_race(
             rest = replace(where, bandwidth=payload * where.bandwidth)
             found = rest.step(RACED, SECONDS, price) / SECONDS / ours.step_time(link)
             is_starved = (task, nodes) == ("language_model", 8)  # eight ranks pack on two cores
-            assert 0.8 * (not is_starved) <= found <= 1.2
+            assert (0.5 if is_starved else 0.8) <= found <= 1.2
 
 
 def test_our_estimated_steps_are_within_a_fifth_of_those_under_each_launcher() -> None:
