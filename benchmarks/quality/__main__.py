@@ -10,10 +10,9 @@ from collections.abc import Iterator, Sequence
 
 from benchmarks import network
 from benchmarks.common import cifar, store
-from benchmarks.quality import goals, packing, real, rows, tables
+from benchmarks.quality import packing, real, rows, tables
 from benchmarks.quality.runs import DDP, recipe, train
 from benchmarks.quality.tasks import TASKS
-from benchmarks.race.report import KEPT as RACES
 from consensus_opt import Method
 
 _LINE = "{task}, {workers} workers, {method}, seed {seed}: loss {loss}"
@@ -30,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.losses(runs, options.seeds), end="\n\n")
     print(tables.quantized(runs, options.seeds), end="\n\n")
-    print(goals.table(runs, store.read(RACES), options.seeds), packing.table(runs), sep="\n\n")
+    print(packing.table(runs))
 
 
 def _packing(options: argparse.Namespace) -> list[store.Run]:

@@ -21,7 +21,6 @@ HEADINGS = (
     "loss - DDP's",
     "accuracy - DDP's, points",
     "seeds",
-    "warned",
 )
 Pairs = list[tuple[Run, Run]]
 """Runs, each with DDP's of the same seed."""
@@ -107,15 +106,10 @@ def _title(task: str, workers: int, method: str, real: bool) -> list[str]:
 
 def _cells(pairs: Pairs) -> list[str]:
     if not pairs:
-        return ["", "", MISSING, "", "0", ""]
+        return ["", "", MISSING, "", "0"]
     if has_diverged(pairs):
-        return ["", "", DIVERGED, "", str(len(pairs)), _warned(pairs)]
+        return ["", "", DIVERGED, "", str(len(pairs))]
     waits = f"{mean(pairs, 'waits'):.0%}"
     waits += f", {exchanges(pairs):.1f} exchanges" * (round(exchanges(pairs), 1) > 1)
     loss, points = report.spread(gaps(pairs, "loss"), 3), report.spread(gaps(pairs, "accuracy"))
-    return [fraction(pairs), waits, loss, points, str(len(pairs)), _warned(pairs)]
-
-
-def _warned(pairs: Pairs) -> str:
-    firsts = [ours["warnings"][0]["step"] for ours, _ in pairs if ours["warnings"]]
-    return f"{len(firsts)} of {len(pairs)}, by step {max(firsts)}" if firsts else "no"
+    return [fraction(pairs), waits, loss, points, str(len(pairs))]

@@ -1,13 +1,11 @@
-"""Tables and picture of the race."""
+"""Tables of the race."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
@@ -151,20 +149,3 @@ def _settings(runs: Sequence[Run]) -> str:
 
 def _listed(options: Options) -> str:
     return ", ".join(f"{key}={value:g}" for key, value in options.items())
-
-
-def draw(runs: Sequence[Run], path: Path) -> None:
-    """Save the speed-ups over DDP as bars, with a panel for each link."""
-    report.figure(path, [partial(_panel, runs, link) for link in LINKS])
-
-
-def _panel(runs: Sequence[Run], link: int, axes: Any) -> None:
-    races = [race for race in _races(runs) if verdict(runs, *race, link)]
-    width = 0.8 / len(_RACERS)
-    for place, name in enumerate(_RACERS):
-        places = [at + width * (place + 0.5) - 0.4 for at in range(len(races))]
-        speeds = [1 / best_time(runs, *race, name, link).value for race in races]
-        axes.barh(places, speeds, width, color=COLOURS[name], label=name if link == 1 else None)
-    axes.set_yticks(range(len(races)), [_title(*race) for race in races])
-    axes.invert_yaxis()
-    report.style(axes, f"link {link}", xlabel="times as fast as DDP")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import logging
-import re
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
@@ -20,13 +19,12 @@ from torch import nn, optim
 from benchmarks.common import cifar, store
 from benchmarks.common.store import Run
 from benchmarks.quality import __main__ as quality
-from benchmarks.quality import data, goals, models, packing, rows, runs, tables
+from benchmarks.quality import data, models, packing, rows, runs, tables
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.rows import EVEN, Row
 from benchmarks.quality.runs import DDP, LINE
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Inner, Single, Stacked, Training, constant, fit
-from benchmarks.race import report as race
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 SAMPLES = data.Samples(*[(X, X.argmax(1))] * 2)
@@ -176,28 +174,19 @@ def test_the_tables_compare_each_seed_with_ddps() -> None:
     kept = [run("resnet", 8, DDP, seed, loss=seed, accuracy=60) for seed in (0, 3, 4)] + [
         run("resnet", 8, LINE, 0, loss=9, accuracy=10, **own),
         run("resnet", 8, LINE, 3, loss=3.1, accuracy=59.8, **own),
-        run("resnet", 8, LINE, 4, loss=4.3, accuracy=59.6, warnings=[{"step": 7}], **own),
+        run("resnet", 8, LINE, 4, loss=4.3, accuracy=59.6, **own),
         run("adamw", 1, DDP, 3),
         run("adamw", 8, LINE, 3, loss=1.01),
         run("adamw", 32, LINE, 3, loss=None),
     ]
-    printed = tables.losses(kept) + goals.table(kept, [])
+    printed = tables.losses(kept)
     expected = [
         "| resnet | 8 | default | 1/100 | 50%, 2.0 exchanges | 0.200 ± 0.141 | -0.3 ± 0.1 | 2 |",
-        "| 1 of 2, by step 7 |",
         "| muon | 8 | default |  |  | not run |",
-        "| 0.30 points at 1/100, 2.0 exchanges (2 of 3 seeds) | **missed** |",
-        "| 0.02 at 1/40 | 0.010 at 1/50 (1 of 3 seeds) | met |",
-        "| 0.04 at 1/25 | diverged | **missed** |",
+        "| adamw | 8 | default | 1/50 |",
+        "| adamw | 32 | default |  |  | diverged |",
     ]
     assert [each for each in expected if each not in printed] == []
-
-
-def test_the_lost_races_are_those_that_the_race_calls_so() -> None:
-    races = store.read(race.KEPT)
-    (table,), *_ = race.tables(races).values()
-    lost = re.findall(r"workers \| (?:10|48) \|.*behind", table)
-    assert f"| none | {len(lost)} of 16 " in goals.table([], races)
 
 
 def test_the_command_makes_each_run_once(

@@ -293,11 +293,6 @@ def test_only_a_quarter_of_the_time_decides_a_race(
     assert scores.verdict([], "resnet", 2, 4) == verdict
 
 
-def test_the_figure_has_bars(tmp_path: Path) -> None:
-    report.draw(store.read(report.KEPT), tmp_path / "race.png")
-    assert imread(tmp_path / "race.png")[..., :3].std() > 0.15
-
-
 def test_the_demo_says_what_it_estimates() -> None:
     runs = [{"name": DDP, "seconds": [3.0], "measured": 1.0, "losses": [2.0]}]
     cells = {column.header: [*column.cells] for column in demo.table(runs, 8, False).columns}

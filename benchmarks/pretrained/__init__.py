@@ -1,1 +1,0 @@
-"""Pretrained models, fine-tuned through the examples under Horovod, MPI and DeepSpeed."""
