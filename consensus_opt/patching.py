@@ -18,6 +18,7 @@ Using an adapter or backend changes more:
   ``hvd.init()``. ``TorchState`` gets handlers that know the mean model, through its registry.
 - DDP: from the optimizer's construction to its first step, torch's global hook for the registration
   of submodules tells of a DistributedDataParallel that is made later (``backends/ddp_watch.py``).
+  Under ``quantized_gradients()`` it stays for as long as the optimizer lives.
 - MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
   A handler of ``SIGURG``, if there is none, shows whether a rank still runs after another's exit.
 - DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the
@@ -43,6 +44,7 @@ Where a library has dropped a name, its patch is skipped if nothing is lost by t
 
 from __future__ import annotations
 
+import gc
 import inspect
 import sys
 from collections.abc import Callable, Iterator
@@ -117,6 +119,14 @@ class WeakHook:
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a function that returns None, and that can be loaded without this package."""
         return getattr, (nullcontext(), "__exit__")
+
+
+def instances(kind: type) -> list[Any]:
+    """Return the objects of a class and of its subclasses; each object refers to its class."""
+    kinds = [kind]
+    for each in kinds:
+        kinds += each.__subclasses__()
+    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
 
 
 def find_caller(matches: Callable[[FrameType], bool]) -> FrameType | None:

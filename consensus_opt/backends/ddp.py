@@ -217,7 +217,7 @@ def warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
     if names:
         warnings.warn(
             f"{len(names)} parameters, such as {names[0]!r}, train outside of "
-            "DistributedDataParallel, so the ranks of one worker diverge in them; with "
-            "replica_size, put DDP around the whole model, after adding adapters",
+            "DistributedDataParallel, so ranks that should be identical diverge in them; "
+            "put DDP around the whole model, after adding adapters",
             stacklevel=2,
         )

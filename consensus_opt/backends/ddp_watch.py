@@ -6,17 +6,19 @@ Until the first step, torch's hook for the registration of submodules announces 
 forward hook would find both, but ``torch.compile`` warns of such a hook, and traces it.
 
 Such a DDP is limited in its first forward pass, so the script has time to configure it.
+
+Under ``quantized_gradients()`` the search never ends, because scripts make a new DDP to unfreeze
+layers. Such a DDP is hooked in the step that follows its first forward pass.
 """
 
 from __future__ import annotations
 
-import gc
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, finalize
+from weakref import WeakKeyDictionary, WeakSet, finalize, ref
 
 import torch
 import torch.distributed as dist
@@ -26,7 +28,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends import ddp, process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.patching import WeakHook
+from consensus_opt.patching import WeakHook, instances
 from consensus_opt.transports.transport import Transport
 
 _CLAIMED: WeakKeyDictionary[DDP, set[int]] = WeakKeyDictionary()
@@ -82,9 +84,11 @@ class DDPWatch:
         self._models = models
         given = [each for model in models[:1] for each in ddp.find(model)]
         self._found = WeakSet(given)
+        self._numbers: dict[tuple[int, ...], int] = {}  # of each DDP, by its parameters' ids
+        self._rebuilt: list[ref[nn.Module]] = []
         if quantize is not None:
-            for number, each in enumerate(given):
-                quantize(each, number)
+            for each in given:
+                quantize(each, self._number(each))
         self._pending: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # with their hooks
         self._has_stepped = self._has_warned = False
         self._hooks = ExitStack()
@@ -92,12 +96,16 @@ class DDPWatch:
         self._warn_of_parameters_outside()
         if not _ids(parameters()) <= _ids(p for each in self._found for p in each.parameters()):
             self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
-            for module in (*filter(_is_usable, _instances(DDP)), *_replicated()):
+            for module in (*filter(_is_usable, instances(DDP)), *_replicated()):
                 self._expect(module, module, module.register_forward_pre_hook)
 
     def _own(self) -> set[int]:
         in_model = (p for model in self._models[:1] for p in model.parameters())
         return _ids([*self._parameters(), *in_model])
+
+    def _number(self, found: DDP) -> int:
+        """Count the DDPs. One that wraps a model anew keeps its number, and so its residuals."""
+        return self._numbers.setdefault(tuple(map(id, found.parameters())), len(self._numbers))
 
     def _on_registration(self, module: DDP, child: nn.Module) -> None:
         if isinstance(child, nn.ParameterList):  # replicate() makes its DDP in a forward pass
@@ -114,8 +122,12 @@ class DDPWatch:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _on_forward(self, module: nn.Module, *_: Any) -> None:
-        self._pending.pop(module).remove()
-        self.add(module)
+        if not self._has_stepped:
+            self._pending.pop(module).remove()
+            self.add(module)
+        elif torch.is_grad_enabled():  # only a step shows that this optimizer is still in use
+            self._pending.pop(module).remove()
+            self._rebuilt.append(ref(module))
 
     def add(self, model: nn.Module) -> None:
         """Limit the DDPs in a model, unless a plain optimizer may rely on their averaging."""
@@ -125,7 +137,7 @@ class DDPWatch:
                 continue
             self._found.add(each)
             if self._quantize is not None:  # it goes on averaging, also for plain optimizers
-                self._quantize(each, len(self._found) - 1)
+                self._quantize(each, self._number(each))
                 continue
             claimed = _CLAIMED[each] = _CLAIMED.get(each, set()) | own
             if _ids(each.parameters()) <= claimed:
@@ -135,6 +147,9 @@ class DDPWatch:
         """End the search in the first step, and look whether DDP's ``join()`` has been entered."""
         if not self._has_stepped:
             self._end_search()
+        while self._rebuilt:
+            if (module := self._rebuilt.pop(0)()) is not None:
+                self.add(module)
         for each in self._found:
             if each._join_config.enable and not self._has_warned and ddp.is_limited(each):
                 self._has_warned = True
@@ -160,9 +175,12 @@ class DDPWatch:
             self._warn_of_parameters_outside()
         self._hooks.close()
         self._has_stepped = True
+        if self._quantize is not None:
+            self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
 
     def _warn_of_parameters_outside(self) -> None:
-        if self._group is not None and self._models and self._found:
+        relies_on_ddp = self._group is not None or self._quantize is not None
+        if relies_on_ddp and self._models and self._found:
             ddp.warn_of_parameters_outside(self._models[0], list(self._found))
 
 
@@ -194,12 +212,4 @@ def _is_usable(each: DDP) -> bool:
 def _replicated() -> list[nn.Module]:
     """Return the modules to which ``replicate()`` has been applied."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
-    return _instances(composable.DDP) if composable and composable.DDP.__subclasses__() else []
-
-
-def _instances(kind: type) -> list[Any]:
-    """Return the objects of a class and of its subclasses; each object refers to its class."""
-    kinds = [kind]
-    for each in kinds:
-        kinds += each.__subclasses__()
-    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
+    return instances(composable.DDP) if composable and composable.DDP.__subclasses__() else []

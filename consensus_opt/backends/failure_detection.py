@@ -161,7 +161,8 @@ def failure(
     statuses = {transport.rank: _status(cause)} if liveness is None else {**liveness.statuses}
     text = _backend_fault(transport, statuses, named) or (
         f"{_late_or_dead(transport, named, _FAILED in statuses.values())}; if a rank has fewer "
-        "batches or stops earlier, write 'with optimizer.join():' around the loop; and call "
+        "batches or stops earlier, write 'with optimizer.join():' around the loop (under "
+        "quantized_gradients(), use the join() of DDP or of Horovod); and call "
         "eval(), averaged() and checkpoint.save() on all ranks, outside 'if rank == 0'. The "
         f"backend said: {cause}"
     )

@@ -59,6 +59,11 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int) -> None:
             f"quantized_gradients() averages over {exchange.ranks}; give DDP and the optimizer "
             "the same ranks, as by leaving out process_group= and transport="
         )
+    if getattr(ddp, "_use_python_reducer", False):
+        raise ValueError(
+            'torch._dynamo.config.optimize_ddp is "python_reducer", and quantized_gradients() '
+            "needs the buckets of DDP's own reducer; leave that setting at its default, True"
+        )
     if ddp not in _HOOKS:
         hook = _Hook(ddp)
         try:
@@ -70,6 +75,7 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int) -> None:
                 "gradients. To change the method of a running script, make a new DDP"
             ) from error
         _HOOKS[ddp] = hook
+    exchange.is_under_ddp = True
     _HOOKS[ddp].exchange = exchange
     _HOOKS[ddp].names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
 

@@ -83,7 +83,7 @@ class FullyShardedEngine(ReducingEngine):
         self.refresh()
         parameters = distinct([*self._model.parameters(), *self.parameters()])
         sharded = [parameter for parameter in parameters if isinstance(parameter, DTensor)]
-        _AVERAGERS[self._model] = ShardAverager(sharded, exchange, transport)
+        _AVERAGERS[self._model] = ShardAverager(self._model, sharded, exchange, transport)
 
 
 def consensus(

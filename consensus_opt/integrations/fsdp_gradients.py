@@ -7,10 +7,12 @@ reads the buffer as soon as that hook returns, so over gloo nothing would overla
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
+from weakref import WeakSet
 
-from torch import Tensor
+from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule
 
 from consensus_opt.integrations.gradient_hooks import HookedAverager
 from consensus_opt.transports import Transport
@@ -20,7 +22,10 @@ from consensus_opt.transports.quantized.exchange import Exchange
 class ShardAverager(HookedAverager):
     """Averages the gradients of sharded parameters over the replicas, for as long as it lives."""
 
-    def __init__(self, parameters: Iterable[Any], exchange: Exchange, transport: Transport) -> None:
+    def __init__(
+        self, model: nn.Module, parameters: Iterable[Any], exchange: Exchange, transport: Transport
+    ) -> None:
+        self._groups = WeakSet(_parameter_groups(model))  # they refer to the model
         parameters = list(parameters)
         for parameter in parameters:
             if parameter.is_floating_point():
@@ -30,6 +35,23 @@ class ShardAverager(HookedAverager):
     def _local(self, tensor: Any) -> Tensor:
         shard: Tensor = tensor.to_local()
         return shard
+
+    def _arrive(self, parameter: Any) -> None:
+        """As under HSDP, ``set_requires_all_reduce(False)`` keeps a pass inside its replica."""
+        if not self._groups or any(group.all_reduce_grads for group in self._groups):
+            super()._arrive(parameter)
+
+    def _may_still_change(self, parameter: Any) -> bool:
+        return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
+
+
+def _parameter_groups(model: nn.Module) -> Iterator[Any]:
+    """Yield FSDP's groups of parameters; in older releases of torch a module has at most one."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            state: Any = module._get_fsdp_state()
+            groups = getattr(state, "_fsdp_param_groups", None)
+            yield from filter(None, [state._fsdp_param_group] if groups is None else groups)
 
 
 def _check_device(parameter: Any) -> None:

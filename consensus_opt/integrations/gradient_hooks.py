@@ -43,6 +43,10 @@ class HookedAverager:
         whole: torch.Tensor = tensor
         return whole
 
+    def _may_still_change(self, parameter: Any) -> bool:
+        """Tell whether a gradient that arrives now has to wait for the next one."""
+        return False
+
     @torch.no_grad()
     def _arrive(self, parameter: Any) -> None:
         """Start the buckets that are complete, in the order that all replicas have planned."""
@@ -54,7 +58,8 @@ class HookedAverager:
         if parameter.is_cuda:  # FSDP reduces on a stream of its own
             self._streams.add(torch.cuda.current_stream(parameter.device))
         for names in self._plan[len(self._started) :]:
-            if not all(each in self._arrived for each in names):
+            has_all = all(each in self._arrived for each in names)
+            if not has_all or (name in names and self._may_still_change(parameter)):
                 break
             self._started.append(self._start(names))
         after_backward(self._end_pass)  # each time, because a pass that raises drops its callbacks

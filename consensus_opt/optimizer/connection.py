@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.backends.detect import find_transport
+from consensus_opt.backends.gradients.averager import stop_quantizing
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.optimizer.arguments import check_quantized
 from consensus_opt.optimizer.collectives import Collectives
@@ -18,6 +21,9 @@ from consensus_opt.transports.transport import Transport
 
 if TYPE_CHECKING:
     from consensus_opt.backends.ddp_watch import DDPWatch
+
+_HAS_ROUNDS: Any = WeakIdKeyDictionary()
+"""For each inner optimizer, whether its latest method lets the workers differ."""
 
 
 class Connection(Collectives):
@@ -81,6 +87,18 @@ class Connection(Collectives):
                     "does not know their ranks; write optimizer.connect(transport, shards)"
                 )
             self._connect(self._find_transport(), is_default=True)
+
+    def _follow_earlier_method(self) -> None:
+        """Take over, if the running script changes to or from ``quantized_gradients()``."""
+        context = self._rounds.context
+        if context.transport.size == 1 or not isinstance(self._inner, Optimizer):
+            return
+        has_rounds = context.exchange is None
+        if has_rounds:
+            stop_quantizing(context.engine.parameters())
+        elif _HAS_ROUNDS.get(self._inner):
+            self._rounds.assign(is_apart=True)
+        _HAS_ROUNDS[self._inner] = has_rounds
 
     def _find_transport(self) -> Transport:
         if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):

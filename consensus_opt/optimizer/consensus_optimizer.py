@@ -28,7 +28,7 @@ from consensus_opt.optimizer.arguments import (
     warn_of_tensor_parallelism,
 )
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.optimizer.grad_scaler import PlainStep
+from consensus_opt.optimizer.grad_scaler import PlainStep, scalers_of
 from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.mean_model.average import MeanModel
@@ -131,6 +131,7 @@ class ConsensusOptimizer(Connection):
         self._broadcast = broadcast
         self._rounds.monitor.sinks = as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards, is_default=transport is None)
+        self._follow_earlier_method()
         context = self._rounds.context
         if self._shards > 1 or (transport is not None and not context.inventory.shared()):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
@@ -153,7 +154,7 @@ class ConsensusOptimizer(Connection):
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
-        self._wrap(optimizer)
+        self._wrap(optimizer, forwards_methods=bool(method.gradient_bits))
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         is_copy = engine is None  # and so no member of an elastic job
         self._rounds = Rounds(inventory, method) if is_copy else find_rounds(inventory, method)
@@ -299,7 +300,9 @@ class ConsensusOptimizer(Connection):
         if self._ddp is not None:
             self._ddp.before_step()
         if self._rounds.state.is_apart:
-            self.mean_model.make_identical()
+            self.mean_model.make_identical(scalers_of(self) if self._scaled else [])
+            if self._scaled:  # the workers may have computed these gradients at different scales
+                self._scaled.skip()
         if self._rounds.context.join == "stop":
             stop_with_others(self._rounds)
         self._overwritten.values.clear()
@@ -320,13 +323,17 @@ class ConsensusOptimizer(Connection):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group to the inner optimizer. Call it on all ranks.
 
-        The next round broadcasts its parameters from rank 0.
+        The next round broadcasts its parameters from rank 0. Under ``quantized_gradients()``, which
+        has no rounds, this call does.
         """
         if "_inner" in vars(self):
             known = {id(p) for p in self._rounds.context.engine.start_values()}
             self._inner.add_param_group(param_group)
             new = [p for p in self._rounds.context.engine.start_values() if id(p) not in known]
-            self._rounds.checks.broadcast_later(new if self._broadcast else [])
+            if self._broadcast and self.method.gradient_bits:
+                self._rounds.checks.start(new)
+            elif self._broadcast:
+                self._rounds.checks.broadcast_later(new)
 
     # ------------------------------------------------------------------ checkpoints and copies
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
-from consensus_opt.patching import find_caller
+from consensus_opt.patching import find_caller, instances
 
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 """What GradScaler sets on an optimizer for one step."""
@@ -60,6 +60,10 @@ class ScaledStep:
         """Whether the step changes parameters. On a GPU this costs one host sync."""
         return not self.found_inf  # None, a tensor, or 0 where no parameter had a gradient
 
+    def skip(self) -> None:
+        """Leave the update out, as after an overflow; the loss scale stays."""
+        self.is_applied = self._unscales = False
+
     def _unscale(self, parameters: Iterable[Tensor]) -> None:
         """Divide gradients by the loss scale, as GradScaler's ``unscale_`` does."""
         if self.scale is None or self._unscales or not self.is_applied:
@@ -80,6 +84,12 @@ class ScaledStep:
             finally:
                 forget(self._inner)
         return self._inner.step(*arguments, **keywords) if self.is_applied else None
+
+
+def scalers_of(wrapper: Any) -> list[GradScaler]:
+    """Return the scalers that are taking a step with this optimizer; the search is slow."""
+    found = instances(GradScaler)
+    return [each for each in found if id(wrapper) in getattr(each, "_per_optimizer_states", ())]
 
 
 def forget(optimizer: Any) -> None:

@@ -28,11 +28,12 @@ class Wrapper(torch.optim.Optimizer):
 
     _step_supports_amp_scaling = True
 
-    def _wrap(self, optimizer: Any) -> None:
+    def _wrap(self, optimizer: Any, forwards_methods: bool) -> None:
         super().__init__(optimizer.param_groups, getattr(optimizer, "defaults", {}))
         for name in ("param_groups", "state", "defaults"):
             if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
                 delattr(self, name)
+        self._forwards_methods = forwards_methods
         self._inner = optimizer
         self._is_stepping = False
         self._scaled: ScaledStep | None = None
@@ -81,6 +82,9 @@ class Wrapper(torch.optim.Optimizer):
     def __getattr__(self, name: str) -> Any:
         """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
 
+        Under ``quantized_gradients()`` the backward pass communicates, so other methods are
+        forwarded too, such as those of ``ZeroRedundancyOptimizer``.
+
         Raises:
             AttributeError: For other methods and objects, which would bypass the communication.
         """
@@ -96,6 +100,8 @@ class Wrapper(torch.optim.Optimizer):
                     "the step: optimizer.base_optimizer = ConsensusOptimizer("
                     "optimizer.base_optimizer, ...)"
                 )
+            elif self._forwards_methods:
+                return value
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -109,4 +115,6 @@ class Wrapper(torch.optim.Optimizer):
 
 def _is_own(name: str) -> bool:
     """Tell whether an attribute is never taken from the inner optimizer, where it may be stale."""
+    if name == "_join_config":  # torch's Join sets it, and ZeroRedundancyOptimizer reads it
+        return False
     return name.startswith("_") or name in SCALER_ATTRIBUTES

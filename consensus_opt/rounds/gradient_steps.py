@@ -23,7 +23,7 @@ class GradientSteps:
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
-        self._before = 0, 0, 0.0  # the exchange's totals at the end of the last step
+        self._before = 0, 0, 0.0, 0  # the exchange's totals at the end of the last step
         self._steps = 0
         self._copied: tuple[Tensor, Any] | None = None  # with the event that ends the copy
         self._error: float | None = None
@@ -45,14 +45,14 @@ class GradientSteps:
         exchange = self._exchange
         self._steps += 1
         self._measure_error()
-        now = exchange.count, exchange.bytes_sent, exchange.wait_seconds
+        now = exchange.count, exchange.bytes_sent, exchange.wait_seconds, exchange.plain_bytes
         before, self._before = self._before, now
         return RoundRecord(
             step=clock,
             round=clock,
             exchanges=int(now[0] > before[0]),
-            distance=0.0,
-            distance_source="exact",
+            distance=None,
+            distance_source=None,
             target=None,
             radius=None,
             pull=1.0,
@@ -60,6 +60,7 @@ class GradientSteps:
             pushed=False,
             bytes_sent=now[1] - before[1],
             wait_seconds=now[2] - before[2],
+            ddp_step_bytes=now[3] - before[3] if exchange.is_under_ddp else None,
             due_step=clock,
             method=context.method.name,
             rank=context.job_rank,

@@ -67,7 +67,7 @@ class State(NamedTuple):
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
         has_arrived: In a saved ``launched``, whether ``compressors`` hold the round's result.
-        is_apart: Under quantized gradients, whether it was saved by a method whose workers differ.
+        is_apart: Under quantized gradients, whether an earlier method has left the workers apart.
     """
 
     buffers: BufferStore

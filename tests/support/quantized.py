@@ -106,3 +106,12 @@ def keeps_habits(wrap: Wrap, rank: int, gather: Callable[[Any], list[Any]]) -> N
     assert not model[2].weight.grad.triu(1).any()
     assert flat(model).isfinite().all()
     assert_identical(model)
+
+    optimizer.backward_passes_per_step = 1
+    model.append(head := nn.Linear(3, 3))
+    nn.init.constant_(head.bias, rank)
+    optimizer.add_param_group({"params": head.parameters()})
+    assert not head.bias.any()
+    step(model, optimizer, rank, 4)
+    assert head.bias.all()
+    assert_identical(model)

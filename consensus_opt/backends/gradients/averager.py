@@ -29,9 +29,14 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import checksum
 
 _HOOKS: Any = WeakIdKeyDictionary()
-"""The handle of our hook on each parameter: a newer optimizer takes the parameter over."""
+"""Our hook on each parameter: a newer optimizer takes the parameter over."""
 _IN_HOOK = Lock()
 """Autograd runs the hooks of each device in a thread of its own."""
+
+
+class _Hook(NamedTuple):
+    handle: Any
+    quantizes: bool
 
 
 class Change(NamedTuple):
@@ -119,10 +124,11 @@ class GradientAverager:
     def _hook(self, parameter: Any) -> None:
         """Hook a frozen parameter too: the script may unfreeze it before any pass."""
         if parameter in _HOOKS:
-            _HOOKS[parameter].remove()
+            _HOOKS[parameter].handle.remove()
         is_trained = parameter.requires_grad
         parameter.requires_grad_(True)
-        _HOOKS[parameter] = parameter.register_post_accumulate_grad_hook(self._on_gradient)
+        handle = parameter.register_post_accumulate_grad_hook(self._on_gradient)
+        _HOOKS[parameter] = _Hook(handle, bool(self._optimizer.method.gradient_bits))
         parameter.requires_grad_(is_trained)
 
     def _on_gradient(self, parameter: Tensor) -> None:
@@ -378,6 +384,13 @@ def averager_of(optimizer: Any) -> GradientAverager:
         optimizer._gradient_averager = GradientAverager(optimizer)
     averager: GradientAverager = optimizer._gradient_averager
     return averager
+
+
+def stop_quantizing(parameters: list[Tensor]) -> None:
+    """Remove the hooks by which an earlier optimizer averages these gradients over all nodes."""
+    for parameter in parameters:
+        if parameter in _HOOKS and _HOOKS[parameter].quantizes:
+            _HOOKS.pop(parameter).handle.remove()
 
 
 def _can_train(parameter: Tensor) -> bool:

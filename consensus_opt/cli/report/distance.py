@@ -42,7 +42,7 @@ def held_back(rounds: Table) -> Table:
 
 
 def _quantization(measured: Table) -> Finding:
-    text = "All workers had the same gradients, so they stayed identical."
+    text = "All workers received the same gradients, as under DDP, so no distance was measured."
     if len(errors := measured["quantization_error"]):
         text += (
             f" Quantization changed a node's gradient by {percent(np.median(errors))} of its norm "

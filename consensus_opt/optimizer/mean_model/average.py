@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.optimizer import means
+from consensus_opt.optimizer import identical, means
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, check_buffers
 from consensus_opt.optimizer.mean_model.buffers import (
     common_buffers,
@@ -131,19 +131,19 @@ class MeanModel:
             self._rounds.workers.atomically(replace, self._savepoint)
 
     @torch.no_grad()
-    def make_identical(self) -> None:
+    def make_identical(self, scalers: Sequence[Any]) -> None:
         """Average the parameters and the optimizer's state, which another method has left apart."""
         self._rounds.assign(is_apart=False)
         self.synchronize("average")
         context = self._rounds.context
-        state = list(chain(*averaged_state(context.engine.state, self._trained())))
-        # Workers that have skipped different steps after an overflow have different counts.
-        counts = [context.engine.state.get(p, {}).get("step") for p in self._trained()]
-        counts = [each for each in counts if isinstance(each, Tensor)]
+        trained = self._trained()
         with context.guard.hold():
+            identical.drop_unmatched_state(context, trained)
+            moments = list(chain(*averaged_state(context.engine.state, trained)))
             for level in context.transport.levels():
-                self._mean(self._differing(state, [level]), [level])
-                broadcast(level, context.cut([] if level.batch else counts))
+                self._mean(self._differing(moments, [level]), [level])
+            identical.broadcast_other_state(context, trained, averaged=moments)
+            identical.broadcast_loss_scale(context, scalers)
 
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""

@@ -132,7 +132,11 @@ class RunLog:
 
     def add(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
         """Count a round; return its record with the times, and with DDP's bytes."""
+        counted = self._ddp_step_bytes
         self._update_sizes(context, x)
+        if record.ddp_step_bytes is not None:  # DDP averages in each backward pass, not each step
+            self._ddp_step_bytes = record.ddp_step_bytes
+            self._ddp_bytes += record.ddp_step_bytes - counted
         self._rounds, self._exchanges = self._rounds + 1, self._exchanges + record.exchanges
         self.bytes_sent += record.bytes_sent
         on_gpu = x.device.type == "cuda"  # there the host may wait while the device computes

@@ -35,6 +35,8 @@ class Exchange:
 
     Attributes:
         bytes_sent: Payload that this process has sent to other nodes.
+        plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
+        is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
         wait_seconds: Time for which the script has blocked at the end of its backward passes.
         count: Number of buckets so far.
         sums: If it is a list, it gets the squared norms of each bucket's error and gradient.
@@ -43,7 +45,8 @@ class Exchange:
 
     def __init__(self, bits: int) -> None:
         self.bits = bits
-        self.bytes_sent = self.count = 0
+        self.bytes_sent = self.plain_bytes = self.count = 0
+        self.is_under_ddp = False
         self.wait_seconds = 0.0
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
@@ -90,6 +93,7 @@ class Exchange:
             self.sums.append(sums := torch.zeros(2, dtype=torch.float64, device=flat.device))
         bucket = _Bucket(flat, layout, self.bits, place, self._residuals, sums)
         self.bytes_sent += bucket.bytes_sent
+        self.plain_bytes += 2 * (place.workers - 1) * flat.nbytes // self.ranks
         if place.worker is None:
             bucket.simulate()
             return Done()

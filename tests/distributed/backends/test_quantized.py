@@ -15,8 +15,12 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.algorithms import Join
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import (
@@ -183,6 +187,120 @@ def workers_that_another_method_has_left_apart_become_identical(rank: int) -> No
     assert_identical(flat(resumed))
 
 
+class RunningNorm(torch.optim.SGD):
+    """Has state in a list, in a Python number and in its group, as SOAP and Prodigy do."""
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        (group,) = self.param_groups
+        for p in group["params"]:
+            state = self.state[p]
+            state.setdefault("factors", [torch.ones(())])[0].add_(p.grad.norm())
+            state["sum"] = state.get("sum", 1.0) + p.grad.norm().item()
+            group["sum"] = group.get("sum", 1.0) + p.grad.norm().item()
+            p.sub_(p.grad / (state["factors"][0] + state["sum"] + group["sum"]))
+
+
+@CHECKS.add
+def a_running_script_may_change_to_this_method_with_any_optimizer(rank: int) -> None:
+    for kind in torch.optim.AdamW, torch.optim.Adafactor, RunningNorm:
+        model = network()
+        ddp, optimizer = in_pairs(model, kind(model.parameters()), method=controlled_streaming())
+        for number in range(3):
+            step(ddp, optimizer, rank, number)
+        optimizer.synchronize()
+        if rank < 2:  # as if this worker had never used the parameter
+            del optimizer.state[model[0].bias]
+        ddp, optimizer = in_pairs(model, optimizer.inner)
+        for number in range(3, 5):
+            step(ddp, optimizer, rank, number)
+        assert_identical(flat(model))
+        if kind is torch.optim.AdamW:
+            assert [optimizer.state[p]["step"] for p in model[0].parameters()] == [5, 2]
+
+
+@CHECKS.add
+def loss_scales_that_another_method_has_left_apart_become_identical(rank: int) -> None:
+    def train(method: Any, is_fused: bool, saved: Any = None) -> Any:
+        model, scaler = network(), torch.amp.GradScaler("cpu", 1024.0, growth_interval=5)
+        inner = torch.optim.AdamW(model.parameters(), fused=is_fused)
+        ddp, optimizer = wrap(model, inner, method=method)
+        for each, earlier in zip((model, optimizer, scaler), saved or (), strict=False):
+            each.load_state_dict(earlier.state_dict())
+        applied = []
+        for number in range(3):
+            optimizer.zero_grad()
+            factor = torch.inf if (number, rank) == (1, 2) and not saved else 1.0
+            scaler.scale(factor * loss_of(ddp, rank, number)).backward()
+            if not is_fused:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+            applied.append(optimizer.step_applied)
+        return model, optimizer, scaler, applied
+
+    for is_fused in False, True:
+        saved = train(controlled_streaming(), is_fused)
+        model, _, scaler, applied = train(FOUR_BITS, is_fused, saved)
+        assert (scaler.get_scale(), applied) == (2048, [False, True, True])
+        assert_identical(flat(model))
+
+
+@CHECKS.add
+def a_ddp_that_is_made_anew_is_quantized_from_its_second_step(rank: int) -> None:
+    model = network()
+    model[2].requires_grad_(False)
+    ddp, optimizer = wrap(model, torch.optim.AdamW(model.parameters()))
+    step(ddp, optimizer, rank, 0)
+    ddp = DDP(model.requires_grad_())
+    step(ddp, optimizer, rank, 1)
+    before = optimizer.bytes_sent
+    step(ddp, optimizer, rank, 2)
+    assert optimizer.bytes_sent > 3 * before > 0
+    assert_identical(flat(model))
+    plain = DDP(model)  # the optimizer takes no further step, and so leaves this one alone
+    loss_of(plain, rank, 3).backward()
+    assert plain not in quantized._HOOKS
+
+
+@CHECKS.add
+def the_summary_counts_each_backward_pass_that_ddp_would_have_sent(rank: int) -> None:
+    model, ddp, optimizer = start(in_pairs)
+    for passes in 3, 1:
+        for number in range(passes):
+            loss_of(ddp, rank, number).backward()
+        optimizer.step()
+    assert optimizer.summary()["ddp_bytes"] == 4 * flat(model).nbytes // 2
+
+
+@CHECKS.add
+def a_zero_redundancy_optimizer_joins_and_saves_as_without_the_wrapper(rank: int) -> None:
+    model = network()
+    inner = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
+    ddp, optimizer = in_pairs(model, inner)
+    with Join([ddp, optimizer]):
+        for number in range(2 + rank):
+            step(ddp, optimizer, rank, number)
+    assert_identical(flat(model))
+    optimizer.consolidate_state_dict()
+    assert rank or [each["step"] for each in optimizer.state_dict()["state"].values()] == [5] * 6
+
+
+@CHECKS.add
+def a_distributed_checkpoint_of_plain_ddp_loads_as_a_partial_one(rank: int) -> None:
+    _, plain, earlier = start(lambda model, inner: (DDP(model), inner))
+    step(plain, earlier, rank, 0)
+    model, ddp, optimizer = start(in_pairs)
+    with shared_folder() as folder:
+        dcp.save({"both": list(get_state_dict(plain, earlier))}, checkpoint_id=folder)
+        both = list(get_state_dict(ddp, optimizer))
+        planner = dcp.DefaultLoadPlanner(allow_partial_load=True)
+        dcp.load({"both": both}, checkpoint_id=folder, planner=planner)
+    set_state_dict(ddp, optimizer, model_state_dict=both[0], optim_state_dict=both[1])
+    assert same(flat(model), flat(plain))
+    assert same(optimizer.state_dict()["state"], earlier.state_dict()["state"])
+
+
 @CHECKS.add
 def all_ranks_resume_from_the_state_of_rank_0(rank: int) -> None:
     model, ddp, optimizer = start(wrap)
@@ -277,6 +395,13 @@ def mistakes_are_named(rank: int) -> None:
     (ddp := DDP(model)).register_comm_hook(None, fp16_compress_hook)
     with pytest.raises(RuntimeError, match=r"leave register_comm_hook\(\) out"):
         ConsensusOptimizer(inner, FOUR_BITS, model=ddp)
+    with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
+        ddp = DDP(network())
+    with pytest.raises(ValueError, match=r"python_reducer.*at its default"):
+        ConsensusOptimizer(torch.optim.SGD(ddp.parameters()), FOUR_BITS, model=ddp)
+    partly = nn.Sequential(DDP(network()), nn.Linear(3, 3))
+    with pytest.warns(UserWarning, match=r"2 parameters, such as '1.weight', train outside"):
+        ConsensusOptimizer(torch.optim.SGD(partly.parameters()), FOUR_BITS, model=partly)
 
 
 @pytest.fixture(scope="module")

@@ -87,16 +87,31 @@ def shards_hold_the_mean_when_backward_returns(rank: int) -> None:
 
 @CHECKS.add
 def accumulation_sends_once(rank: int) -> None:
-    def backward(model: Any, step: int, parts: int) -> None:
-        for part in range(parts):
-            model.set_requires_gradient_sync(part == parts - 1)
-            loss(model, rank, parts * step + part).backward()
+    def bytes_sent(parts: int, switch: str) -> int:
+        def backward(model: Any, step: int) -> None:
+            for part in range(parts):
+                getattr(model, switch)(part == parts - 1)
+                loss(model, rank, parts * step + part).backward()
 
-    one, two = (
-        follows_the_reference(lambda: sharded(pairs()), functools.partial(backward, parts=parts))
-        for parts in (1, 2)
-    )
-    assert one.bytes_sent == two.bytes_sent > 0
+        return follows_the_reference(lambda: sharded(pairs()), backward).bytes_sent
+
+    once = bytes_sent(1, "set_requires_gradient_sync")
+    assert bytes_sent(2, "set_requires_gradient_sync") == once > 0
+    assert bytes_sent(2, "set_requires_all_reduce") == once
+
+
+@CHECKS.add
+def a_mask_in_a_later_hook_stays(rank: int) -> None:
+    def mask(parameter: Any) -> None:
+        parameter.grad.to_local()[::2] = 0
+
+    def backward(model: Any, step: int) -> None:
+        for parameter in () if step else model.parameters():
+            if parameter.requires_grad:
+                parameter.register_post_accumulate_grad_hook(mask)
+        loss(model, rank, step).backward()
+
+    follows_the_reference(lambda: sharded(pairs()), backward)
 
 
 class Layers(nn.Module):

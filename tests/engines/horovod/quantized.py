@@ -10,7 +10,12 @@ from typing import Any
 import pytest
 import torch
 
-from consensus_opt import RankMismatchError, checkpoint, quantized_gradients
+from consensus_opt import (
+    RankMismatchError,
+    checkpoint,
+    controlled_streaming,
+    quantized_gradients,
+)
 from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.transports.quantized.reference import Reference
 from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, hvd, on_ranks, wrap
@@ -44,6 +49,19 @@ def test_a_node_quantizes_buckets_of_the_size_of_ddps() -> None:
 @on_ranks(FOUR)
 def test_quantized_gradients_keep_the_habits_of_a_script() -> None:
     checks.keeps_habits(quantizing_in_pairs, hvd.rank(), hvd.allgather_object)
+
+
+@on_ranks(FOUR)
+def test_a_running_script_may_change_from_quantized_gradients_and_back() -> None:
+    model, _, optimizer = checks.start(quantizing)
+    checks.step(model, optimizer, hvd.rank(), 0)
+    for method, different in (controlled_streaming(), 4), (quantized_gradients(), 1):
+        optimizer.synchronize_models()
+        optimizer = wrap(optimizer.inner, method)
+        for number in range(1, 3):
+            checks.step(model, optimizer, hvd.rank(), number)
+        assert len(set(hvd.allgather_object(model[0].weight.grad.sum().item()))) == different
+    assert all(same(flat(model), each) for each in hvd.allgather_object(flat(model)))
 
 
 @on_ranks(FOUR)

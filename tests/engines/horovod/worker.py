@@ -78,7 +78,7 @@ def end_with_our_shutdown() -> None:
 
 def run(test: Callable[[], None]) -> tuple[bool, str | None]:
     while averager._HOOKS:  # torch cannot free a cycle through these hooks
-        averager._HOOKS.popitem()[1].remove()
+        averager._HOOKS.popitem()[1].handle.remove()
     gc.collect()  # the process groups of earlier optimizers have threads that poll
     try:
         return True, test()

@@ -26,7 +26,7 @@ NOTHING, TWENTY = "Change: Nothing, by these figures.", range(1, 21)
             ["Each round took the exact mean", "25% of the 9.18 MB"],
         ),  # 40 x 14 x 16k
         (co.gossip_sgd("ring"), ["These rounds did not measure it", "114% of"]),  # 2 for 14 / 8
-        (co.quantized_gradients(), ["they stayed identical", "Quantization changed", "13% of"]),
+        (co.quantized_gradients(), ["the same gradients", "Quantization changed", "13% of"]),
         (co.streaming(), ["No target was set", "25% of"]),
         (co.controlled_streaming(share=0.25), ["No target was set"]),
         (co.controlled_streaming(target=3), ["of the target"]),

@@ -1,0 +1,68 @@
+"""Makes the state of workers identical, when ``quantized_gradients()`` follows another method.
+
+From then on nothing pulls the workers together. So whatever enters an update has to agree: the
+optimizer's state, the numbers in its groups, and the loss scale. All calls here are collective.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path
+
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.handshake import common
+from consensus_opt.transports.pipeline import broadcast
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.tensors import can_be_averaged, distinct, layout
+
+
+def drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> None:
+    """Let the state of a parameter start anew, if some workers have never had its gradient."""
+    state: Any = context.engine.state
+    texts = [f"{number} {_structure(state.get(p, {}))}" for number, p in enumerate(parameters)]
+    matching = set(common(context.transport.levels(), texts))
+    for parameter, text in zip(parameters, texts, strict=True):
+        if text not in matching:
+            state.pop(parameter, None)
+
+
+def broadcast_other_state(
+    context: Context, parameters: Sequence[Tensor], averaged: Sequence[Tensor]
+) -> None:
+    """Take worker 0's state where it is not ``averaged``, such as counters and preconditioners."""
+    if context.transport.batch:  # stacked workers have one optimizer, and so share that state
+        return
+    states = [context.engine.state.get(p, {}) for p in parameters]
+    done = set(map(id, averaged))
+    tensors = distinct(each for each in tree_leaves(states) if isinstance(each, Tensor))
+    others = [each for each in tensors if id(each) not in done and can_be_averaged(each)]
+    for level in context.transport.levels():
+        broadcast(level, context.cut(others))
+    groups = context.engine.optimizer.param_groups
+    holders = [each for each in (*states, *groups) if isinstance(each, dict)]
+    own = [{k: v for k, v in each.items() if isinstance(v, int | float)} for each in holders]
+    for holder, numbers in zip(holders, _of_worker_0(context, own), strict=True):
+        holder.update(numbers)
+
+
+def broadcast_loss_scale(context: Context, scalers: Sequence[Any]) -> None:
+    """Give each ``GradScaler`` the scale and the growth tracker of worker 0's."""
+    states = _of_worker_0(context, [scaler.state_dict() for scaler in scalers])
+    for scaler, state in zip(scalers, states, strict=False):
+        scaler.load_state_dict(state)
+
+
+def _structure(state: Any) -> list[str]:
+    leaves = tree_leaves_with_path(state)
+    return [keystr(path) + layout(each) for path, each in leaves if isinstance(each, Tensor)]
+
+
+def _of_worker_0(context: Context, value: Any) -> Any:
+    text = json.dumps(value)
+    for level in context.transport.levels():
+        text = gather_texts(level, text)[0]
+    return json.loads(text)
