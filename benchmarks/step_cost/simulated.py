@@ -17,6 +17,7 @@ from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.cli import estimates
 from consensus_opt.transports import HierarchicalTransport
 from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.layout import BUCKET_VALUES
 from consensus_opt.transports.quantized.stages import Stages
 from tests.support.simulated_cluster import (
     Cluster,
@@ -46,7 +47,7 @@ class Job(Cluster):
         for parameter in self.parameters:
             parameter.grad = torch.empty_like(parameter)
         self.inside, self.across = self.transports()
-        self.inside.bucket_bytes = estimates.DDP_BUCKET
+        self.inside.bucket_bytes = 4 * BUCKET_VALUES
         self.buckets = list(fill([*self.parameters][::-1], self.inside, is_hidden=False))
         self.on_one_node = self._step(self.inside)
 
