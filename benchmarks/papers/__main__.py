@@ -41,8 +41,12 @@ def in_order(options: Namespace) -> Iterator[list[tuple[str, str, int]]]:
     every = [(name, task.seeds, None) for name, task in COMPARISONS.items()]
     for name, seeds, methods in (*_FIRST, *every):
         if name in options.comparisons:
-            pairs = product(seeds, methods or COMPARISONS[name].methods)
-            yield [(name, method, seed) for seed, method in pairs]
+            task = COMPARISONS[name]
+            yield [
+                (name, method, seed)
+                for seed, method in product(seeds, methods or task.methods)
+                if seed == seeds[0] or method not in task.run_once
+            ]
 
 
 def results(options: Namespace, wanted: Sequence[Run]) -> list[Run]:

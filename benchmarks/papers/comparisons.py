@@ -21,10 +21,12 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
     quadratic_sync,
+    quantized_gradients,
 )
 from consensus_opt.methods.schedules import Constant
 
 DDP, POWER_SGD, OURS = "DDP", "PowerSGD", "controlled_streaming()"
+QUANTIZED = "quantized_gradients()"
 IN_STEPS = "controlled_streaming(target=0.33)"
 FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control in the second phase"
 DRAWN = ("ring", FIRST_PHASE, SECOND_PHASE)
@@ -49,6 +51,7 @@ class Comparison:
         held_out: Training images that no run trains on; tuning chooses by their accuracy.
         sizes: Images and epochs. The first with which DDP reaches the goal is taken, or the last.
         goal: DDP's least accuracy in %, on "train" or "test".
+        run_once: Methods that run only on the first seed.
         tunes: What is tuned: each method's "rate", or the "regularization" of DDP and DPPF.
         tuned_as: Methods whose rate is not tuned, and whose rate they take.
     """
@@ -67,6 +70,7 @@ class Comparison:
     held_out: int = 5_000
     goal: tuple[str, float] = ("train", 0)
     seeds: Sequence[int] = (1, 2, 3)
+    run_once: Sequence[str] = ()
     tunes: Literal["rate", "regularization"] | None = None
     tuned_as: Mapping[str, str] = field(default_factory=dict)
 
@@ -165,7 +169,12 @@ _FITTED_VIT = replace(
 
 _RESNET20 = Comparison(
     title="ResNet-20, 8 workers",
-    methods={DDP: None, OURS: lambda _: controlled_streaming(), POWER_SGD: None},
+    methods={
+        DDP: None,
+        QUANTIZED: lambda _: quantized_gradients(),
+        OURS: lambda _: controlled_streaming(),
+        POWER_SGD: None,
+    },
     model=partial(models.ResNet20, 3, 10, "batch"),
     optimizer=_NESTEROV,
     rate=0.2,
@@ -185,7 +194,7 @@ _RESNET18 = replace(
     model=models.resnet18,
     batch=64,
     sizes=[(50_000, 5)],
-    seeds=(1,),
+    run_once=(OURS, POWER_SGD),
 )
 
 COMPARISONS = {

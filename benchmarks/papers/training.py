@@ -22,7 +22,7 @@ from benchmarks.common.evaluate import accuracy, with_own_statistics
 from benchmarks.common.simulated import Batch
 from benchmarks.common.store import Run
 from benchmarks.papers.comparisons import COMPARISONS, DRAWN, POWER_SGD, Comparison
-from benchmarks.papers.workers import DataParallel, PowerSGD, Workers
+from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized, Workers
 from benchmarks.train.trainer import lr_factor
 from consensus_opt import RoundRecord
 
@@ -99,6 +99,8 @@ class Training:
             return PowerSGD(model, task.workers, optimizer, run["rank"])
         if (method := task.methods[run["method"]]) is None:
             return DataParallel(model, task.workers, optimizer)
+        if bits := method(run).gradient_bits:
+            return Quantized(model, task.workers, optimizer, bits)
         options = {"total_steps": self.total, "telemetry": self._note_target}
         return Workers(model, task.workers, method(run), optimizer, **options)
 

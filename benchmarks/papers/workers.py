@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
@@ -14,8 +15,11 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.optim import Optimizer
 
 from benchmarks.common.simulated import OneByOne
-from consensus_opt import local_sgd
+from consensus_opt import StackedTransport, local_sgd
 from consensus_opt.optimizer.mean_model.batch_norm import batch_norms
+from consensus_opt.transports.quantized.codec import BLOCK, row_bytes
+from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.transports.quantized.layout import Gradient
 
 State = dict[str, Any]
 MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]
@@ -56,14 +60,44 @@ class DataParallel(Workers):
 
     def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         total, loss = torch.zeros_like(rows), torch.zeros(1)
-        for batch in zip(x.chunk(self._ranks, 1), y.chunk(self._ranks, 1), strict=True):
-            gradients, losses = super().gradients(rows, *batch)
+        for gradients, losses in self._of_ranks(rows, x, y):
             total += gradients
             loss += losses
         return total.div_(self._ranks), loss / self._ranks
 
+    def _of_ranks(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        for batch in zip(x.chunk(self._ranks, 1), y.chunk(self._ranks, 1), strict=True):
+            yield super().gradients(rows, *batch)
+
     def bytes(self) -> float:
         return 1.0
+
+
+class Quantized(DataParallel):
+    """`quantized_gradients()`: its workers are identical, so one model stands for all of them."""
+
+    def __init__(self, model: nn.Module, ranks: int, optimizer: MakeOptimizer, bits: int) -> None:
+        super().__init__(model, ranks, optimizer)
+        self._ranks = ranks
+        self._bucket = [Gradient(name, p.numel()) for name, p in model.named_parameters()]
+        self._exchange = Exchange(bits)
+        self._exchange.connect(StackedTransport(ranks))
+
+    def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        gradients, losses = map(torch.cat, zip(*self._of_ranks(rows, x, y), strict=True))
+        self._exchange.start(gradients, self._bucket).wait()
+        return gradients[:1], losses.mean(0, keepdim=True)
+
+    def bytes(self) -> float:
+        blocks = sum(math.ceil(p.numel() / BLOCK) for p in self.model.parameters())
+        return blocks * row_bytes(self._exchange.bits) / self.flat.nbytes
+
+    def state_dict(self) -> State:
+        return super().state_dict() | {"residuals": self._exchange.save()}
+
+    def load_state_dict(self, state: State) -> None:
+        super().load_state_dict(state)
+        self._exchange.load(state["residuals"])
 
 
 @cache

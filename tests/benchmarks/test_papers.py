@@ -28,12 +28,14 @@ from benchmarks.papers.comparisons import (
     FIRST_PHASE,
     OURS,
     POWER_SGD,
+    QUANTIZED,
     SECOND_PHASE,
     TUNED_DDP,
     TUNED_DPPF,
 )
 from benchmarks.papers.tuning import TUNING_SEED
-from benchmarks.papers.workers import DataParallel, PowerSGD, power_sgd_bytes
+from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized, power_sgd_bytes
+from consensus_opt import ConsensusOptimizer, quantized_gradients
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 from tests.support.problems import flat
@@ -127,6 +129,7 @@ def test_each_method_trains_and_control_acts_in_its_phase(name: str, tmp_path: P
         ("fitted_resnet", "dppf()"),
         ("resnet20", OURS),
         ("resnet20", POWER_SGD),
+        ("resnet20", QUANTIZED),
     ],
 )
 def test_a_run_that_was_stopped_goes_on_as_if_it_had_not_been(
@@ -160,12 +163,14 @@ def start() -> tuple[nn.Module, Tensor, Tensor]:
 def under_ddp(rank: int) -> list[Any]:
     """At rank 3 one tensor is compressed, so its random start is the same in any bucket order."""
     found, state = [], PowerSGDState(None, 3, 2, orthogonalization_epsilon=1e-8)
-    for has_hook in (False, True):
+    for method in DDP, POWER_SGD, QUANTIZED:
         model, x, y = start()
         network = nn.parallel.DistributedDataParallel(model)
-        if has_hook:
+        if method == POWER_SGD:
             network.register_comm_hook(state, powerSGD_hook)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+        if method == QUANTIZED:
+            optimizer = ConsensusOptimizer(optimizer, quantized_gradients(), model=network)
         for images, labels in zip(x[:, rank], y[:, rank], strict=True):
             optimizer.zero_grad()
             cross_entropy(network(images), labels).backward()
@@ -174,15 +179,17 @@ def under_ddp(rank: int) -> list[Any]:
     return [*found, state.compression_stats()[0]]
 
 
-def test_ddp_and_power_sgd_on_one_model_train_as_on_real_ranks() -> None:
+def test_identical_workers_on_one_model_train_as_on_real_ranks() -> None:
     (*expected, compression), _ = run_ranks(2, under_ddp)
     (model, x, y), optimizer = start(), partial(torch.optim.SGD, lr=0.5)
     simulated = DataParallel(model, 2, optimizer), PowerSGD(model, 2, optimizer, rank=3)
+    simulated += (Quantized(model, 2, optimizer, bits=4),)
     for workers, weights in zip(simulated, expected, strict=True):
         for images, labels in zip(x, y, strict=True):
             workers.step(images.flatten(0, 1)[None], labels.flatten()[None])
         torch.testing.assert_close(workers.flat.detach()[0], weights, rtol=0, atol=1e-4)
     assert (expected[0] - expected[1]).abs().max() > 0.01
+    assert (expected[0] - expected[2]).abs().max() > 0.001
     assert simulated[1].bytes() == pytest.approx(1 / compression)
 
 

@@ -96,15 +96,17 @@ def test_only_sparse_loco_is_about_as_fast_at_link_10() -> None:
 def test_the_accuracies_on_cifar_are_those_of_the_kept_runs() -> None:
     runs = [run for run in store.read(race.KEPT.with_name("papers.json")) if run["seed"] in SEEDS]
 
-    def mean(comparison: str, method: str) -> float:
-        return fmean(r["test"] for r in store.select(runs, comparison=comparison, method=method))
+    def mean(comparison: str, method: str, seeds: tuple[int, ...] = SEEDS) -> float:
+        own = store.select(runs, comparison=comparison, method=method)
+        return fmean(run["test"] for run in own if run["seed"] in seeds)
 
     resnet = mean("dppf_resnet", DDP) - mean("dppf_resnet", "DPPF, at DDP's rate")
     vit = mean("dppf_vit", DDP) - mean("dppf_vit", "DPPF")
     assert has_figures(README, "underfit", f"{resnet:.1f}", f"{vit:.1f}")
     resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
     assert has_figures(README, "papers.md#dppf", f"{resnet:.1f}", f"{vit:.1f}")
-    long, short = (mean(each, DDP) - mean(each, OURS) for each in ("resnet20", "resnet18"))
+    long = mean("resnet20", DDP) - mean("resnet20", OURS)
+    short = mean("resnet18", DDP, SEEDS[:1]) - mean("resnet18", OURS)  # which has only that seed
     assert has_figures(README, "ResNet-18", f"{long:.1f}", f"{short:.1f}")
 
 
