@@ -194,6 +194,7 @@ _RESNET18 = replace(
     model=models.resnet18,
     batch=64,
     sizes=[(50_000, 5)],
+    seeds=(1, 2, 3),
     run_once=(OURS, POWER_SGD),
 )
 
