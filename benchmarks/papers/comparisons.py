@@ -27,6 +27,8 @@ from consensus_opt.methods.schedules import Constant
 
 DDP, POWER_SGD, OURS = "DDP", "PowerSGD", "controlled_streaming()"
 QUANTIZED = "quantized_gradients()"
+RELEASED = "controlled_streaming() of 0.3.0"
+"""That release's default rule, at whose bytes PowerSGD runs."""
 IN_STEPS = "controlled_streaming(target=0.33)"
 FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control in the second phase"
 DRAWN = ("ring", FIRST_PHASE, SECOND_PHASE)
@@ -173,6 +175,7 @@ _RESNET20 = Comparison(
         DDP: None,
         QUANTIZED: lambda _: quantized_gradients(),
         OURS: lambda _: controlled_streaming(),
+        RELEASED: lambda _: controlled_streaming(),
         POWER_SGD: None,
     },
     model=partial(models.ResNet20, 3, 10, "batch"),
@@ -187,15 +190,17 @@ _RESNET20 = Comparison(
     held_out=0,
     goal=("test", 88),
     seeds=(1, 2),
+    run_once=(OURS,),
 )
 _RESNET18 = replace(
     _RESNET20,
     title="ResNet-18, 8 workers",
+    methods={name: each for name, each in _RESNET20.methods.items() if name != OURS},
     model=models.resnet18,
     batch=64,
     sizes=[(50_000, 5)],
     seeds=(1, 2, 3),
-    run_once=(OURS, POWER_SGD),
+    run_once=(RELEASED, POWER_SGD),
 )
 
 COMPARISONS = {

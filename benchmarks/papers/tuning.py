@@ -10,8 +10,8 @@ from benchmarks.common.store import Run
 from benchmarks.papers.comparisons import (
     COMPARISONS,
     DDP,
-    OURS,
     POWER_SGD,
+    RELEASED,
     TUNED_DDP,
     TUNED_DPPF,
 )
@@ -39,8 +39,8 @@ def settings(make: Make, name: str, method: str, seed: int) -> Run:
     if method == TUNED_DPPF:
         best = max(dppf_tries(make, name), key=_VALIDATION)
         return run | {key: best[key] for key in ("decay", "share", "radius")}
-    if method == POWER_SGD:  # the lowest rank that sends at least as much as our line
-        (ours,), model = make([run | {"method": OURS}]), task.model()
+    if method == POWER_SGD:  # the lowest rank that sends at least as much as we did
+        (ours,), model = make([run | {"method": RELEASED}]), task.model()
         ranks = (rank for rank in count(1) if power_sgd_bytes(model, rank) >= min(ours["bytes"], 1))
         return run | {"rank": next(ranks)}
     return run

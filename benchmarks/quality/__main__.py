@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from benchmarks import network
 from benchmarks.common import cifar, store
-from benchmarks.quality import packing, real, rows, tables
+from benchmarks.quality import ablations, packing, real, rows, tables
 from benchmarks.quality.runs import DDP, recipe, train
 from benchmarks.quality.tasks import TASKS
 from consensus_opt import Method
@@ -22,13 +22,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Make the runs that are missing, then print the tables."""
     options = parse(arguments)
     wanted, runs = rows.chosen(options.tasks, options.workers, options.methods), _packing(options)
-    for _ in range(2):  # an even share follows from the runs of control
-        runs = store.extend(options, train, rows.missing(runs, wanted, options.seeds), _LINE)
+    calls = rows.missing(runs, wanted, options.seeds)
+    if options.ablations:
+        ablated = [row for row in rows.ABLATED_ROWS if row.task in options.tasks]
+        calls = rows.missing(runs, ablated, ablations.SEEDS)
+    runs = store.extend(options, train, calls, _LINE)
     if options.real:
         calls = rows.missing(runs, wanted, options.seeds, real=True)
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.losses(runs, options.seeds), end="\n\n")
     print(tables.quantized(runs, options.seeds), end="\n\n")
+    print(tables.ablated(runs), end="\n\n")
     print(packing.table(runs))
 
 
@@ -46,6 +50,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")
     add("--seeds", nargs="+", type=int, default=rows.SEEDS, help="that are run and shown")
     add("--methods", nargs="+", type=_method, default=[], help='further ones, as "local_sgd(4)"')
+    add("--ablations", action="store_true", help="run those of the default rule instead")
     add("--real", action="store_true", help="run on real ranks too, in namespaces; needs root")
     options = store.parse(parser, arguments)
     options.packing = "packing" in options.tasks

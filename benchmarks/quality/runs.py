@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 import consensus_opt
 from benchmarks.common.store import Run
-from benchmarks.quality.even import even
+from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
@@ -30,7 +30,7 @@ QUANTIZED = FOUR_BITS.removesuffix(")")
 
 def recipe(text: str) -> Method:
     """Return the method that a text such as ``local_sgd(4)`` makes of the package's names."""
-    return eval(text, {**vars(consensus_opt), "even": even})
+    return eval(text, dict(vars(consensus_opt)))
 
 
 def ddp_workers(task: str, workers: int) -> int:
@@ -48,6 +48,9 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
     with _without_denormals():
         if method == DDP:
             found = _as_ddp(training, workers, seed)
+        elif ablation := ABLATIONS.get(method):
+            with ablation.change():
+                found = _with_method(training, workers, recipe(ablation.method), seed)
         elif bits := recipe(method).gradient_bits:
             found = _quantized(training, workers, bits, seed)
         else:
@@ -98,6 +101,8 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
         except NotFiniteError:
             return {"loss": math.nan, "warnings": heard.found}
     traffic = _bytes(wrapped) | waiting(records, training.steps)
+    blocking = sum(record.bits or 0 for record in records if record.is_awaited)
+    traffic["blocking_bits"] = round(blocking / len(wrapped) / training.steps, 3)
     return {**score(training, workers.result()), **traffic, "warnings": heard.found}
 
 

@@ -7,7 +7,8 @@ from statistics import fmean
 
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
-from benchmarks.quality.rows import EVEN, ROWS, SEEDS
+from benchmarks.quality import ablations
+from benchmarks.quality.rows import ABLATED_ROWS, ROWS, SEEDS
 from benchmarks.quality.runs import DDP, LINE, QUANTIZED, ddp_workers, recipe
 from benchmarks.quality.tasks import HELD_OUT, TASKS
 
@@ -64,12 +65,12 @@ def fraction(pairs: Pairs) -> str:
 
 def losses(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     """Return a line for each method of `ROWS`, and for each other one that has run."""
-    lines = [(*row[:2], each, False) for row in ROWS for each in row.methods if each != EVEN]
+    lines = [(*row[:2], each, False) for row in ROWS for each in row.methods]
     lines += sorted(
         (run["task"], run["workers"], run["method"], run.get("real", False))
         for run in runs
         if run["task"] in TASKS and run["seed"] in seeds
-        if not run["method"].startswith((DDP, QUANTIZED))
+        if not run["method"].startswith((DDP, QUANTIZED, *ablations.ABLATIONS))
     )
     lines.sort(key=lambda line: ([*TASKS].index(line[0]), line[1]))
     rows = [[*_title(*each), *_cells(paired(runs, seeds, *each))] for each in dict.fromkeys(lines)]
@@ -88,6 +89,26 @@ def quantized(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
         rows.append([task, str(workers), bits, *map(_gap, (pairs, streamed)), str(len(pairs))])
     headings = "task", "workers", "bits", "loss - DDP's", f"the same for `{LINE}`", "seeds"
     return report.markdown(headings, rows)
+
+
+def ablated(runs: Sequence[Run]) -> str:
+    """Return for each task the default rule against DDP, and each ablation against that rule."""
+    lines: dict[tuple[str, int], list[list[str]]] = {}
+    for task, workers, (method, name), _ in ABLATED_ROWS:
+        usual, changed = (
+            paired(runs, ablations.SEEDS, task, workers, each, False) for each in (method, name)
+        )
+        pairs = [(a, b) for a, _ in changed for b, _ in usual if a["seed"] == b["seed"]]
+        title = f"**{task}, {workers} workers{', ring' * (method != LINE)}**"
+        lines.setdefault((task, workers), [[title, *_costs(usual)]]).append([name, *_costs(pairs)])
+    headings = "task, and change", "difference in loss", "bytes ÷ DDP's", "blocking bits"
+    return report.markdown(headings, [line for of_task in lines.values() for line in of_task])
+
+
+def _costs(pairs: Pairs) -> list[str]:
+    if not pairs or has_diverged(pairs):
+        return [_gap(pairs), "", ""]
+    return [_gap(pairs), fraction(pairs), f"{mean(pairs, 'blocking_bits'):.2f}"]
 
 
 def _gap(pairs: Pairs) -> str:

@@ -17,6 +17,7 @@ from benchmarks.common.models import resnet8
 from benchmarks.quality import data, models
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.training import Inner, Single, Training, constant, fit, linear
+from benchmarks.race import demo
 from benchmarks.race.tasks import TASKS as RACE
 
 
@@ -74,6 +75,9 @@ _LARS = partial(_third_party, "LARS", momentum=0.9, weight_decay=5e-4)
 _CNN_ADAMW = _cnn(Inner(_ADAMW, 0.005))
 _CNN_SGD = _cnn(Inner(partial(optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True), 0.05))
 _RESNET = _shared(common.CIFAR_RESNET, has_batch_norm=True, in_turn=True, **_CIFAR)
+_NARROW = replace(
+    common.CIFAR_RESNET, model=models.narrow_resnet18, lr=0.2, steps=400, batch=256, warm_up=0.1
+)
 
 HELD_OUT = {
     "nadam": _gpt(Inner(partial(optim.NAdam, foreach=True), 0.005)),
@@ -84,6 +88,7 @@ HELD_OUT = {
 """No default of the package may be chosen on these."""
 TASKS = {
     "adamw": _gpt(Inner(_ADAMW, 0.01)),
+    "adamw-short": replace(_gpt(Inner(_ADAMW, 0.01)), steps=300),
     "subclass": _gpt(Inner(partial(Subclass, **_ADAM), 0.01)),
     "muon": _gpt(
         Inner(Muon, 0.04, partial(Muon, stacked=True), names=".*matrices"),
@@ -92,6 +97,9 @@ TASKS = {
     "lamb": _gpt(Inner(Lamb, 0.015, partial(Lamb, stacked=True))),
     "adafactor": _gpt(Inner(optim.Adafactor, 0.04, partial(Adafactor, stacked=True))),
     "rmsprop": _gpt(Inner(partial(optim.RMSprop, foreach=True), 0.004)),
+    "rmsprop-momentum": _gpt(
+        Inner(partial(optim.RMSprop, alpha=0.9, momentum=0.9, foreach=True), 5e-4)
+    ),
     "lora": _on(
         data.prose,
         model=lambda: models.add_lora(copy.deepcopy(_pretrained())),
@@ -127,7 +135,9 @@ TASKS = {
     "cnn-sgd-sorted": replace(_CNN_SGD, is_sorted=True),
     **HELD_OUT,
     "language-model": _shared(common.LANGUAGE_MODEL),
+    "make-run": _shared(demo.TASK),
     "resnet": _RESNET,
+    "narrow-resnet18": _shared(_NARROW, has_batch_norm=True, **_CIFAR),
     "wide-resnet": replace(_RESNET, model=partial(resnet8, channels=3, width=32), steps=500),
     "vit": _shared(RACE["vit"], **_CIFAR),
     "distilgpt2": _shared(replace(common.DISTILGPT2, batch=4), in_turn=True),

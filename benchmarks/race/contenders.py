@@ -34,7 +34,7 @@ VARIANTS: dict[str, tuple[Options, ...]] = {name: ({},) for name in CONTENDERS} 
         {"period": 16, "sparsity": 32},
         {"period": 4, "sparsity": 8},
     ),
-    OURS: ({}, {"tolerance": 1.5}, {"tolerance": 2}),
+    OURS: ({}, {"tolerance": 0.5}, {"tolerance": 3}),
 }
 """What trades bytes for loss. Each variant races; the first is the one that is tuned."""
 OUTER: dict[str, Options] = {

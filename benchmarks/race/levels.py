@@ -6,6 +6,7 @@ tell its time. The decisions do not depend on the link, so those of a run withou
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -16,6 +17,7 @@ from consensus_opt import Method, RoundRecord, controlled_streaming
 from consensus_opt.methods import tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering import Reading, Steering, SteeringState
+from consensus_opt.methods.steering_state import Decision
 
 Level = dict[str, Any]
 """The `bits` that a step sends for a value, on average, and whether it has to `wait`."""
@@ -32,6 +34,13 @@ class _PinnedRule(DefaultRule):
     def with_level(self, reading: Reading, state: SteeringState, *_: float) -> SteeringState:
         awaited = 1 + self.bits if reading.normalizes else self.bits / tuning.BITS_PER_LEVEL
         return state._replace(level=awaited if self.waits else self.bits)
+
+    def decide(self, reading: Reading, state: SteeringState, may_damp: bool) -> Decision:
+        """A mean between whole bits is sent as such, and not rounded up."""
+        if self.waits and reading.normalizes and self.bits > 1 and self.bits % 1:
+            sizes = reading.part_bytes
+            return Decision(1, state.allocation.next(self.bits, reading.energies, sizes, math.inf))
+        return super().decide(reading, state, may_damp)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from benchmarks.common.store import Run, select
 from benchmarks.race.contenders import DDP, OURS, RIVALS, Options
 from benchmarks.race.losses import LENGTHS, SEEDS, stand_in, variants
 from benchmarks.race.seconds import LINKS, SECONDS
-from benchmarks.race.tasks import OPTIMIZERS
+from benchmarks.race.tasks import IMAGES, OPTIMIZERS
 from consensus_opt.cli import estimates
 from consensus_opt.rounds.monitoring.prices import CLEAR, Price
 
@@ -94,7 +94,8 @@ class Entrant:
         )
         share, awaited = (total / (n or 1) for total, n in zip(bits, steps, strict=True))
         gap = max(0.0, fmean(self.gaps()))
-        return Price(gap, self.steps().value, share, steps[1] / sum(steps), awaited)
+        points = max(0.0, -100 * fmean(self.gaps("accuracy"))) if self.task in IMAGES else 0.0
+        return Price(gap, self.steps().value, share, steps[1] / sum(steps), awaited, points)
 
     def timings(self, variant: Options, **link: int) -> list[Run]:
         own = {"task": self.task, "workers": self.workers, "name": self.name, "variant": variant}

@@ -144,9 +144,10 @@ def _for_optimizer(optimizer: str | None, kind: str) -> str:
 def _loss(best: Option) -> str:
     if best.steps < 1.005:
         return "In our benchmarks this line cost no loss."
+    points = f", and {best.points:.1f} points below its accuracy" * (best.points >= 0.05)
     return (
         f"In the benchmarks of docs/speed.md this line ended up to {best.gap:.3f} above the "
-        f"baseline's loss; train about {best.steps - 1:.0%} more steps to make up for that."
+        f"baseline's loss{points}; train about {best.steps - 1:.0%} more steps to make up for that."
     )
 
 
@@ -178,12 +179,13 @@ def long_link(cluster: Cluster, params: int, step: float) -> str:
 
 
 def _table(found: list[Option]) -> str:
-    rows = [("estimates", "a step", "steps to the same loss", "time")]
+    rows = [("estimates", "a step", "steps needed", "time", "loss")]
     for option in found:
-        time = option.time / found[0].time
-        rows += [(option.name, scaled(option.seconds, "s"), f"{option.steps:.0%}", f"{time:.0%}")]
+        ratios = f"{option.steps:.0%}", f"{option.time / found[0].time:.0%}"
+        loss = f"{option.gap:+.3f}" if option.tolerance else ""
+        rows += [(option.name, scaled(option.seconds, "s"), *ratios, loss)]
     width = max(len(option.name) for option in found)
-    return "\n".join(f"{a:<{width}}{b:>10}{c:>24}{d:>7}" for a, b, c, d in rows)
+    return "\n".join(f"{a:<{width}}{b:>10}{c:>14}{d:>7}{e:>9}".rstrip() for a, b, c, d, e in rows)
 
 
 def _code(cluster: Cluster, best: Option) -> str:

@@ -215,7 +215,8 @@ class Cluster:
 class Option(NamedTuple):
     """A training option: seconds per step, and its steps to the baseline's loss, relative.
 
-    One that streams also has its ``tolerance``, and the ``gap`` in loss after as many steps.
+    One that streams also has its ``tolerance``, and its cost after as many steps: the ``gap`` in
+    loss, and the ``points`` of accuracy.
     """
 
     name: str
@@ -223,6 +224,7 @@ class Option(NamedTuple):
     steps: float
     tolerance: float | None = None
     gap: float = 0.0
+    points: float = 0.0
 
     @property
     def time(self) -> float:
@@ -240,16 +242,19 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
         name = f"controlled_streaming({f'tolerance={tolerance:g}' * (tolerance != 1)})"
         seconds = cluster.step(params, step, price)
-        found.append(Option(name, seconds, price.steps, tolerance, price.gap))
+        found.append(Option(name, seconds, price.steps, tolerance, price.gap, price.points))
     return found
 
 
 def choose(found: list[Option]) -> Option:
     """Return the simplest option that is nearly as fast as the fastest.
 
-    Accuracy comes first: an option that lets the workers drift apart needs a clear lead.
+    Accuracy comes first: an option that lets the workers drift apart needs a clear lead. A
+    tolerance below 1 is taken where it lowers the loss and takes no more time than the default.
     """
     bound = prices.CLEAR * min(option.time for option in found)
     found = [each for each in found if each.tolerance is None and each.time <= bound] or found
     fastest = min(option.time for option in found)
-    return next(option for option in found if fastest >= prices.WORTH_IT * option.time)
+    best = next(option for option in found if fastest >= prices.WORTH_IT * option.time)
+    closer = (each for each in found if each.gap < best.gap and each.time <= best.time)
+    return next(closer, best)

@@ -1,8 +1,9 @@
 """Divides the bits of a message among the parts of the model, by the energy of their updates.
 
 SGD's update is proportional to the gradient, which is very uneven: the consensus distance that
-costs loss lies in few tensors. A part's rate is proportional to the mean square of its update,
-between a floor and ``MAX_BITS``. It earns that much credit in each step, and spends whole bits.
+costs loss lies in few tensors. A part's bit rate is proportional to the root mean square of its
+update, between a floor and ``MAX_BITS``. It earns that much credit in each step, and spends whole
+bits.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Allocation(NamedTuple):
             cap: On the bytes of the message.
         """
         total = math.fsum(sizes) or 1.0
-        rates = energies
+        rates = energies**tuning.ALLOCATION_POWER
         for _ in range(8):  # what the limits take from some parts goes to the others
             rates = rates * (mean * total / (math.fsum(rates * sizes) or 1.0))
             rates = rates.clip(mean * tuning.MIN_RATE, tuning.MAX_BITS)

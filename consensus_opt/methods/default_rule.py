@@ -11,8 +11,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-import numpy as np
-
 from consensus_opt.methods import tuning
 from consensus_opt.methods.allocation import Allocation
 from consensus_opt.methods.motion import rounded
@@ -25,12 +23,13 @@ class DefaultRule(Rule):
     """Derives the target from how the workers' mean moves; ``tolerance`` is a factor on it."""
 
     tolerance: float
+    measures_motion = True
 
     def measured(self, reading: Reading, state: SteeringState) -> SteeringState:
         state = super().measured(reading, state)._replace(normalizes=reading.normalizes)
         if not reading.step:
             return state
-        motion = state.motion.after(reading.updates, state.outer_rate, reading.normalizes)
+        motion = state.motion.after(reading.updates, state.outer_rate)
         return state._replace(motion=motion)
 
     def with_level(
@@ -40,19 +39,21 @@ class DefaultRule(Rule):
             return state._replace(level=first_level(is_loose=reading.normalizes))
         if not (reading.step and state.motion.weight):
             return state
-        return toward(self._target(reading, state, decay), reading, state, most)
+        target = self.target(reading, state, decay)
+        # Overlapped bytes are cheap and blocking is dear, so blocking has a looser target. Between
+        # the two targets, a step sends the whole model in the background.
+        blocking = rounded(blocking_factor(reading, state) * target)
+        is_too_far = reading.distance > max(blocking, reading.rounding)
+        if state.level > 1 or (state.level >= min(1, most) and is_too_far):
+            return toward(blocking, reading, state, most)
+        state = toward(target, reading, state, math.inf)
+        return state._replace(level=min(1.0, state.level or 0.0))
 
-    def _target(self, reading: Reading, state: SteeringState, decay: float) -> float:
+    def target(self, reading: Reading, state: SteeringState, decay: float) -> float:
+        """Return the distance that overlapped steps hold, at ``decay`` times the peak rate."""
         now = state.motion.stride / state.motion.weight
         peak = peak_of(now, state.motion.peak_stride, decay)
-        multiple = tuning.TARGET_SGD
-        if reading.normalizes:
-            multiple = float(
-                np.interp(state.motion.persistence, tuning.PERSISTENCES, tuning.TARGETS)
-            )
-            multiple *= tuning.PAIR if reading.workers == 2 else 1
-        if (state.level or 0) > tuning.AWAITED_LEVEL and not reading.is_gossip:
-            multiple *= tuning.AWAITED_TARGET
+        multiple = tuning.TARGET_OVER_GRAPH if reading.is_gossip else tuning.TARGET
         return rounded(self.tolerance * multiple * peak * (now / peak) ** tuning.TARGET_DECAY)
 
     def decide(self, reading: Reading, state: SteeringState, may_damp: bool) -> Decision:
@@ -78,8 +79,8 @@ class DefaultRule(Rule):
         """Return those of the next exchange: the more momentum there is, the larger they are."""
         if state.exchanges >= 2:  # the state was saved under another rule
             return super().gains(state, usual_pull)
-        pull = state.motion.between(min(usual_pull, tuning.PULL_WITHOUT_MOMENTUM), usual_pull)
-        return Gains(pull, state.motion.between(1.0, tuning.MEAN_GAIN))
+        pull = state.motion.between(min(usual_pull, 1.0), usual_pull)
+        return Gains(pull, mean_gain=max(1.0, pull))
 
     def max_level(self, reading: Reading, parts: int) -> float:
         with_even_bits = super().max_level(reading, parts)
@@ -90,3 +91,13 @@ class DefaultRule(Rule):
 
     def max_bits(self, reading: Reading) -> float:
         return min(super().max_bits(reading), math.inf if reading.is_gossip else tuning.MAX_BITS)
+
+
+def blocking_factor(reading: Reading, state: SteeringState) -> float:
+    """Return the target of blocking steps, divided by that of overlapped ones.
+
+    An adaptive optimizer with momentum gains little from a second bit, which doubles the wait. So
+    the factor rises to its square as the level approaches 2, where that bit would be sent.
+    """
+    highest = state.motion.between(1, 2) if reading.normalizes and not reading.is_gossip else 1
+    return math.pow(tuning.BLOCKING_TARGET, max(1, min(state.level or 1, highest)))

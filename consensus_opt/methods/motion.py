@@ -7,7 +7,7 @@ Two measurements tell control what the optimizer does, whatever its class:
 An optimizer that normalizes its update takes as long a step on one worker's batch as on DDP's. So
 the mean falls short of DDP's step by the first factor: 1 where workers agree, sqrt(n) in noise.
 
-The *effective step length* ``||mean(u)|| / sqrt(1 - persistence)``, saved as ``stride``, is the
+The *effective step length* ``||mean(u)|| (1 + persistence)``, saved as ``stride``, is the
 unit of the default target. Momentum lengthens it, and tolerates gradients from further away. It
 shrinks as workers are added.
 """
@@ -40,7 +40,7 @@ class Motion(NamedTuple):
     stride: float = 0.0
     peak_stride: float = 0.0
 
-    def after(self, updates: Matrix, outer_rate: float, normalizes: bool) -> Motion:
+    def after(self, updates: Matrix, outer_rate: float) -> Motion:
         """Return the averages after a step, given the sketch of each worker's update."""
         mean = updates.mean(0)
         norm = rounded(math.hypot(*mean))
@@ -48,14 +48,13 @@ class Motion(NamedTuple):
             return self
         keep = tuning.STEP_SMOOTHING
         weight = keep * self.weight + (1 - keep)
-        rate = max((1 - keep) / weight, tuning.MOTION_RATE)
+        rate = newest_share(weight)
         coherence = norm**2 / (updates**2).sum(1).mean()
         persistence = self.persistence
         if self.update:
             cosine = mean @ self.update / (norm * math.hypot(*self.update))
             persistence = rounded(persistence + rate * (cosine - persistence))
-        most = tuning.MAX_PERSISTENCE if normalizes else tuning.MAX_PERSISTENCE_SGD
-        stride = outer_rate * norm / math.sqrt(1 - min(persistence, most))
+        stride = outer_rate * norm * lengthening(persistence)
         stride = keep * self.stride + (1 - keep) * stride
         return Motion(
             update=tuple(mean.tolist()),
@@ -68,12 +67,23 @@ class Motion(NamedTuple):
 
     def shortfall(self, workers: int) -> float:
         """Return it within its bounds; it exceeds them where the workers' data differ."""
-        return math.sqrt(min(workers, max(1.0, 1 / self.coherence)))
+        squared = rounded(self.coherence ** -self.between(1.0, tuning.SHORTFALL_POWER))
+        return math.sqrt(min(workers, max(1.0, squared)))
 
     def between(self, without_momentum: float, with_momentum: float) -> float:
         """Interpolate by the persistence, from 0 to Adam's."""
         share = min(1.0, max(0.0, self.persistence / tuning.ADAM_PERSISTENCE))
         return rounded(without_momentum + share * (with_momentum - without_momentum))
+
+
+def newest_share(weight: float) -> float:
+    """Return the share of the newest value in a moving average whose bias is corrected."""
+    return (1 - tuning.STEP_SMOOTHING) / weight
+
+
+def lengthening(persistence: float) -> float:
+    """Return the effective step length divided by the norm of the mean's update."""
+    return 1 + max(0.0, persistence)
 
 
 def rounded(value: float) -> float:

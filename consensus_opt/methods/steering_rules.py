@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from typing import ClassVar
 
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Decision, Gains, Reading, SteeringState
@@ -39,6 +40,8 @@ class Rule(ABC):
 
     max_bytes: int | None
     max_exchanges: int
+    measures_motion: ClassVar[bool] = False
+    """Whether the rule keeps ``SteeringState.motion``, from the sketches of the updates."""
 
     def observe(
         self, reading: Reading, state: SteeringState, parts: int, decay: float, may_damp: bool

@@ -1,38 +1,26 @@
 """The constants of the default rule of ``controlled_streaming()``, and of streamed methods.
 
-*Tuned* ones were chosen on seeds 0 and 1 of the tasks of ``benchmarks.quality``, without its
-held-out optimizers. The others were *set* for the reason given, and no run compares them with other
-values. The constants of the frozen rules stand in ``steering_rules.py``, those of write detection
-in ``rounds/streaming/writes.py``, and those of the quantizer in ``transports/compressors/``.
+Each *tuned* one has an ablation in ``benchmarks/quality/ablations.py``, whose results are in
+docs/design.md. The others were *set* for the reason given. The constants of the frozen rules stand
+in ``steering_rules.py``, those of write detection in ``rounds/streaming/writes.py``, and those of
+the quantizer in ``transports/compressors/``.
 """
 
 # ---------------------------------------------------------------- the default target
 # It is a multiple of the mean's effective step length, which motion.py measures.
 
-TARGETS = 0.78, 0.93
-"""Tuned with 8 and 32 workers: the multiple for Muon, Lion and RMSprop, and that for AdamW."""
-PERSISTENCES = 0.75, 0.87
-"""Set: the cosine of successive updates under those two groups. The multiple is interpolated."""
-PAIR = 1.12
-"""Tuned with AdamW: a factor for two workers, whose mean is not quantized a second time."""
-TARGET_SGD = 1.3
-"""Tuned: SGD's multiple is larger, because its distance lies in few parts, which get the bits."""
-TARGET_DECAY = 0.25
+TARGET = 0.6
+"""Tuned: the multiple that overlapped steps hold, with any optimizer and number of workers."""
+TARGET_OVER_GRAPH = 0.9
+"""Tuned: the same for gossip, which mixes slowly and so needs more bytes for the same distance."""
+BLOCKING_TARGET = 1.5
+"""Tuned: a step blocks only to keep the distance within this factor of the target."""
+TARGET_DECAY = 0.5
 """Tuned: after its peak, the target falls with this power of the effective step length."""
-AWAITED_TARGET = 1.5
-"""Tuned: a factor for blocking steps. Blocking removes most of the loss, and more bits little."""
-AWAITED_LEVEL = 1.5
-"""Set: that factor applies from this level on, which lies between one blocking bit and none."""
 STEP_SMOOTHING = 0.95
-"""Set: the effective step length is an exponential moving average over about 20 updates."""
-MOTION_RATE = 0.1
-"""Set: the shortfall and the cosine are averaged over ten steps, since they change early on."""
+"""Set: the measurements of the mean's motion are moving averages over about 20 updates."""
 ADAM_PERSISTENCE = 0.9
 """Set: the cosine of successive updates that pure noise has under a momentum of 0.9."""
-MAX_PERSISTENCE = 0.92
-"""Set: a cap on that cosine, so that the first steps, in which all agree, loosen no target."""
-MAX_PERSISTENCE_SGD = 0.6
-"""Tuned: the cap for SGD. Nesterov's momentum has this cosine, and plain momentum bears no more."""
 
 # ---------------------------------------------------------------- the bits of a blocking step
 
@@ -41,7 +29,9 @@ MAX_BITS = 4
 ALLOCATED_PARTS = 128
 """Set: the mean squared updates of so many parts take 128 bytes of a header."""
 BITS_PER_LEVEL = 0.25
-"""Tuned: with SGD, so few blocking bits do as much as one bit in an overlapped step."""
+"""Tuned: with SGD, blocking begins at so many bits per parameter."""
+ALLOCATION_POWER = 0.5
+"""Tuned: a part's bit rate is proportional to this power of its mean squared update."""
 MIN_RATE = 1 / 8
 """Set: each part gets at least this fraction of the mean bit rate, so that none is starved."""
 MEASURED = 0.9
@@ -55,10 +45,6 @@ PARTS = 256
 """Set: the share of the model that a step sends changes in steps of 0.4 %."""
 PULL = 1.5
 """Set: it exceeds 1 because momentum keeps carrying a worker away. From 2 on, workers diverge."""
-PULL_WITHOUT_MOMENTUM = 1.1
-"""Tuned with RMSprop."""
-MEAN_GAIN = 1.55
-"""Tuned: with a smaller gain the quantized mean of a shard lags, which momentum amplifies."""
 PULL_ONE_BIT_GOSSIP = 0.75
 """Set: it is below 1, because the neighbours' references lag behind."""
 PULL_ONE_BIT_DIRECTED = 0.5
@@ -68,6 +54,8 @@ MIN_STRENGTH = -0.5
 
 # ---------------------------------------------------------------- rescaled settings
 
+SHORTFALL_POWER = 1.25
+"""Tuned: momentum smooths the updates, so the measured shortfall is raised to this power."""
 AWAITED_PEAK = 1.7
 """Tuned: a blocking step may take this multiple of the peak learning rate."""
 AWAITED_PLATEAU = 2.5

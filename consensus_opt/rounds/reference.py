@@ -112,7 +112,7 @@ def controlled_streaming(
         distance = rms_norm(positions - positions.mean(0))
         control.rms = rms_norm(positions) / math.sqrt(BLOCK * messages.blocks(1))
         target = control.target(after - before, plan, lr / max(rates[: step + 1]))
-        control.steer(distance, target)
+        target = control.steer(distance, target)
         yield x, parts / PARTS, plan.waits, distance, target
 
 
@@ -146,10 +146,11 @@ class Control:
         pull = 1.5 if waits < 2 else 2.2 if waits == 2 else 2.6
         return Plan(min(PARTS, math.floor(self.level * PARTS)), waits, pull, 1.25 if waits else 1.0)
 
-    def steer(self, distance: float, target: float) -> None:
-        """Raise the level if the distance is above its target, and lower it otherwise."""
+    def steer(self, distance: float, target: float) -> float:
+        """Raise the level if the distance is above its target, or lower it; return that target."""
         factor = 2.0 if distance > 4 * target else max(distance / target, 1 / 4) ** 0.1
         self.level = min(max(rounded(self.level * factor), 1 / 64), self.max_level)
+        return target
 
     def translate(self, plan: Plan, lr: float, peak_lr: float) -> tuple[float, float]:
         """Return the rate of the next step, and the shortfall."""
@@ -175,8 +176,9 @@ class FixedShare(Control):
         super().__init__(math.nan)
         self.level = share if share <= 1 else 1 + math.ceil(share)
 
-    def steer(self, distance: float, target: float) -> None:
+    def steer(self, distance: float, target: float) -> float:
         """Keep the level."""
+        return target
 
 
 class DefaultControl(Control):
@@ -200,9 +202,7 @@ class DefaultControl(Control):
         plan = super().plan()
         if self.messages.weights is not None:
             return plan
-        momentum = min(1.0, max(0.0, self.persistence / 0.9))
-        pull = rounded(1.1 + momentum * (1.5 - 1.1))
-        plan = plan._replace(pull=pull, mean_gain=rounded(1 + momentum * (1.55 - 1)))
+        plan = plan._replace(pull=self.by_momentum(1.5), mean_gain=self.by_momentum(1.5))
         if not plan.waits:
             self.credit = None
             return plan
@@ -214,9 +214,9 @@ class DefaultControl(Control):
         return Plan(parts, 1, plan.pull, plan.mean_gain, bits[self.messages.part(128)], 1.67)
 
     def allocate(self, mean: float) -> Tensor:
-        """Return the bits of each part: it earns them at a rate proportional to its energy."""
+        """Return the bits of each part: it earns them in proportion to its typical update."""
         blocks = self.messages.blocks(128)
-        rates = self.energies
+        rates = self.energies.sqrt()
         for _ in range(8):
             rates = (rates * mean * blocks.sum() / (rates * blocks).sum()).clamp(mean / 8, 4)
         credit = torch.arange(128) * 633 % 1024 if self.credit is None else self.credit
@@ -228,8 +228,9 @@ class DefaultControl(Control):
         """Make up for the shortfall, up to a cap; leave a part of SGD's step to the outer rate."""
         if not self.normalizes:
             return lr * (1 / plan.outer_rate), 1.0
-        shortfall = math.sqrt(min(len(self.messages.r), max(1.0, 1 / self.coherence)))
-        cap = peak_lr * (1.0 if not plan.waits else 2.5 if lr == peak_lr else 1.7)
+        squared = rounded(self.coherence ** -self.by_momentum(1.25))
+        shortfall = math.sqrt(min(len(self.messages.r), max(1.0, squared)))
+        cap = peak_lr * (1.0 if not plan.waits or lr > peak_lr else 2.5 if lr == peak_lr else 1.7)
         return lr * max(1.0, min(shortfall, max(cap, 0.003 * self.rms) / lr)), shortfall
 
     def target(self, updates: Tensor, plan: Plan, decay: float) -> float:
@@ -238,22 +239,30 @@ class DefaultControl(Control):
         sketches = sketch(updates, 32)
         mean = sketches.mean(0)
         norm = rounded(float(mean.norm()))
-        rate = max(0.05 / (0.95 * self.weight + 0.05), 0.1)
+        rate = 0.05 / (0.95 * self.weight + 0.05)
         coherence = norm**2 / float(sketches.square().sum(1).mean())
         self.coherence = rounded(self.coherence + rate * (coherence - self.coherence))
         if self.mean is not None:
             cosine = float(mean @ self.mean / (norm * self.mean.norm()))
             self.persistence = rounded(self.persistence + rate * (cosine - self.persistence))
         self.mean = mean
-        persistence = min(self.persistence, 0.92 if self.normalizes else 0.6)
-        now, peak = self.smooth(plan.outer_rate * norm / math.sqrt(1 - persistence), decay)
-        multiple = 1.3
-        if self.normalizes:
-            multiple = float(np.interp(self.persistence, (0.75, 0.87), (0.78, 0.93)))
-            multiple *= 1.12 if len(updates) == 2 else 1
-        if self.level > 1.5 and self.messages.weights is None:
-            multiple *= 1.5
-        return rounded(self.multiple * multiple * peak * (now / peak) ** 0.25)
+        now, peak = self.smooth(plan.outer_rate * norm * (1 + max(0.0, self.persistence)), decay)
+        multiple = 0.6 if self.messages.weights is None else 0.9
+        return rounded(self.multiple * multiple * peak * (now / peak) ** 0.5)
+
+    def steer(self, distance: float, target: float) -> float:
+        """Send up to the whole model in the background; block only for a looser target."""
+        highest = self.by_momentum(2) if self.normalizes and self.messages.weights is None else 1
+        blocking = rounded(1.5 ** max(1, min(self.level, highest)) * target)
+        if self.level > 1 or (self.level == 1 and distance > blocking):
+            return super().steer(distance, blocking)
+        super().steer(distance, target)
+        self.level = min(self.level, 1.0)
+        return target
+
+    def by_momentum(self, most: float) -> float:
+        """Return a factor that is 1 without momentum, and ``most`` with that of Adam."""
+        return rounded(1 + min(1.0, max(0.0, self.persistence / 0.9)) * (most - 1))
 
     def energies_of(self, updates: Tensor) -> Tensor:
         """Sum the workers' mean squares in each part, each rounded up to a power of two."""

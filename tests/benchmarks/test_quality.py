@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
+import re
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,15 +19,19 @@ from pytorch_optimizer import LARS
 from torch import nn, optim
 
 from benchmarks.common import cifar, store
+from benchmarks.common.launchers import ROOT
 from benchmarks.common.store import Run
 from benchmarks.quality import __main__ as quality
-from benchmarks.quality import data, models, packing, rows, runs, tables
+from benchmarks.quality import ablations, data, models, packing, rows, runs, tables
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
-from benchmarks.quality.rows import EVEN, Row
+from benchmarks.quality.rows import Row
 from benchmarks.quality.runs import DDP, LINE
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Inner, Single, Stacked, Training, constant, fit
+from consensus_opt.methods import tuning
+from tests.support import noise
 
+KEPT = ROOT / "benchmarks" / "results" / "quality.json"
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 SAMPLES = data.Samples(*[(X, X.argmax(1))] * 2)
 TOY = Training(
@@ -156,17 +162,36 @@ def test_a_simulated_run_does_not_stand_for_one_on_real_ranks() -> None:
     assert rows.missing(kept, wanted, [3], real=True) == [("muon", 2, LINE, 3)]
 
 
-@pytest.mark.parametrize(
-    ("exchanges", "waits", "expected"),
-    [(0.3, 0.1, "controlled_streaming(share=0.3)"), (0.6, 0.8, "even(0.6)")],
-)
-def test_the_even_share_sends_and_waits_as_control_did(
-    exchanges: float, waits: float, expected: str
-) -> None:
-    kept = [run("resnet", 8, LINE, 3, bytes=exchanges * 34 / 1024, waits=waits)]
-    method = rows.even_share(kept, Row("resnet", 8, (EVEN,)), [3])
-    assert method == expected
-    runs.recipe(method)
+def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
+    tuned = re.findall(r'^(\w+) = .*\n"""Tuned', inspect.getsource(tuning), re.M)
+    assert "TARGET" in tuned
+    assert [name for name in tuned if f"`{name} = " not in "".join(ablations.ABLATIONS)] == []
+    kept = store.read(KEPT)
+    assert rows.missing(kept, rows.ABLATED_ROWS, ablations.SEEDS) == []
+    assert tables.ablated(kept) in (ROOT / "docs" / "design.md").read_text()
+
+
+@pytest.mark.parametrize("name", ablations.ABLATIONS)
+def test_an_ablation_changes_the_training_and_is_undone(name: str) -> None:
+    ablation = ablations.ABLATIONS[name]
+    has_sgd = ablation.cells[0][0] in ("narrow-resnet18", "cnn-sgd")
+
+    def make_uneven(small: torch.Tensor, large: torch.Tensor) -> None:
+        large.grad.add_(0.3 * large.grad[0].clone())  # the workers agree in part
+        small.grad.mul_(30)
+
+    def train() -> torch.Tensor:
+        inner = noise.SGD if has_sgd else noise.ADAM
+        run = noise.Run(runs.recipe(ablation.method), 16, inner, (4096, 12288))
+        for lr in *(0.002 * step for step in range(1, 21)), 0.04, 0.04, 0.035, *[0.001] * 20:
+            run.optimizer.param_groups[0]["lr"] = lr
+            run.train(1, make_uneven)
+        return run.values()
+
+    usual = train()
+    with ablation.change():
+        assert not torch.equal(train(), usual)
+    assert torch.equal(train(), usual)
 
 
 def test_the_tables_compare_each_seed_with_ddps() -> None:
@@ -193,14 +218,13 @@ def test_the_command_makes_each_run_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(TASKS, "language-model", replace(TASKS["muon"], steps=4))
-    monkeypatch.setattr(rows, "ROWS", [Row("language-model", 2, (LINE, EVEN))])
+    monkeypatch.setattr(rows, "ROWS", [Row("language-model", 2)])
     monkeypatch.setattr(rows, "QUANTIZED_ROWS", [])
     file = tmp_path / "runs.json"
     arguments = [f"--json={file}", "--tasks=language-model", "--workers=2", "--seeds=3"]
     quality.main([*arguments, "--methods=local_sgd(2)"])
     made, printed = store.read(file), capsys.readouterr().out
-    assert [each["method"][:27] for each in made[:3]] == [DDP, LINE, "local_sgd(2)"]
-    assert [each["method"].partition("=")[0] for each in made[3:]] == ["controlled_streaming(share"]
+    assert [each["method"] for each in made] == [DDP, LINE, "local_sgd(2)"]
     assert "| language-model | 2 | `local_sgd(2)` | 0.50 |" in printed
     quality.main(arguments)
     assert store.read(file) == made

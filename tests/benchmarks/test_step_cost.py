@@ -28,7 +28,7 @@ def test_a_step_that_waits_pays_for_bytes_latency_and_the_hosts_time() -> None:
     (runs,) = run_ranks(1, simulated.simulate, SMALL, links, times)
     transfer, cycle = 1.5 * 2**20 * 34 / 256 / 1e7, 0.001 + 12 * 0.002
     on_host = 3 * 2 * 0.002 + 0.003  # round trips of the header and both phases; the host
-    added = [run["waiting"] - run["one node"] - transfer for run in runs]
+    added = [run["waiting"] - run["one node"] - SMALL.price(4).bits * transfer for run in runs]
     over_gloo = on_host - 2 * 0.002  # the header travels beside the first phase
     assert added == pytest.approx([2 * 0.002, over_gloo, on_host, 3 * cycle + on_host], abs=0.001)
     assert [run["background"] / SMALL.seconds for run in runs] == pytest.approx([1] * 4, 0.01)

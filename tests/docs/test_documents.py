@@ -257,7 +257,7 @@ def test_the_simulated_steps_are_those_of_the_results() -> None:
 def test_the_advice_for_three_models_is_that_of_plan() -> None:
     page = (ROOT / "README.md").read_text()
     sgd, adam = (prices.PRICES[kind][8] for kind in ("SGD", "Adam"))
-    extra = [f"{100 * (each.steps - 1):.0f} %" for each in (sgd[1], adam[1], adam[2])]
+    extra = [f"{100 * (each.steps - 1):.0f} %" for each in (sgd[1], adam[1], adam[3])]
     assert re.findall(r"\d+ %", *re.findall("extra steps: .*", page)) == extra
     rows = re.findall(r"^\| [\w-]+: (\S+), (\w+), (\d+) ms \| (.+) \|$", page, re.M)
     assert len(rows) == 3

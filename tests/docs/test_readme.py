@@ -16,7 +16,7 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.recipes import shell
-from benchmarks.papers.comparisons import AS_IN_PAPER, DDP
+from benchmarks.papers.comparisons import AS_IN_PAPER, DDP, RELEASED
 from benchmarks.papers.training import SEEDS
 from benchmarks.race import report as race
 from benchmarks.race.contenders import DILOCO, OURS, POWER_SGD, SPARSE_LOCO
@@ -105,8 +105,8 @@ def test_the_accuracies_on_cifar_are_those_of_the_kept_runs() -> None:
     assert has_figures(README, "underfit", f"{resnet:.1f}", f"{vit:.1f}")
     resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
     assert has_figures(README, "papers.md#dppf", f"{resnet:.1f}", f"{vit:.1f}")
-    long = mean("resnet20", DDP) - mean("resnet20", OURS)
-    short = mean("resnet18", DDP, SEEDS[:1]) - mean("resnet18", OURS)  # which has only that seed
+    long = mean("resnet20", DDP, SEEDS[:1]) - mean("resnet20", OURS)
+    short = mean("resnet18", DDP, SEEDS[:1]) - mean("resnet18", RELEASED)  # each has one seed
     assert has_figures(README, "ResNet-18", f"{long:.1f}", f"{short:.1f}")
 
 

@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.quality.released_rule import released_rule
 from consensus_opt import RoundRecord, checkpoint
 from tests.released import states
 from tests.support.harness import run_ranks
@@ -21,9 +22,11 @@ from tests.support.problems import same
 CASES = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
 NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
 """The trainings under control, whose decisions may improve."""
-EARLIER_CONTROL = [case for case in CASES if case[0] == "4f4dd6c" and case[1] in NEAR]
-"""The cases of releases whose control decides otherwise than this tree's."""
-EXACT = [case for case in CASES if case not in EARLIER_CONTROL]
+LAGS = {("0.3.0", "control_three"): 0.16}
+"""With a quarter of a bit, the released mean itself lags so far behind that of undamped steps."""
+CONTROLLED = [case for case in CASES if case[1] in NEAR]
+EXACT = [case for case in CASES if case[0] != "4f4dd6c" or case not in CONTROLLED]
+"""The cases whose numbers this tree reproduces; under control, with the rule of 0.3.0."""
 
 
 class Resumed(NamedTuple):
@@ -52,13 +55,19 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
                 run = states.load(place, name, form)
                 is_whole = is_as_saved(run, place, form, rank) if name in NEAR else None
                 reached = run.train(states.END).numbers()
+                if name in NEAR:
+                    found[release, name, form, "today's rule"] = Resumed(reached, released)
+                    with released_rule():
+                        reached = states.load(place, name, form).train(states.END).numbers()
             except Exception as error:
                 raise AssertionError(f"{name} of {release} does not resume from {form}") from error
             found[release, name, form] = Resumed(reached, released, is_whole)
             if name in states.ONE_BIT and form == "state_dict":
                 run = states.load(place, name, form)
                 run.optimizer.reset_memory()
-                found[release, name, "reset"] = Resumed(run.train(states.END).numbers(), released)
+                with released_rule():
+                    reached = run.train(states.END).numbers()
+                found[release, name, "reset"] = Resumed(reached, released)
     return found
 
 
@@ -92,17 +101,18 @@ def resumed(folder: Path) -> dict[Any, list[Resumed]]:
     return {case: [rank[case] for rank in ranks] for ranks in jobs for case in ranks[0]}
 
 
-@pytest.mark.parametrize("case", [c for c in CASES if c[1] in NEAR], ids="-".join)
+@pytest.mark.parametrize("case", CONTROLLED, ids="-".join)
 def test_a_state_under_control_opens_as_saved(resumed: dict[Any, list[Resumed]], case: Any) -> None:
     assert all(worker.is_as_saved for worker in resumed[case])
 
 
-@pytest.mark.parametrize("case", EARLIER_CONTROL, ids="-".join)
+@pytest.mark.parametrize("case", CONTROLLED, ids="-".join)
 def test_under_another_control_the_mean_ends_near_the_released_one(
     resumed: dict[Any, list[Resumed]], case: Any
 ) -> None:
-    apart = torch.stack([worker.reached - worker.released for worker in resumed[case]])
-    assert apart.mean(0)[:-2].abs().max() <= NEAR[case[1]]  # without the counts
+    workers = resumed[(*case, "today's rule")]
+    apart = torch.stack([worker.reached - worker.released for worker in workers])
+    assert apart.mean(0)[:-2].abs().max() <= LAGS.get(case[:2], NEAR[case[1]])  # without the counts
 
 
 @pytest.mark.parametrize("case", EXACT, ids="-".join)

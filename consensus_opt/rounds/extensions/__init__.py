@@ -23,7 +23,7 @@ def extensions_of(method: Method) -> list[Extension]:
     """Return a method's extensions in the order in which they run: the drift is measured last."""
     found = [_BY_STATE_POLICY[method.state]()] if method.state in _BY_STATE_POLICY else []
     if method.translate:
-        is_measured = method.steering is not None and method.steering.is_automatic
+        is_measured = method.steering is not None and method.steering.rule.measures_motion
         found.append(MeasuredTranslation() if is_measured else Translation())
     if method.outer is not None:
         found.append(OuterStep(method.outer))

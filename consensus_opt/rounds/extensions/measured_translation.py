@@ -66,7 +66,7 @@ class MeasuredTranslation(Translation):
         if is_compiled:
             return capped(context, state, math.sqrt(workers), peak, is_compiled)
         if parts.is_awaited(context, state):
-            peak *= tuning.AWAITED_PLATEAU if context.engine.lr() == peak else tuning.AWAITED_PEAK
+            peak *= blocking_cap(context.engine.lr(), peak)
         return capped(context, state, state.steering.motion.shortfall(workers), peak, is_compiled)
 
     def describe(self, context: Context, state: State) -> str:
@@ -82,6 +82,13 @@ class MeasuredTranslation(Translation):
             f"is linear in the gradients, {how}: the mean moves as DDP's model does. A step that "
             f"waits takes lr x {1 / tuning.OUTER_RATE:.2g} locally, its round the rest"
         )
+
+
+def blocking_cap(lr: float, peak_lr: float) -> float:
+    """Return the multiple of the peak learning rate so far that a blocking step may take."""
+    if lr > peak_lr:  # a larger rate would cut the user's warm-up short
+        return 1.0
+    return tuning.AWAITED_PLATEAU if lr == peak_lr else tuning.AWAITED_PEAK
 
 
 def _has_trust_ratio(context: Context) -> bool:

@@ -57,7 +57,7 @@ class Monitor:
         self._norms = unaveraged.norms(context)
         self._limited = state.steering.limited
         self.log.start(context, state)
-        if (steering := context.method.steering) is not None and steering.is_automatic:
+        if (steering := context.method.steering) is not None and steering.rule.measures_motion:
             if self._heterogeneity is None:  # a load does not repeat the advice
                 known_gaps.check(context, steering.tolerance)
             self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())

@@ -18,6 +18,7 @@ class Price(NamedTuple):
         share: The mean share of the model in a round that ran in the background.
         waits: The share of the steps that waited for their round.
         bits: The mean bits a value in such a round.
+        points: The accuracy below DDP's after as many steps, in percentage points; at least 0.
     """
 
     gap: float
@@ -25,6 +26,7 @@ class Price(NamedTuple):
     share: float
     waits: float
     bits: float
+    points: float = 0.0
 
     @property
     def load(self) -> float:
@@ -34,16 +36,40 @@ class Price(NamedTuple):
 
 PRICES: dict[str, dict[int, dict[float, Price]]] = {
     "Adam": {
-        2: {1: Price(0.007, 1.02, 0.3, 0, 0)},
-        8: {1: Price(0.022, 1.05, 0.53, 0.55, 1), 2: Price(0.094, 1.23, 0.45, 0, 0)},
+        2: {
+            1: Price(0.004, 1.01, 0.83, 0.13, 1, 0),
+            0.5: Price(0.001, 1, 0.85, 0.67, 1.02, 0),
+            3: Price(0.018, 1.04, 0.32, 0, 0, 0),
+        },
+        8: {
+            1: Price(0.000, 1, 0.89, 0.79, 1.22, 0),
+            0.5: Price(0.000, 1, 0.93, 0.94, 1.75, 0),
+            3: Price(0.057, 1.13, 0.84, 0.01, 1, 0),
+        },
     },
     "Muon": {
-        2: {1: Price(0.022, 1.05, 0.55, 0.03, 1), 1.5: Price(0.062, 1.14, 0.32, 0, 0)},
-        8: {1: Price(0.016, 1.04, 0.46, 0.6, 1), 2: Price(0.045, 1.1, 0.6, 0.19, 1)},
+        2: {
+            1: Price(0.019, 1.04, 0.77, 0.32, 1, 0),
+            0.5: Price(0.000, 1, 0.84, 0.72, 1.15, 0),
+            3: Price(0.021, 1.05, 0.44, 0, 0, 0),
+        },
+        8: {
+            1: Price(0.006, 1.01, 0.89, 0.81, 1.3, 0),
+            0.5: Price(0.000, 1, 0.84, 0.95, 1.86, 0),
+            3: Price(0.024, 1.05, 0.85, 0.09, 1, 0),
+        },
     },
     "SGD": {
-        2: {1: Price(0.050, 1.22, 0.38, 0.23, 0.33), 1.5: Price(0.073, 1.33, 0.23, 0.02, 0.47)},
-        8: {1: Price(0.038, 1.16, 0.26, 0.85, 0.51), 2: Price(0.056, 1.24, 0.19, 0.67, 0.36)},
+        2: {
+            1: Price(0.048, 1.2, 0.74, 0.42, 0.32, 1.85),
+            0.5: Price(0.040, 1.17, 0.79, 0.8, 0.61, 1.59),
+            3: Price(0.072, 1.32, 0.27, 0.02, 0.49, 2.38),
+        },
+        8: {
+            1: Price(0.032, 1.13, 0.88, 0.89, 0.85, 0.23),
+            0.5: Price(0.014, 1.05, 0.06, 1, 1.54, 0.53),
+            3: Price(0.115, 1.71, 0.76, 0.12, 0.34, 4.77),
+        },
     },
 }
 """By kind of optimizer, number of workers and tolerance."""
@@ -79,7 +105,7 @@ def faster(kind: str, workers: int, tolerance: float, waited: float) -> tuple[fl
     toward no change, because the background hides the first bits.
     """
     prices = PRICES[kind][measured_as(workers)]
-    now = prices[max(each for each in prices if each <= max(1, tolerance))]
+    now = prices[max(each for each in prices if each <= max(min(prices), tolerance))]
     times = {
         each: price.steps / now.steps * (1 - waited + waited * price.load / now.load)
         for each, price in prices.items()

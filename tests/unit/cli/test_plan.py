@@ -131,6 +131,13 @@ def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -
     assert "0.080 above the baseline's loss; train about 30% more steps" in said(cluster(48))
 
 
+def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
+    priced(monkeypatch, {1: Price(0.02, 1.05, 0.25, 0, 0, 1.5), 0.5: Price(0, 1, 1, 0, 0)})
+    assert "Use controlled_streaming(tolerance=0.5):" in said(cluster(10))
+    assert "Use controlled_streaming():" in (slow := said(cluster(48)))
+    assert re.search(r"105% \d+% \+0.020 .* 1.5 points below", slow)
+
+
 def test_lars_never_streams() -> None:
     shown = said(cluster(48), "LARS")
     assert "Use quantized_gradients():" in shown
@@ -375,7 +382,7 @@ def test_our_estimated_steps_are_within_a_fifth_of_the_race(
     """Its models are so small that headers fill much of the link; the rest of it counts here."""
     where = Cluster(nodes, 1, 4 * RACED / (link * SECONDS), LINKS[link] / 2)
     for ours in entrants(store.read(report.KEPT), task, nodes, OURS):
-        if ours.steps():
+        if ours.variant != {"tolerance": 0.5} or ours.step_time(link):  # timed where it is advised
             price = ours.price()
             payload = price.load * BYTES / 4 / ours.share_of_bytes()
             rest = replace(where, bandwidth=payload * where.bandwidth)

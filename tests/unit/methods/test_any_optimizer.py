@@ -83,6 +83,23 @@ def test_damped_steps_of_sgd_move_the_mean_as_far_as_whole_ones(n: int) -> None:
     assert (way[0] - way[1]).norm() < 0.15 * way[1].norm()
 
 
+def test_the_whole_model_is_sent_in_the_background_before_a_step_blocks() -> None:
+    records = Run(controlled_streaming(tolerance=0.9), 2, ADAM).train(100).records[40:]
+    whole = [each for each in records if each.bits == 1 and not each.is_awaited]
+    assert sum(each.distance > each.target for each in whole) > 10
+
+
+def test_a_blocking_step_raises_the_learning_rate_only_after_the_warm_up() -> None:
+    run, taken = Run(controlled_streaming(tolerance=0.1), 16, ADAM), []
+    run.optimizer.inner.register_step_pre_hook(lambda o, *_: taken.append(o.param_groups[0]["lr"]))
+    warm_up = [0.01 * step for step in range(1, 11)]
+    for lr in *warm_up, 0.1, 0.09:
+        run.optimizer.param_groups[0]["lr"] = lr
+        run.train(1)
+    assert all(each.is_awaited for each in run.records[-5:])
+    assert taken == pytest.approx([*warm_up, 0.25, 0.17])
+
+
 def test_sgd_gets_its_bits_where_its_updates_are_large() -> None:
     def scale(small: Tensor, _: Tensor) -> None:
         small.grad.mul_(30)

@@ -1,0 +1,107 @@
+"""Changes to the default rule of `controlled_streaming()`, one at a time, and where each is run.
+
+Each tuned constant of `consensus_opt/methods/tuning.py` has one, and so has each special case.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from torch import Tensor
+
+from benchmarks.quality.released_rule import released_rule
+from consensus_opt.methods import default_rule, motion, tuning
+from consensus_opt.methods.default_rule import DefaultRule
+from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
+from consensus_opt.rounds.extensions import measured_translation
+from consensus_opt.transports.compressors import operations
+
+SEEDS = (0, 1, 2)
+"""The defaults are chosen on these seeds, and judged on others."""
+Change = Callable[[], AbstractContextManager[Any]]
+_PAIR, _MUON, _NARROW = ("adamw-short", 2), ("muon", 8), ("narrow-resnet18", 8)
+_FIRST_PHASE = 0.85
+"""The first phase lasts while the learning rate is above this fraction of its peak so far."""
+
+
+class Ablation(NamedTuple):
+    """A change that holds inside a context, for some tasks and their numbers of workers."""
+
+    change: Change
+    cells: list[tuple[str, int]]
+    method: str = "controlled_streaming()"
+
+
+def _constant(name: str, value: float, *cells: tuple[str, int], **more: str) -> dict[str, Ablation]:
+    change = partial(patch.object, tuning, name, value)
+    return {f"`{name} = {value}`": Ablation(change, list(cells), **more)}
+
+
+def _replaced(owner: object, name: str, function: Callable[..., Any]) -> Change:
+    return partial(patch.object, owner, name, function)
+
+
+def _in_phases(first: float, later: float) -> Change:
+    """Return a change of the target by one factor in the first phase, and by another later."""
+    usual = DefaultRule.target
+
+    def target(rule: DefaultRule, reading: Reading, state: SteeringState, decay: float) -> float:
+        return usual(rule, reading, state, decay) * (first if decay > _FIRST_PHASE else later)
+
+    return _replaced(DefaultRule, "target", target)
+
+
+def _apply_exact_mean(
+    self: Any, reference: Tensor, message: Tensor, _received: Tensor, factors: Any, _gate: None
+) -> None:
+    """Apply the mean of the stacked workers' messages, in place of its second quantization."""
+    for chunk in self._chunks:
+        own = operations.decode(message[..., chunk.sent, :], chunk.bits)
+        mean = own.mean(0).expand_as(own)
+        operations._add(reference, chunk.at, mean * factors.advance)
+        self.blocks.add(chunk, mean * (1 + factors.outer) - own, factors.strength)
+
+
+ABLATIONS = {
+    "the rule of 0.3.0": Ablation(released_rule, [_PAIR, _MUON, _NARROW]),
+    **_constant("TARGET", 1.2, _PAIR, _MUON, _NARROW),
+    **_constant("BLOCKING_TARGET", 1, _PAIR),
+    "the same target for a second bit": Ablation(
+        _replaced(default_rule, "blocking_factor", lambda *_: tuning.BLOCKING_TARGET), [_MUON]
+    ),
+    "the target ignores momentum": Ablation(
+        _replaced(motion, "lengthening", lambda _: 1 + tuning.ADAM_PERSISTENCE), [("adafactor", 8)]
+    ),
+    **_constant("TARGET_DECAY", 0, _MUON, _NARROW),
+    "tight early, loose later": Ablation(_in_phases(0.4, 1.5), [_MUON, _NARROW]),
+    "loose early, tight later": Ablation(_in_phases(2, 0.7), [_MUON, _NARROW]),
+    **_constant("ALLOCATION_POWER", 0, _NARROW),
+    **_constant("ALLOCATION_POWER", 1, _NARROW),
+    **_constant("MIN_RATE", 0.5, _NARROW),
+    **_constant("OUTER_RATE", 1, _NARROW),
+    "no second quantization": Ablation(
+        _replaced(operations.Operations, "apply_mean", _apply_exact_mean), [_NARROW]
+    ),
+    **_constant("BITS_PER_LEVEL", 1, ("cnn-sgd", 2)),
+    "the pull is always 1": Ablation(
+        _replaced(DefaultRule, "gains", lambda *_: Gains(1.0, 1.0)), [_MUON]
+    ),
+    "the pull is always 1.5": Ablation(
+        _replaced(DefaultRule, "gains", lambda *_: Gains(1.5, 1.5)), [("adafactor", 8)]
+    ),
+    **_constant("SHORTFALL_POWER", 1, ("rmsprop-momentum", 8)),
+    **_constant("AWAITED_PEAK", 1, _MUON),
+    **_constant("AWAITED_PLATEAU", 1.7, ("word2vec", 8)),
+    "the warm-up is rescaled too": Ablation(
+        _replaced(measured_translation, "blocking_cap", lambda *_: tuning.AWAITED_PEAK),
+        [("lamb", 8)],
+    ),
+    **_constant(
+        "TARGET_OVER_GRAPH", 0.6, ("adamw-short", 8), method='controlled_streaming(topology="ring")'
+    ),
+}
+"""The ablations by the names under which their runs are kept."""
