@@ -1,6 +1,6 @@
 """Changes to the default rule of `controlled_streaming()`, one at a time, and where each is run.
 
-Each tuned constant of `consensus_opt/methods/tuning.py` has one, and so has each special case.
+Each tuned constant of `consensus_opt/methods/tuning.py` has one.
 """
 
 from __future__ import annotations
