@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import sysconfig
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 
@@ -70,12 +70,11 @@ class Task:
         pieces = zip(*(each.chunk(16) for each in self.held_out()), strict=True)
         return torch.stack([loss(model.eval()(x), y) for x, y in pieces]).mean().item()
 
-    @torch.no_grad()
-    def held_out_accuracy(self, model: nn.Module) -> float:
-        """Return the share of right predictions on the same data, from 0 to 1."""
-        x, y = self.held_out()
-        predicted = torch.cat([model.eval()(piece).argmax(-1) for piece in x.chunk(16)])
-        return (predicted == y).float().mean().item()
+
+def lengthened(task: Task, factor: float) -> Task:
+    """Return the task with so many times the steps, and as many steps of warm-up as before."""
+    warm_up = task.warm_up and task.warm_up / factor
+    return replace(task, steps=round(factor * task.steps), warm_up=warm_up)
 
 
 def loss(logits: Tensor, targets: Tensor) -> Tensor:
@@ -156,6 +155,14 @@ CIFAR_RESNET = Task(
     lr=0.1,
     steps=1000,
     batch=128,
+)
+CIFAR_VIT = replace(
+    CIFAR_RESNET,
+    model=partial(models.ViT, 3, 16, 10, width=80, patch=4),
+    inner=partial(AdamW, betas=(0.9, 0.95), weight_decay=0.05, fused=True),
+    lr=0.002,
+    steps=512,
+    batch=64,
 )
 DISTILGPT2 = Task(
     model=_distilgpt2,

@@ -110,11 +110,6 @@ def bandwidth_for(size: int, seconds: float) -> float:
     return size / seconds * 1514 / 1448
 
 
-def bytes_sent() -> int:
-    """Return what the namespace of this rank has sent over its link so far."""
-    return int(Path("/sys/class/net", _LINK, "statistics/tx_bytes").read_text())
-
-
 def token_bucket(bandwidth: float) -> list[str]:
     """Return a limit for `tc`; after a pause, a frame or the bytes of 2 ms may pass at once."""
     rate, burst = f"{round(8 * bandwidth)}bit", f"{round(min(max(1600, bandwidth / 500), 131e3))}b"
@@ -163,7 +158,6 @@ def among(
     arguments: Sequence[str],
     timeout: float = 900,
     ranks: int = 1,
-    round_trip: float = 0.0,
 ) -> Any:
     """Run a module `ranks` times in each of n namespaces; return what rank 0 wrote to `--rank-of`.
 
@@ -174,7 +168,7 @@ def among(
         file = Path(folder, "measured.json")
         program, processes = [sys.executable, "-m", module, *arguments, f"--rank-of={file}"], []
         logs = [stack.enter_context(Path(folder, f"{m}").open("w+")) for m in range(n * ranks)]
-        machines = stack.enter_context(cluster(n, bandwidth, round_trip))
+        machines = stack.enter_context(cluster(n, bandwidth))
         for m in range(n * ranks):
             process = subprocess.Popen(
                 ["ip", "netns", "exec", machines[m // ranks], *program],

@@ -3,7 +3,7 @@
     python -m benchmarks.nodes --json benchmarks/results/nodes.json [--kept]
 
 Two network namespaces with two ranks each are joined by a link on which an all-reduce of the small
-language model's gradients takes one step. Steps sleep as in `benchmarks.race`.
+language model's gradients takes one step. Steps sleep as in `pace.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from benchmarks import network
 from benchmarks.common import report, store
 from benchmarks.common.tasks import LANGUAGE_MODEL, RESNET
 from benchmarks.nodes.launch import LAUNCHERS, launch
-from benchmarks.nodes.rank import SECONDS
+from benchmarks.nodes.pace import SECONDS
 from benchmarks.race.contenders import size_in_bytes
 
 

@@ -3,7 +3,7 @@
     python -m benchmarks.nodes.gradients --json benchmarks/results/gradients.json [--kept]
 
 Two network namespaces with one rank each are joined by a link on which an all-reduce of the fp32
-gradients takes 1, 2 or 4 steps. The model and its sleeping steps are those of `benchmarks.race`.
+gradients takes 1, 2 or 4 steps. The model is a GPT, whose steps sleep as in `pace.py`.
 """
 
 from __future__ import annotations

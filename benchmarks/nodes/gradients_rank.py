@@ -16,10 +16,10 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import network
 from benchmarks.common.measuring import Action, medians
+from benchmarks.nodes.pace import SECONDS, Pace
 from benchmarks.nodes.rank import Step, engine_config, step_of, step_of_engine, wrap
 from benchmarks.race.contenders import size_in_bytes
-from benchmarks.race.seconds import SECONDS, Pace
-from benchmarks.race.tasks import TASKS
+from benchmarks.tolerances.tasks import TASKS
 from consensus_opt import quantized_gradients
 from consensus_opt.integrations.environment import place
 from consensus_opt.transports import Transport

@@ -17,11 +17,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from benchmarks.common.tasks import LANGUAGE_MODEL, RESNET, Task, loss
-from benchmarks.race.seconds import Pace
+from benchmarks.nodes.pace import SECONDS, Pace
 from consensus_opt import ConsensusOptimizer, Method, controlled_streaming, local_sgd
 from consensus_opt.integrations.environment import place
 
-SECONDS = 0.2
 WARM_UP = 4
 NO_ROUNDS = local_sgd(10**6)
 """Gradients are averaged inside each node all the same."""

@@ -37,12 +37,11 @@ class Ablation(NamedTuple):
 
 
 def _constant(name: str, value: float, *cells: tuple[str, int], **more: str) -> dict[str, Ablation]:
-    change = partial(patch.object, tuning, name, value)
-    return {f"`{name} = {value}`": Ablation(change, list(cells), **more)}
+    return {f"`{name} = {value}`": Ablation(_replaced(tuning, name, value), list(cells), **more)}
 
 
-def _replaced(owner: object, name: str, function: Callable[..., Any]) -> Change:
-    return partial(patch.object, owner, name, function)
+def _replaced(owner: object, name: str, value: object) -> Change:
+    return partial(patch.object, owner, name, value)
 
 
 def _in_phases(first: float, later: float) -> Change:
@@ -86,7 +85,7 @@ ABLATIONS = {
     "no second quantization": Ablation(
         _replaced(operations.Operations, "apply_mean", _apply_exact_mean), [_NARROW]
     ),
-    **_constant("BITS_PER_LEVEL", 1, ("cnn-sgd", 2)),
+    **_constant("BITS_PER_LEVEL", 1, ("cnn-sgd", 2), ("cnn-sgd", 8)),
     "the pull is always 1": Ablation(
         _replaced(DefaultRule, "gains", lambda *_: Gains(1.0, 1.0)), [_MUON]
     ),
@@ -94,7 +93,7 @@ ABLATIONS = {
         _replaced(DefaultRule, "gains", lambda *_: Gains(1.5, 1.5)), [("adafactor", 8)]
     ),
     **_constant("SHORTFALL_POWER", 1, ("rmsprop-momentum", 8)),
-    **_constant("AWAITED_PEAK", 1, _MUON),
+    **_constant("AWAITED_PEAK", 1, _MUON, ("lamb", 8), ("rmsprop-momentum", 8)),
     **_constant("AWAITED_PLATEAU", 1.7, ("word2vec", 8)),
     "the warm-up is rescaled too": Ablation(
         _replaced(measured_translation, "blocking_cap", lambda *_: tuning.AWAITED_PEAK),

@@ -18,7 +18,6 @@ from benchmarks.quality import data, models
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.training import Inner, Single, Training, constant, fit, linear
 from benchmarks.race import demo
-from benchmarks.race.tasks import TASKS as RACE
 
 
 class Subclass(optim.AdamW):
@@ -139,6 +138,6 @@ TASKS = {
     "resnet": _RESNET,
     "narrow-resnet18": _shared(_NARROW, has_batch_norm=True, **_CIFAR),
     "wide-resnet": replace(_RESNET, model=partial(resnet8, channels=3, width=32), steps=500),
-    "vit": _shared(RACE["vit"], **_CIFAR),
+    "vit": _shared(common.CIFAR_VIT, **_CIFAR),
     "distilgpt2": _shared(replace(common.DISTILGPT2, batch=4), in_turn=True),
 }

@@ -1,1 +1,1 @@
-"""Study: the time to the loss that DDP reaches, behind slow and fast networks."""
+"""The wall-clock time to the final loss of DDP, behind slow links."""

@@ -1,4 +1,4 @@
-"""`make run`: two processes train a small GPT behind a slow link, with DDP and with the recipe.
+"""`make run`: two processes train a small GPT behind a slow link, with DDP and both methods.
 
 Nothing sleeps: a core computes for each process. The link is the loopback device of a private
 network namespace, which needs no root. Where there is none, the link's time is estimated.
@@ -8,18 +8,13 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-import torch
 import torch.distributed as dist
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from tqdm import tqdm
 from tqdm.contrib.logging import logging_redirect_tqdm
 
@@ -29,16 +24,16 @@ from benchmarks.common.measuring import on_ranks
 from benchmarks.common.store import Run, positive_int
 from benchmarks.common.tasks import LANGUAGE_MODEL, Task
 from benchmarks.network import loopback
-from benchmarks.race.contenders import ALONE, DDP, FP16, OURS, Training, size_in_bytes
-from benchmarks.race.report import COLOURS
-from benchmarks.race.seconds import slowest
+from benchmarks.race.contenders import DDP, FP16, QUANTIZED, STREAMING, size_in_bytes
+from benchmarks.race.report import draw
+from benchmarks.race.timing import LOOKS
+from benchmarks.race.training import step_seconds, train
 
 TASK = replace(LANGUAGE_MODEL, steps=600, warm_up=0.1)
 TRAINING_SECONDS = 120
 LINK = 10
 """Steps that an all-reduce takes."""
-LOOKS = 8
-TRAFFIC = {DDP: (1, 2 / 3), FP16: (1 / 2, 2 / 3), OURS: (1 / 30, 1)}
+TRAFFIC = {DDP: (1, 2 / 3), FP16: (1 / 2, 2 / 3), QUANTIZED: (34 / 256, 0), STREAMING: (1 / 30, 1)}
 """For estimates: the share of DDP's bytes, and the share of a step during which they can travel."""
 
 
@@ -56,8 +51,7 @@ def main(arguments: Sequence[str]) -> None:
 
 def compare(steps: int | None, figure: Path, throttled: bool) -> None:
     """Fit the link to this machine's step, train by each contender, and show the results."""
-    marks = [time.perf_counter() for _ in Training(ALONE, replace(TASK, steps=30), 0).steps()]
-    step = slowest(median(after - before for before, after in pairwise(marks)))
+    step = step_seconds(TASK)
     waits = {name: step * max(0, LINK * sent - hidden) for name, (sent, hidden) in TRAFFIC.items()}
     affordable = int(TRAINING_SECONDS / sum(1.2 * step + wait for wait in waits.values()))
     task = replace(TASK, steps=steps or min(TASK.steps, affordable))
@@ -72,66 +66,34 @@ def compare(steps: int | None, figure: Path, throttled: bool) -> None:
         if throttled:
             loopback.limit(bandwidth)
     with logging_redirect_tqdm():
-        runs = [train(name, task, 0 if throttled else waits[name]) for name in TRAFFIC]
+        runs = [with_progress(name, task, 0 if throttled else waits[name]) for name in TRAFFIC]
     if dist.get_rank() == 0:
         report.show(table(runs, task.steps, throttled))
-        report.figure(figure, [partial(panel, runs, throttled)], columns=1)
+        unit = "seconds" if throttled else "seconds (the link's share is estimated)"
+        draw(figure, runs, f"A small GPT, where an all-reduce takes {LINK} steps", unit)
 
 
-def train(name: str, task: Task, wait: float) -> Run:
-    """Return seconds, with `wait` added for each step, and the mean model's loss at those times."""
-    training, seconds, weights = Training(name, task, seed=3), [], []
-    looks = {-(-task.steps * look // LOOKS) for look in range(1, LOOKS + 1)}
-    bar = {"disable": dist.get_rank() > 0, "mininterval": 0.2 if sys.stderr.isatty() else 10}
-    dist.barrier()
-    start = time.perf_counter()
-    for step in tqdm(training.steps(), f"{name:22}", task.steps, unit="step", **bar):
-        if step == task.steps:
-            training.finish()
-        if step in looks:
-            seconds.append(time.perf_counter() - start + step * wait)
-            weights.append(parameters_to_vector(training.model.parameters()).detach())
-    losses = mean_losses(task, torch.stack(weights))
-    measured = seconds[-1] - task.steps * wait
-    return {"name": name, "seconds": seconds, "losses": losses, "measured": measured}
-
-
-def mean_losses(task: Task, weights: torch.Tensor) -> list[float]:
-    """Return the held-out loss of the two ranks' mean, for each row; they share the work."""
-    model, losses = task.model(), torch.zeros(len(weights))
-    dist.all_reduce(weights)
-    for row in range(dist.get_rank(), len(weights), 2):
-        vector_to_parameters(weights[row] / 2, model.parameters())
-        losses[row] = task.held_out_loss(model)
-    dist.all_reduce(losses)
-    return losses.tolist()
+def with_progress(name: str, task: Task, wait: float) -> Run:
+    """Train under a progress bar, and add `wait` to the seconds of each step."""
+    shown = {"disable": dist.get_rank() > 0, "mininterval": 0.2 if sys.stderr.isatty() else 10}
+    bar = partial(tqdm, desc=f"{name:22}", total=task.steps, unit="step", **shown)
+    run = train(name, task, seed=3, looks=LOOKS, progress=bar)
+    curve = [(step, seconds + step * wait, loss) for step, seconds, loss in run["curve"]]
+    return run | {"name": name, "curve": curve, "seconds": curve[-1][1], "measured": run["seconds"]}
 
 
 def table(runs: Sequence[Run], steps: int, throttled: bool) -> Any:
     """Return loss and time of each contender."""
     headings, rows = ["", "held-out loss", "seconds", "of DDP's time"], []
-    caption = "All measured; one seed. More in docs/speed.md."
+    caption = "This is one seed. docs/results.md has further runs."
     if not throttled:
         headings[2:] = ["seconds, no link", "with link (estimated)", "of DDP's (estimated)"]
         caption = "Loss and seconds without a link are measured. The rest follows from the bytes."
     for run in runs:
-        total, ddp = run["seconds"][-1], runs[0]["seconds"][-1]
+        total, ddp = run["seconds"], runs[0]["seconds"]
         seconds = [f"{each:.1f}" for each in ([total] if throttled else [run["measured"], total])]
-        rows.append([run["name"], f"{run['losses'][-1]:.3f}", *seconds, f"{total / ddp:.2f}"])
+        rows.append([run["name"], f"{run['loss']:.3f}", *seconds, f"{total / ddp:.2f}"])
     return report.table(f"After the same {steps} steps", headings, rows, caption)
-
-
-def panel(runs: Sequence[Run], throttled: bool, axes: Any) -> None:
-    """Draw the held-out loss over seconds."""
-    for run in runs:
-        axes.plot(
-            run["seconds"], run["losses"], ".-", color=COLOURS[run["name"]], label=run["name"]
-        )
-    goal = runs[0]["losses"][-1]
-    axes.axhline(goal, color=COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss")
-    unit = "seconds" if throttled else "seconds (the link's share is estimated)"
-    title = f"A small GPT, where an all-reduce takes {LINK} steps"
-    report.style(axes, title, xlabel=unit, ylabel="held-out loss", xlim=(0, None))
 
 
 if __name__ == "__main__":

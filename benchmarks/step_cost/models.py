@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 
 from benchmarks.common.shapes import Shapes, resnet50, vit_b
-from benchmarks.race.levels import pinned
+from benchmarks.step_cost.pinned import pinned
 from consensus_opt import Method
 from consensus_opt.rounds.monitoring import prices
 

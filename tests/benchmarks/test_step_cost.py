@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from statistics import fmean
 
 import pytest
+from torch.optim import SGD, AdamW
 
 from benchmarks.common import store
+from benchmarks.common.tasks import LANGUAGE_MODEL, loss
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost import host, simulated
 from benchmarks.step_cost.models import MODELS
+from benchmarks.step_cost.pinned import pinned
 from consensus_opt.cli.estimates import Cluster
+from consensus_opt.simulation import Simulation
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 
@@ -71,3 +77,21 @@ def test_the_kept_runs_are_those_of_todays_package() -> None:
     (found,) = run_ranks(1, simulated.simulate, MODELS["ResNet-50"], links, runs[0]["host"])
     for now, kept in zip(found, runs, strict=True):
         assert step_cost.steps(kept | now) == pytest.approx(step_cost.steps(kept), rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("inner", "bits", "wait"),
+    [(AdamW, 0.25, False), (AdamW, 1, True), (AdamW, 2, True), (SGD, 0.3, True), (SGD, 2, True)],
+)
+def test_a_pinned_level_sends_its_bits_in_one_exchange(
+    inner: type, bits: float, wait: bool
+) -> None:
+    records, method = [], pinned(bits, wait)
+    optimizer = partial(inner, lr=1e-3)
+    workers = Simulation(
+        LANGUAGE_MODEL.model(), 2, method, optimizer, telemetry=records.append, loss=loss
+    )
+    for x, y in replace(LANGUAGE_MODEL, steps=16, batch=4).batches(0, 2):
+        workers.step(x, y)
+    assert {(each.exchanges, each.is_awaited) for each in records[4:]} == {(1, wait)}
+    assert fmean(each.bits for each in records[4:]) == pytest.approx(bits, rel=0.15)

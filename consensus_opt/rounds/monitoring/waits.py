@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import prices
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
@@ -24,7 +23,7 @@ class Waits:
     def add(self, record: RoundRecord, context: Context) -> None:
         """Count a round's time, and its waiting as far as a straggler does not explain that."""
         steering = context.method.steering
-        if steering is None or not isinstance(steering.rule, DefaultRule) or record.rank is None:
+        if steering is None or not steering.rule.measures_motion or record.rank is None:
             return
         if not self._rounds:
             self._tolerance = steering.tolerance

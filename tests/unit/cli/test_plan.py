@@ -13,11 +13,9 @@ import torch
 
 from benchmarks.common import store
 from benchmarks.common.shapes import values
+from benchmarks.nodes.pace import SECONDS
 from benchmarks.race import report
-from benchmarks.race.contenders import DDP, FP16, OURS
-from benchmarks.race.scores import Entrant, best_time, entrants, planned
-from benchmarks.race.seconds import LINKS, SECONDS
-from benchmarks.race.tasks import OPTIMIZERS
+from benchmarks.race.contenders import DDP, FP16
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
@@ -31,7 +29,6 @@ PARAMS = 10**8
 RACED = 10**6
 """About the parameters of the largest model of the race."""
 ZERO = {"engine": "deepspeed", "is_sharded": True}
-RACES = (2, 1), (2, 4), (2, 10), (2, 48), (8, 10), (8, 48)
 
 
 def cluster(link: float, nodes: int = 2, gpus: int = 8, engine: str = "torch") -> Cluster:
@@ -430,34 +427,6 @@ def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(
     line = f"plan --nodes 8 --gpus 8 --params 25.6M --step-time 70ms --optimizer sgd {changes}"
     assert main(line.split()) == 0
     assert f"\n{verdict}" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("kind", prices.PRICES)
-@pytest.mark.parametrize("workers", prices.WORKERS)
-def test_the_price_is_that_of_the_worst_kept_task(kind: str, workers: int) -> None:
-    runs, worst = store.read(report.KEPT), {}
-    tasks = [task for task, optimizer in OPTIMIZERS.items() if optimizer == kind]
-    for same in zip(*(entrants(runs, task, workers, OURS) for task in tasks), strict=True):
-        if all(each.steps() for each in same):
-            figures = zip(*(each.price() for each in same), strict=True)
-            worst[same[0].variant.get("tolerance", 1)] = pytest.approx(
-                tuple(map(max, figures)), abs=0.006
-            )
-    assert prices.PRICES[kind][workers] == worst
-
-
-@pytest.mark.parametrize(("nodes", "link"), RACES)
-@pytest.mark.parametrize("task", OPTIMIZERS)
-def test_the_printed_line_is_the_one_that_raced_and_no_baseline_beat_it(
-    task: str, nodes: int, link: int
-) -> None:
-    runs = store.read(report.KEPT)
-    ours, *others = (best_time(runs, task, nodes, name, link) for name in (OURS, DDP, FP16))
-    where = replace(cluster(link * SECONDS, nodes), latency=LINKS[link] / 2)
-    where = replace(where, is_elastic=True)  # quantized gradients did not race
-    if line := re.search(r"^Use (.*\)):", advise(where, PARAMS, SECONDS, OPTIMIZERS[task]), re.M):
-        assert eval(line[1]) == controlled_streaming(**planned(task, nodes, link))
-        assert ours is None or ours < min(others)
 
 
 @pytest.mark.parametrize("given", ["--nodes 1000000", "-n 16385", "--nodes 2 --gpus 1025"])
