@@ -4,9 +4,9 @@ An adaptive optimizer moves the workers' mean less than DDP's model, by a *short
 sqrt(n). This frozen rule rescales only Adam and AdamW, and assumes sqrt(n). The default of
 ``controlled_streaming()`` measures instead (``measured_translation.py``).
 
-- The learning rate is multiplied by the shortfall, but not beyond its own peak: a larger rate
-  drives the workers apart. Under ``Steering`` a rate that is small beside the weights may rise
-  further, as in fine-tuning.
+- The learning rate is multiplied by the shortfall, but not beyond its own peak: a larger one
+  drives the workers apart. Under ``Steering`` a learning rate that is small beside the weights may
+  rise further, as in fine-tuning.
 - Decoupled weight decay is divided by the shortfall, which keeps its ratio to the mean's move.
 - beta2 becomes beta2^(1/n), so that the second moment averages as many samples as before (Marek et
   al., arXiv 2507.07101).
@@ -17,6 +17,7 @@ own, so that nothing can be rescaled twice.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -54,7 +55,7 @@ class Translation(Extension):
     def before_update(self, context: Context, state: State, step: Step) -> None:
         workers = context.transport.size
         if workers > 1 and (factors := self.factors(context, state, step.is_compiled)):
-            change = partial(_translated, workers, factors)
+            change = partial(_rescaled, workers, factors)
             step.update = partial(
                 _inside, partial(context.engine.around_update, change), step.update
             )
@@ -64,11 +65,14 @@ class Translation(Extension):
             self._has_logged = True
             if context.is_rank_0:
                 name = type(context.engine.base_optimizer).__name__
-                LOG.info("consensus_opt: %s %s", name, self.describe(context, state))
+                is_kept = self.factors(context, state, step.is_compiled) is None
+                may_end_worse = is_kept and parts.normalizes(context, state)
+                level = logging.INFO if may_end_worse else logging.DEBUG
+                LOG.log(level, "consensus_opt: %s %s", name, self.describe(context, state))
         return None
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
-        """Return them, or None if the settings stay. Those of a compiled step rarely change."""
+        """Return the factors, or None to keep the settings. A compiled step's rarely change."""
         if not _is_adam(context.engine.base_optimizer):
             return None
         return capped(context, state, math.sqrt(context.transport.size), state.peak_lr, is_compiled)
@@ -81,7 +85,7 @@ class Translation(Extension):
             return "keeps its settings"
         return (
             "keeps its settings, and the mean may move less than DDP's model; "
-            "controlled_streaming() without target and share translates those of any optimizer"
+            "controlled_streaming() without target and share rescales those of any optimizer"
         )
 
 
@@ -101,7 +105,7 @@ def _is_adam(optimizer: Any) -> bool:
 
 
 @contextmanager
-def _translated(workers: int, factors: Factors, optimizer: Any) -> Iterator[None]:
+def _rescaled(workers: int, factors: Factors, optimizer: Any) -> Iterator[None]:
     groups = list(optimizer.param_groups)
     new = [_settings(optimizer, group, workers, factors) for group in groups]
     old = [{key: g[key] for key in each} for g, each in zip(groups, new, strict=True)]
@@ -123,7 +127,7 @@ def _inside(block: Any, update: Callable[..., Any], /, *arguments: Any, **keywor
 def _settings(
     optimizer: Any, group: dict[str, Any], workers: int, factors: Factors
 ) -> dict[str, Any]:
-    """Return those of a group's settings that are translated; tensors stay tensors."""
+    """Return those of a group's settings that are rescaled; tensors stay tensors."""
     found = {} if group.get("lr") is None else {"lr": group["lr"] * factors.rate}
     if factors.shortfall is None:
         return found
@@ -156,24 +160,20 @@ def describe_changes(context: Context, is_measured: bool) -> str:
     optimizer = context.engine.base_optimizer
     workers = context.transport.size
     most = math.sqrt(workers)
-    up_to = "up to " * is_measured
+    down_to, up_to = ("as little as ", "up to ") if is_measured else ("", "")
     changes = set()
     for group in optimizer.param_groups:
         new = _settings(optimizer, group, workers, Factors(1.0, most))
         if "betas" in new and (beta2 := float(new["betas"][1])) != group["betas"][1]:
-            changes.add(f"beta2 {float(group['betas'][1]):.4g} -> {beta2:.4g}; ")
+            changes.add(f"Its beta2 rises from {float(group['betas'][1]):.4g} to {beta2:.4g}. ")
         if new.get("weight_decay"):
             before, now = float(group["weight_decay"]), float(new["weight_decay"])
-            changes.add(f"weight_decay {before:.4g} -> {'down to ' * is_measured}{now:.4g}; ")
-    when = "once it falls, never above its peak"
+            changes.add(f"Its weight decay falls from {before:.4g} to {down_to}{now:.4g}. ")
+    limit = "its peak" + " (about twice that in a blocking step)" * is_measured
     if context.method.steering is not None:
-        peak = " (about twice that in a step that waits)" * is_measured
-        when = (
-            f"but not above its peak{peak} or {tuning.SMALL_RATE} of the weights' size, whichever "
-            "is larger"
-        )
+        limit += f" or {tuning.SMALL_RATE} of the weights' size, whichever is larger"
     return (
-        f"steps with settings translated for {workers} workers: {''.join(sorted(changes))}"
-        f"lr x {up_to}{most:.3g} {when}. param_groups keep your values; the method's "
-        f"{context.engine.spell('translate', False)} uses them as they are"
+        f"has its settings rescaled for {workers} workers. {''.join(sorted(changes))}Its learning "
+        f"rate is multiplied by {up_to}{most:.3g}, but never exceeds {limit}. The param_groups "
+        f"keep your values, and {context.engine.spell('translate', False)} turns rescaling off."
     )

@@ -1,4 +1,4 @@
-"""The start line and the summaries that rank 0 logs; they need no communication."""
+"""The start line and the summary that rank 0 logs; they need no communication."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
 
 LOG = logging.getLogger("consensus_opt")
-_INTERVAL = 60.0
-"""Minimum seconds between two summaries; the final one is always printed."""
 _SPARSE_INTERVAL = 16
 
 
@@ -47,7 +45,7 @@ class RunLog:
     """
 
     _mean_formed_at = 0.0
-    """By any optimizer of this process: a GAN's discriminator is never evaluated."""
+    """All optimizers share this time, because a GAN's discriminator is never evaluated."""
 
     def __init__(self) -> None:
         self.bytes_sent = self._ddp_bytes = self._ddp_step_bytes = 0
@@ -60,7 +58,7 @@ class RunLog:
         self._started = self._recorded_at = 0.0  # by the wall clock, and by the monotonic one
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
-        self._printed_at, self._finished_at = -_INTERVAL, 0
+        self._finished_at = 0
         self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
         self._advice = self._optimizer = ""
         self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
@@ -81,12 +79,14 @@ class RunLog:
         self._advice = context.engine.spell("total_steps", 10000)
         self._optimizer = type(context.engine.base_optimizer).__name__
         across = context.transport.levels()[-1]
-        ranks, workers = context.ranks_per_node * context.shards.size, self._workers
-        self._print(
-            logging.INFO,
-            f"{workers} worker{'s' * (workers > 1)} of {ranks} rank{'s' * (ranks > 1)}, "
-            f"backend {across.backend or type(across).__name__}, method {_short(context.method)}",
+        ranks = _counted(context.ranks_per_node * context.shards.size, "rank")
+        text = (
+            f"Training starts on {_counted(self._workers, 'worker')} of {ranks} "
+            f"(backend {across.backend or type(across).__name__}) with {_short(context.method)}."
         )
+        if context.method.translate and self._workers > 1:
+            text += f" It may rescale {self._optimizer}'s settings."
+        self._print(logging.INFO, text)
 
     def _update_sizes(self, context: Context, x: Buckets) -> None:
         """Update the number of workers, and the bytes that DDP would send in a step."""
@@ -189,55 +189,52 @@ class RunLog:
         return is_exact and not self._mixes_first
 
     def note_mean_model(self) -> None:
-        """Print a summary for an evaluation, unless there was one in the last minute."""
+        """Remember an evaluation. A long run gets its advice here, while it can still use it."""
         RunLog._mean_formed_at = time.monotonic()
-        if self._steps and time.monotonic() - self._printed_at >= _INTERVAL:
-            self._printed_at = time.monotonic()
-            self._print(logging.INFO, f"step {self._clock}: {self._summary()}")
-            self._has_advised = self._has_advised or self._advise()
+        if self._steps:
+            self._print(logging.DEBUG, f"Training is at step {self._clock}. {self._summary()}")
+            self._advise()
 
     def finish(self) -> None:
         """Print the final summary; warn if there was no round, no push or no mean model."""
         if self._steps == self._finished_at:
             return
         self._finished_at = self._steps
-        self._print(logging.INFO, f"ended at step {self._clock}: {self._summary()}")
+        ending = f"Training with {self._optimizer} ended at step {self._clock}."
+        self._print(logging.INFO, f"{ending} {self._summary()}")
         self._advise()
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         if self._workers > 1 and not has_crashed:
             for text in self._final_warnings():
                 self._print(logging.WARNING, text)
 
-    def _advise(self) -> bool:
-        """Say which setting would be faster; return whether there is one."""
-        if text := self._waits.advice(self._optimizer):
+    def _advise(self) -> None:
+        """Say once which setting would be faster, if there is one."""
+        if not self._has_advised and (text := self._waits.advice(self._optimizer)):
+            self._has_advised = True
             self._print(logging.INFO, text)
-        return bool(text)
 
     def _summary(self) -> str:
         found = self.figures()
-        sent = Quantity(found["bytes_sent"], "B").render(prec=2)
-        ddp = Quantity(found["ddp_bytes"], "B").render(prec=2)
-        texts = [f"{self._rounds} round{'s' * (self._rounds != 1)}"]
-        if self._quantizes:
-            texts = [f"{self._exchanges} exchanges of gradients"]
-        elif "target" in found or self._exchanges != self._rounds:
-            texts[0] += f" with {self._exchanges} exchanges"
-        if self._first_clock:
-            texts[0] = f"since step {self._first_clock}, {texts[0]}"
-        share = f" ({found['bytes_sent'] / self._ddp_bytes:.1%})" if self._ddp_bytes else ""
-        texts += [f"sent {sent} against DDP's {ddp}{share}"]
-        if self._gradient_bytes:
-            averaged = Quantity(self._gradient_bytes, "B").render(prec=2)
-            texts += [f"of which {averaged} are gradients that were still averaged between workers"]
-        texts += [f"waited {found['wait_share']:.1%} of the time"]
-        optional = "distance", "target", "push"
-        texts += [f"{name} {found[name]:.3g}" for name in optional if name in found]
-        if "quantization_error" in found:
-            texts += [f"quantization error {found['quantization_error']:.1%}"]
-        if self._measured is not None and self._measured is not self._last:
-            texts[-1] += f" (last measured at step {self._measured.step})"
-        return f"{', '.join(texts)} ({self._optimizer})"
+        text = f"Since step {self._first_clock}, this" if self._first_clock else "This"
+        text += f" process sent {_size(found['bytes_sent'])}"
+        if ddp := self._ddp_bytes:
+            text += f" ({found['bytes_sent'] / ddp:.1%} of DDP's {_size(ddp)})"
+        text += f" in {_counted(self._rounds, 'step' if self._quantizes else 'round')}"
+        if self._exchanges != self._rounds:
+            text += f" with {_counted(self._exchanges, 'exchange')}"
+        text += f", and spent {found['wait_share']:.1%} of its time waiting for communication."
+        if averaged := self._gradient_bytes:
+            text += f" Gradients that were still averaged between workers took {_size(averaged)}."
+        if (measured := self._measured) is not None:
+            when = "" if measured is self._last else f" at step {measured.step}"
+            target = f", and its target was {found['target']:.3g}" if "target" in found else ""
+            text += f" The consensus distance{when} was {found['distance']:.3g}{target}."
+        if "push" in found:
+            text += f" The last push was {found['push']:.3g}."
+        if (error := found.get("quantization_error")) is not None:
+            text += f" The quantization error was {error:.1%} of the gradient's norm."
+        return text
 
     def _final_warnings(self) -> list[str]:
         last, texts = self._last, []
@@ -263,6 +260,14 @@ class RunLog:
             warnings.warn(text, stacklevel=1)
         elif self._is_rank_0:
             LOG.log(level, "consensus_opt: %s", text)
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def _size(number: float) -> str:
+    return Quantity(number, "B").render(prec=2)
 
 
 def _short(method: Method) -> str:

@@ -46,14 +46,14 @@ def sgd_with_eps(parameters: Any, lr: float) -> optim.SGD:
 def test_an_optimizer_is_judged_by_what_it_does(
     inner: Any, verdict: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with caplog.at_level(logging.INFO, "consensus_opt"):
+    with caplog.at_level(logging.DEBUG, "consensus_opt"):
         Run(controlled_streaming(), 4, partial(inner, lr=0.01)).train(3)
     assert f"{verdict}, as measured" in caplog.text
 
 
 def test_the_gradients_of_a_closure_are_measured(caplog: pytest.LogCaptureFixture) -> None:
     run = Run(controlled_streaming(), 4, partial(Signs, lr=0.01))
-    with caplog.at_level(logging.INFO, "consensus_opt"):
+    with caplog.at_level(logging.DEBUG, "consensus_opt"):
         run.optimizer.step(
             lambda: [setattr(p, "grad", torch.randn_like(p)) for p in run.x] and None
         )

@@ -20,7 +20,6 @@ from consensus_opt import (
     streaming,
 )
 from consensus_opt.methods import recipes
-from consensus_opt.rounds.monitoring import run_log
 from tests.support.problems import random_rows, stacked
 
 
@@ -43,7 +42,7 @@ def test_the_start_line_names_method_workers_ranks_and_backend(
     optimizer = trained(local_sgd(4), 8)
     method = "local_sgd [timing=Every(period=4)]"
     assert caplog.messages == [
-        f"consensus_opt: 4 workers of 1 rank, backend simulation, method {method}"
+        f"consensus_opt: Training starts on 4 workers of 1 rank (backend simulation) with {method}."
     ]
     assert repr(optimizer).startswith(f"ConsensusOptimizer({method}, workers=4) around SGD (")
 
@@ -60,7 +59,7 @@ def test_the_start_line_leaves_out_the_defaults_of_a_recipe(
     method: Method, expected: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     trained(method, 1, total_steps=100)
-    assert caplog.messages[0].endswith(f"method {expected}")
+    assert f"with {expected}." in caplog.messages[0]
 
 
 def test_a_resumed_run_says_since_when_it_counts(caplog: pytest.LogCaptureFixture) -> None:
@@ -68,8 +67,11 @@ def test_a_resumed_run_says_since_when_it_counts(caplog: pytest.LogCaptureFixtur
     optimizer.load_state_dict(saved)
     for _ in range(4):
         optimizer.step()
-    optimizer.eval()
-    assert "step 12: since step 8, 1 round," in caplog.text
+    optimizer.log_summary()
+    assert (
+        "step 12. Since step 8, this process sent 24 kB (25.0% of DDP's 96 kB) in 1 round,"
+        in caplog.text
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,27 +117,28 @@ def test_the_summary_has_distance_target_and_push_of_the_records(
     optimizer = trained(
         consensus_control("ring", 0.5), 20, total_steps=20, telemetry=records.append
     )
-    optimizer.eval()
-    assert (
-        f"distance {records[9].distance:.3g}, target 0.5 (last measured at step 10)" in caplog.text
-    )
+    optimizer.log_summary()
+    assert f"at step 10 was {records[9].distance:.3g}, and its target was 0.5." in caplog.text
     assert f"20 rounds with {sum(record.exchanges for record in records)} exchanges" in caplog.text
     found = trained(dppf(), 20, total_steps=20, telemetry=records.append).summary()
     assert (found["distance"], found["push"]) == (records[-1].distance, records[-1].push)
     assert found["push"] > 0
 
 
-def test_evaluations_print_a_summary_at_most_once_a_minute(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("level", "summaries"), [("INFO", 1), ("DEBUG", 3)])
+def test_evaluations_print_a_summary_only_for_debugging(
+    caplog: pytest.LogCaptureFixture, level: str, summaries: int
 ) -> None:
-    optimizer, now = trained(local_sgd(4), 6), run_log.time.monotonic()
-    for seconds, lines in (0, 1), (59, 1), (61, 2), (62, 2):
-        with monkeypatch.context() as clock:
-            clock.setattr(run_log.time, "monotonic", lambda later=now + seconds: later)
-            with optimizer.averaged():
-                assert (
-                    caplog.text.count("step 6: 1 round, sent 24 kB against DDP's 144 kB") == lines
-                )
+    caplog.set_level(level, "consensus_opt")
+    optimizer = trained(local_sgd(4), 6)
+    for _ in range(2):
+        optimizer.eval()
+        optimizer.train()
+    optimizer.log_summary()
+    del optimizer
+    gc.collect()
+    assert caplog.text.count("sent 24 kB (16.7% of DDP's 144 kB) in 1 round,") == summaries
+    assert len(caplog.messages) == 1 + summaries
 
 
 @pytest.mark.parametrize(
@@ -160,7 +163,7 @@ def test_the_end_has_a_summary_and_names_what_never_happened(
     del optimizer
     gc.collect()
     warned = [each.message for each in caplog.records if each.levelno == logging.WARNING]
-    assert caplog.text.count(f"ended at step {steps}: ") == 1
+    assert caplog.text.count(f"ended at step {steps}. ") == 1
     assert len(warned) == len(told)
     assert all(text in message for text, message in zip(told, warned, strict=True))
 

@@ -70,12 +70,11 @@ def test_there_is_no_advice_without_a_reason(case: dict[str, Any]) -> None:
     assert counted(**case).advice("AdamW") == ""
 
 
-def test_it_follows_the_first_summary_and_the_last(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_run_gets_the_advice_once(caplog: pytest.LogCaptureFixture) -> None:
     log = RunLog()
     log._waits, log._is_rank_0, log._steps, log._optimizer = counted(), True, 100, "Adam"
     for _ in range(2):
-        log._printed_at = -float("inf")
         log.note_mean_model()
     log.finish()
     levels = [each.levelname for each in caplog.records if "tolerance" in each.message]
-    assert levels == ["INFO"] * 2
+    assert levels == ["INFO"]
