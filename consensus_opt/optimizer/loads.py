@@ -8,15 +8,14 @@ again, which must change nothing.
 from __future__ import annotations
 
 import math
-import weakref
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from consensus_opt.methods import Method
+from consensus_opt.patching import WeakHook
+from consensus_opt.rounds.streaming.writes import is_routine_load
 from consensus_opt.transports.tensors import checksum
 
 
@@ -33,12 +32,15 @@ class Loads:
         self._mean_model = optimizer.mean_model
         self._weights: list[int] | None = None  # checksums from before the first load
         self._has_state = False
-        self._loaded_at = -1
+        self._loaded_at = -math.inf
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-                module.register_load_state_dict_pre_hook(_Hook(self.note))
+                module.register_load_state_dict_pre_hook(WeakHook(self._before_load))
         optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_load_state_dict_post_hook(lambda _: setattr(self, "_has_state", True))
+
+    def _before_load(self, *_: Any) -> None:
+        self.note()
 
     def note(self) -> None:
         """Remember the weights before the first load since a step."""
@@ -54,12 +56,10 @@ class Loads:
         if self._mean_model.in_place is not None:
             return
         if self._changed() and not self._has_state:
-            clock = optimizer.clock
-            # Clipping by load_state_dict in every step must not keep a part from being averaged.
-            is_repeated = self._loaded_at >= 0 and clock - self._loaded_at <= _cycle(optimizer)
-            if not (is_repeated and optimizer.method.adds_differences):
+            steps = optimizer.clock - self._loaded_at
+            if not is_routine_load(optimizer.method, optimizer.workers.steering, steps):
                 optimizer.reset_memory()
-            self._loaded_at = clock
+            self._loaded_at = optimizer.clock
         self.clear()
 
     def _changed(self) -> bool:
@@ -67,29 +67,6 @@ class Loads:
 
     def _checksums(self) -> list[int]:
         return checksums(self._seam.weights() or self._seam.parameters())
-
-
-def _cycle(optimizer: Any) -> int:
-    """Return the steps in which each part is averaged once, at the share that is sent now."""
-    method: Method = optimizer.method
-    size = method.steering.size(optimizer.workers.steering, method.cycle) if method.steering else 1
-    return math.ceil(method.cycle / size)
-
-
-class _Hook:
-    """Calls a method while its object lives; in a copied or pickled model it does nothing."""
-
-    __slots__ = ("_method",)  # torch copies a hook's __dict__
-
-    def __init__(self, method: Callable[[], None]) -> None:
-        self._method = weakref.WeakMethod(method)
-
-    def __call__(self, *_: Any) -> None:
-        if (method := self._method()) is not None:
-            method()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (str.format, "")
 
 
 def checksums(tensors: Iterable[Tensor]) -> list[int]:

@@ -1,11 +1,12 @@
 """Finds parameters that the script has written between two steps, also through ``.data``.
 
 The round in flight must not land on them. Their checksums are compared where they lie, so that a
-GPU need not be waited for. Three frozen rules decide what a write leads to:
+GPU need not be waited for. Four frozen rules decide what a write leads to:
 
 - Routine writes, as by clipping after every step, do not count (``Writes.compared``).
 - Other writes rebuild the reference of the compression, unless they are frequent (``are_rare``).
 - So does a jump of the parameters, which finds large writes among routine ones (``with_lag``).
+- Loaded weights reset the method's state, unless loads are frequent (``is_routine_load``).
 """
 
 from __future__ import annotations
@@ -124,6 +125,15 @@ def interval(method: Method, part: Part) -> int:
 def are_rare(state: SteeringState, cost: int) -> bool:
     """Tell whether writes are rare. Frequent ones would keep parts from ever being averaged."""
     return state.write_debt < _BURST * cost
+
+
+def is_routine_load(method: Method, state: SteeringState, steps: float) -> bool:
+    """Tell whether a load, so many steps after the last one, comes before all parts were averaged.
+
+    A script that clips by ``load_state_dict`` in every step would otherwise stop all averaging.
+    """
+    size = method.steering.size(state, method.cycle) if method.steering else 1
+    return method.adds_differences and steps <= math.ceil(method.cycle / size)
 
 
 def with_debt(state: SteeringState, cost: int, is_written: bool, ends_step: bool) -> SteeringState:
