@@ -317,6 +317,7 @@ class _Mean:
                 self._optimizer.workers.refresh()
             if scaling is not None:
                 offset = self._scale(scaling, offset)
+                self._optimizer.mean_model.recompute(buffers)
             self.norm = float(self._length(self._centre).flatten()[0])
             self.radii = self._length(offset)
             self.directions = self._normalised(offset)
@@ -327,7 +328,6 @@ class _Mean:
         own = scaling.of(list(map(torch.add, self._centre, offset)))
         self._centre = scaling.of(self._centre)
         self._load()
-        scaling.renew_statistics()
         self._settings["normalize"] = True
         return list(map(torch.sub, own, self._centre))
 

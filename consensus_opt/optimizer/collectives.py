@@ -11,24 +11,17 @@ from typing import Any
 from torch import Tensor
 
 from consensus_opt.optimizer import means
+from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.join import answer_others, joined
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.steps import steps
-from consensus_opt.optimizer.wrapper import Wrapper
-from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.transports.transport import Transport
 
 
-class Collectives(Wrapper):
+class Collectives(Connection):
     """The loop, the mean model, means of numbers, exact distances, and ``join()``."""
 
     mean_model: MeanModel
-    _rounds: Rounds
-
-    @abstractmethod
-    def connect(self) -> Transport:
-        """Connect to the other workers, unless already connected."""
 
     @abstractmethod
     def expect_steps(self, steps: int) -> None:

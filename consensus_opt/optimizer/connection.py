@@ -13,8 +13,9 @@ from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.gradients.averager import stop_quantizing
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.optimizer.arguments import check_quantized
-from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.engine import ReducingEngine
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.self_check import has_kernels
 from consensus_opt.transports.transport import Transport
@@ -26,9 +27,10 @@ _HAS_ROUNDS: Any = WeakIdKeyDictionary()
 """For each inner optimizer, whether its latest method lets the workers differ."""
 
 
-class Connection(Collectives):
+class Connection(Wrapper):
     """The transports of an optimizer; a copy of it has none until it connects."""
 
+    _rounds: Rounds
     _timeout: float | None
     _replica_size: ReplicaSize
     _is_connected = False
@@ -104,7 +106,7 @@ class Connection(Collectives):
         if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
             return own
         keeps_ddp = self._rounds.context.exchange is not None
-        model = None if keeps_ddp else next(iter(self.mean_model.models), None)
+        model = None if keeps_ddp else next(iter(self._rounds.context.inventory.models), None)
         return find_transport(self._timeout, model, self._replica_size)
 
     def _hook_gradients(self, transport: Transport, exchange: Exchange) -> None:

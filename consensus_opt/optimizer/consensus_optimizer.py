@@ -27,8 +27,8 @@ from consensus_opt.optimizer.arguments import (
     warn_of_sync_batch_norm,
     warn_of_tensor_parallelism,
 )
-from consensus_opt.optimizer.connection import Connection
-from consensus_opt.optimizer.grad_scaler import PlainStep, scalers_of
+from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.optimizer.grad_scaler import scalers_of
 from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.mean_model.average import MeanModel
@@ -45,7 +45,7 @@ from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
 
-class ConsensusOptimizer(Connection):
+class ConsensusOptimizer(Collectives):
     """Wraps an optimizer so that its worker takes local steps and averages periodically.
 
     ::
@@ -306,7 +306,7 @@ class ConsensusOptimizer(Connection):
         if self._rounds.context.join == "stop":
             stop_with_others(self._rounds)
         self._overwritten.values.clear()
-        vars(self)["_last"] = step = self._scaled or PlainStep(self._inner.step)
+        vars(self)["_last"] = step = self._scaled or Step(self._inner.step)
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
         self._rounds.before_update(step)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, partial
 from types import FrameType
@@ -14,22 +14,13 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
 from consensus_opt.patching import find_caller, instances
+from consensus_opt.rounds.extensions.extension import Step
 
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 """What GradScaler sets on an optimizer for one step."""
 
 
-class PlainStep:
-    """A step without a scaler: the inner ``update`` as it is."""
-
-    has_gradients = is_applied = True
-    is_compiled = False
-
-    def __init__(self, update: Callable[..., Any]) -> None:
-        self.update = update
-
-
-class ScaledStep:
+class ScaledStep(Step):
     """What GradScaler has put on an optimizer for the duration of its ``step()``.
 
     GradScaler always calls ``step()`` of an optimizer that says ``_step_supports_amp_scaling``, and
@@ -39,14 +30,11 @@ class ScaledStep:
     Attributes:
         found_inf: Not 0 after an overflow.
         scale: The loss scale that is still in the gradients, or None.
-        has_gradients: Whether gradients are final before the inner step.
     """
 
-    is_compiled = False
-
     def __init__(self, wrapper: Any, inner: Any) -> None:
+        super().__init__(self._update)
         self._inner = inner
-        self.update: Callable[..., Any] = self._update
         self.found_inf: Tensor | int | None = getattr(wrapper, "found_inf", None)
         scale: Tensor | None = getattr(wrapper, "grad_scale", None)
         is_unscaled = scale is None or _stages().get(id(inner)) is OptState.UNSCALED

@@ -112,7 +112,7 @@ class MeanModel:
                 if trains and self._has_modes:
                     self._inner.eval()  # of the mean of its state
                     undo.callback(self._inner.train)
-                self._recompute(buffers)
+                self.recompute(buffers)
                 if warns:
                     undo.callback(Writes(context.inventory, modes, at_first, snapshot).warn)
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
@@ -190,10 +190,11 @@ class MeanModel:
             make_writable(self.models)
             self._average(buffers)
             self._rounds.drop_flight()
-            self._recompute(buffers)
+            self.recompute(buffers)
         self._rounds.monitor.log.note_mean_model()
 
-    def _recompute(self, buffers: Buffers) -> None:
+    def recompute(self, buffers: Buffers) -> None:
+        """Give BatchNorm the statistics of the current parameters, if ``buffers`` asks for it."""
         if isinstance(buffers, Recompute):
             for model in self.models:
                 buffers.run(model, self._rounds.context.transport)

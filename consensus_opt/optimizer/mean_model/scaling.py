@@ -26,8 +26,6 @@ class Scaling:
 
     def __init__(self, optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -> None:
         self._optimizer = optimizer
-        self._buffers = buffers
-        self._transport = optimizer.connect()
         self._sizes = self._sizes_of_layers(normalize)
         if any(map(batch_norms, optimizer.models)) and not isinstance(buffers, Recompute):
             raise ValueError(
@@ -47,7 +45,7 @@ class Scaling:
                     "Write normalize=True"
                 )
             return [sizes]
-        if self._transport.batch and len(widths) == 1:
+        if workers.transport.batch and len(widths) == 1:
             raise ValueError(
                 "normalize is True, and all layers of these stacked workers lie in one tensor; "
                 "write normalize=simulation.model"
@@ -72,12 +70,6 @@ class Scaling:
         for (_, layer), norm in zip(layers, torch.split(norms, 1, -1), strict=True):
             layer.div_(torch.where(norm > 0, norm, 1.0).to(layer.device))
         return scaled
-
-    def renew_statistics(self) -> None:
-        """Give BatchNorm the statistics of the parameters as they are now; collective."""
-        if isinstance(self._buffers, Recompute):
-            for model in self._optimizer.models:
-                self._buffers.run(model, self._transport)
 
 
 def _trained_sizes(tensors: Iterable[Tensor]) -> list[int]:

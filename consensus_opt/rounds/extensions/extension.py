@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from torch import Tensor
 
@@ -13,19 +13,21 @@ from consensus_opt.rounds.state import Changes, State
 from consensus_opt.transports.buckets import Buckets
 
 
-class Step(Protocol):
-    """One call of ``step()``."""
+class Step:
+    """One call of ``step()``.
 
-    has_gradients: bool
-    """Whether gradients are final before the update: no closure, no loss scale in them."""
-    is_compiled: bool
-    """Whether ``torch.compile`` traces the update, and so compiles it anew for other settings."""
-    update: Callable[..., Any]
-    """The inner optimizer's ``step``; ``before_update`` may wrap it."""
+    Attributes:
+        update: The inner optimizer's ``step``; ``before_update`` may wrap it.
+        has_gradients: Whether gradients are final before the update: no closure, no loss scale.
+        is_applied: Whether the update changes parameters; after an overflow it does not.
+        is_compiled: Whether ``torch.compile`` traces the update, and so recompiles new settings.
+    """
 
-    @property
-    def is_applied(self) -> bool:
-        """Whether the update changes parameters; after an overflow it does not."""
+    has_gradients = is_applied = True
+    is_compiled = False
+
+    def __init__(self, update: Callable[..., Any]) -> None:
+        self.update = update
 
 
 class Extension:
