@@ -25,8 +25,11 @@ from consensus_opt.rounds.resets import without_shared_state
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.streaming import ahead
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.call_counter import CallCounter
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.tensors import distinct
+
+Sends = list[list[Tensor]]
 
 
 class Owner(Protocol):
@@ -35,16 +38,15 @@ class Owner(Protocol):
     context: Context
     state: State
     workers: FixedWorkers
+    call_counter: CallCounter | None
 
     def assign(self, **changes: Any) -> None: ...
-    def configure(self, **settings: Any) -> None: ...
     def begin_period(self, clock: int, lr: float | None = None) -> None: ...
-    def sends(self, at: State) -> list[list[Tensor]]: ...
+    def sends(self, at: State) -> Sends: ...
     def gather_in_node(self) -> None: ...
     def drop_flight(self) -> None: ...
     def begin_call(self) -> None: ...
     def open_call_counter(self) -> None: ...
-    def restart_call_counter(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -132,11 +134,12 @@ class Checks:
         is_routine = call is Call.STEP and self.has_agreed
         is_routine &= not (self.to_broadcast or self._must_find_replicated or self.lead)
         if may_go_ahead and is_routine and ahead.can_go_ahead(context, at, x):
-            check = Check(context, at, call, parameters, _sizes(at, sends), sends, lr, True)
+            sizes = _sizes(at, sends)
+            check = Check(context, at, call, parameters, sizes, sends, lr, is_ahead=True)
             check.on_end = owner.workers.after_payload
             x.load()
-            return Start(agreement([check.own]), x, check=check.as_launch(True))
-        check = self._check(call, at, _sizes(at, sends), sends, lr).as_launch(may_go_ahead)
+            return Start(agreement([check.own]), x, check=check)
+        check = self._check(call, at, _sizes(at, sends), sends, lr, may_go_ahead)
         agreed = self._compare(check, at)
         if agreed.is_resent_alone and check.own.is_resent:
             return Start(agreed, x)
@@ -176,13 +179,13 @@ class Checks:
             self._owner.assign(period=period, peak_lr=max(flight.start.peak_lr, agreed.lr))
 
     def _check(
-        self, call: Call, at: State, extra: str, sends: list[list[Tensor]], lr: float
+        self, call: Call, at: State, extra: str, sends: Sends, lr: float, is_launch: bool = False
     ) -> Check:
         context = self._owner.context
         if self.lead and call not in FILE_CALLS:
             at = at._replace(clock=at.clock + self.lead)
             self.lead = 0
-        return Check(context, at, call, context.participants(at.moved), extra, sends, lr)
+        return Check(context, at, call, context.participants(at.moved), extra, sends, lr, is_launch)
 
     def _compare(self, check: Check, at: State) -> Agreement:
         """Run a check now, and adopt its result."""
@@ -213,8 +216,8 @@ class Checks:
             is_in_step = all(CALLS[int(each.call)] is not Call.ENDED for each in check.headers)
             return agreed
         finally:
-            if not is_in_step:
-                self._owner.restart_call_counter()
+            if not is_in_step and self._owner.call_counter is not None:
+                self._owner.call_counter.restart()
 
     def _discard_round(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""
@@ -257,7 +260,7 @@ class Checks:
         broadcast(context.transport, context.cut(distinct(named[name] for name in sorted(named))))
 
 
-def _sizes(at: State, sends: list[list[Tensor]]) -> str:
+def _sizes(at: State, sends: Sends) -> str:
     """Describe the state that decides on the lengths of a round's messages."""
     in_flight = at.model_compressor.in_flight() if at.model_compressor else []
     return str([at.has_arrived, *map(len, [at.compressors, *sends]), *at.steering, in_flight])

@@ -42,21 +42,16 @@ def with_common_order(context: Context, names: set[str]) -> Context:
 
 
 def with_replicated_parameters(context: Context) -> Context:
-    """Return the context with what the shards of a replica have in common."""
-    context = replace(context, replicated=find_replicated_parameters(context))
-    overlap = gather_numbers(context.shards, [context.has_replicated()])
-    return replace(context, shards_overlap=bool(overlap.any()))
-
-
-def find_replicated_parameters(context: Context) -> list[str]:
-    """Return the names of the parameters that are identical on all shards of a replica.
+    """Return the context with the parameters that are identical on all shards of a replica.
 
     A constant tensor proves nothing: the shards of a bias of zeros are identical too.
     """
     rows = _flattened(context.inventory.shared())
     checksums = [f"{sample([row])} {name}" for name, row in rows.items() if (row != row[:1]).any()]
     names = [each.partition(" ")[2] for each in common([context.shards], checksums)]
-    return common([context.transport], names)
+    context = replace(context, replicated=common([context.transport], names))
+    overlap = gather_numbers(context.shards, [context.has_replicated()])
+    return replace(context, shards_overlap=bool(overlap.any()))
 
 
 def check_order(context: Context) -> None:

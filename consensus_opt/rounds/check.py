@@ -32,7 +32,8 @@ from consensus_opt.rounds.handshake import (
     first_difference,
 )
 from consensus_opt.rounds.state import State
-from consensus_opt.rounds.streaming import meter, parts
+from consensus_opt.rounds.streaming import parts
+from consensus_opt.rounds.streaming.meter import WIDTH, Meter
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.point_to_point import PointToPoint
@@ -50,13 +51,14 @@ class Check:
     """Compares this rank's header with those of all others, without changing any state.
 
     Args:
-        context: Of this worker.
-        state: Of this worker, with the clock of the call.
+        context: This worker's context.
+        state: This worker's state, with the clock of the call.
         call: What this rank is about to do.
         parameters: Those that take part.
         extra: Describes what else has to be identical.
         sends: What extensions send with each parameter.
         lr: The learning rate that this rank proposes.
+        is_launch: Whether the round will run in the background.
         is_ahead: Whether the payload is sent without waiting for the check.
 
     Attributes:
@@ -77,6 +79,7 @@ class Check:
         extra: str,
         sends: Sequence[list[Tensor]],
         lr: float,
+        is_launch: bool = False,
         is_ahead: bool = False,
     ) -> None:
         self._context = context
@@ -94,7 +97,7 @@ class Check:
         self.on_end: Callable[[], None] = lambda: None
         self._difference: Difference | None = None
         self._their_texts: list[str] = []
-        self.not_finite = finite.start_count([], [])
+        self.not_finite: Callable[[], int] = lambda: 0
         if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
             sent = list(chain(*sends))
             searched = parameters.probes.gathered() + probes(sent)
@@ -103,12 +106,7 @@ class Check:
         self.part = parts.part_of(context, state) if is_ahead else Part(size=0)
         groups = -1
         if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
-            if not is_ahead:  # the parameters may have changed since the update
-                parameters.meter.latest = None
-            probe = parts.probe(context, state, parameters.x, parameters.meter.runs)
-            facts = probe, state.writes.is_pending, parts.normalizes(context, state)
-            self._measurement = parameters.meter.start(state.update, *facts)
-            groups = parts.groups(self.part, probe)
+            groups = self._start_measurement(state, parameters.meter, is_ahead)
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
@@ -120,6 +118,7 @@ class Check:
             lr=lr,
             sample=diagnostics.changed(parameters.x.rows) if is_watched else 0,
             step_time=context.timer.seconds if is_step else 0.0,
+            is_launch=is_launch or is_ahead,
             is_ahead=is_ahead,
             buffers=diagnostics.learning_buffers[1],
             parts=self.part.size,
@@ -130,10 +129,14 @@ class Check:
             replica=fingerprint(self._texts["replica"]),
         )
 
-    def as_launch(self, is_launch: bool) -> Check:
-        """Say in the header whether the round will run in the background."""
-        self.own = self.own._replace(is_launch=is_launch)
-        return self
+    def _start_measurement(self, state: State, meter: Meter, is_ahead: bool) -> int:
+        """Start to measure this worker for a streamed round, and return ``Header.groups``."""
+        if not is_ahead:  # the parameters may have changed since the update
+            meter.latest = None
+        probe = parts.probe(self._context, state, self._x, meter.runs)
+        is_adaptive = parts.normalizes(self._context, state)
+        self._measurement = meter.start(state.update, probe, state.writes.is_pending, is_adaptive)
+        return parts.groups(self.part, probe)
 
     def _own_row(self) -> Tensor:
         self.own = self.own._replace(not_finite=self.not_finite())
@@ -145,7 +148,7 @@ class Check:
         """Start to gather one header of each worker."""
         across = self._levels[0]
         # Rows have one length for all calls and methods, so that ranks can tell when these differ.
-        measured = torch.zeros(*across.batch, meter.WIDTH, dtype=torch.float32, device="cpu")
+        measured = torch.zeros(*across.batch, WIDTH, dtype=torch.float32, device="cpu")
         measured = measured if self._measurement is None else self._measurement()
         own = torch.cat(
             [self._own_row().expand(*across.batch, -1), measured.view(torch.float64)], -1
@@ -220,7 +223,7 @@ class Check:
         agreed = self._agreement(self._context.shards.rank)
         agreed = agreed._replace(is_void=self.is_void(), is_resent_alone=self._is_resent_alone())
         if self._measurement is not None:
-            shape = self._context.shards.size, -1, len(workers), meter.WIDTH
+            shape = self._context.shards.size, -1, len(workers), WIDTH
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
             agreed = agreed._replace(measurements=rows.double().numpy())
         are_finite = not any(header.not_finite for header in self.headers)

@@ -105,16 +105,11 @@ class Context:
         return self.method.takes_plain_mean
 
     @cached_property
-    def method_text(self) -> str:
-        """The method as ranks compare it."""
-        return repr(self.method)
-
-    @cached_property
     def replica_text(self) -> str:
         """What the ranks of one worker compare; empty if a worker is one rank."""
         if len(self.transport.levels()) == 1 and self.shards.size == 1:
             return ""
-        same = {"worker": self.transport.rank, "method": self.method_text, "join": self.join}
+        same = {"worker": self.transport.rank, "method": repr(self.method), "join": self.join}
         return describe(same)
 
     @cached_property

@@ -66,7 +66,7 @@ class Keeper:
         self.workers = FixedWorkers()
         self._flight: Flight | None = None
         self._has_stepped = False  # since the start or the last load
-        self._call_counter: CallCounter | None = None
+        self.call_counter: CallCounter | None = None
         self._replaced: _Replaced | None = None
 
     def assign(self, **changes: Any) -> None:
@@ -136,27 +136,22 @@ class Keeper:
             adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
             self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
         shares_state = context.ranks_per_node > 1 and context.exchange is None
-        if self._call_counter is None and shares_state and not context.is_elastic:
-            self._call_counter = call_counter(context.transport.levels()[0])
-
-    def restart_call_counter(self) -> None:
-        """Count calls anew: all ranks have learned that they have not made the same ones."""
-        if self._call_counter is not None:
-            self._call_counter.restart()
+        if self.call_counter is None and shares_state and not context.is_elastic:
+            self.call_counter = call_counter(context.transport.levels()[0])
 
     def begin_call(self) -> None:
         """Begin a step or another collective call; take back a load that the node has not made."""
         replaced = self._replaced
         self._replaced = None
-        if self._call_counter is None:
+        if self.call_counter is None:
             return
         if replaced is None:
-            self._call_counter.enter()
-        elif not (self._call_counter.do_all_ask() and self._have_all_the_same_round()):
+            self.call_counter.enter()
+        elif not (self.call_counter.do_all_ask() and self._have_all_the_same_round()):
             self._take_back(replaced)
 
     def _keep_replaced(self) -> None:
-        if self._call_counter is not None and self._replaced is None:
+        if self.call_counter is not None and self._replaced is None:
             self._replaced = _Replaced(
                 self.state,
                 self._flight,
@@ -205,7 +200,7 @@ class Keeper:
         if self.context.exchange is not None:
             self.context.exchange.connect(transport)
         self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
-        self._call_counter = self._replaced = None
+        self.call_counter = self._replaced = None
         if restarted:
             self._reset_workers("the workers were restarted")
             self.assign(period=Period())

@@ -85,16 +85,11 @@ class Buckets:
 
     def has_layout_of(self, other: Buckets) -> bool:
         """Tell whether both make the same messages of the same tensors, wherever these lie."""
-        if other is self:
-            return True
-        own, theirs = (
-            [
-                (id(tensor), row.dtype, row.device)
-                for tensor, row in zip(x.tensors, x.rows, strict=True)
-            ]
-            for x in (self, other)
-        )
-        return own == theirs and self.cuts == other.cuts
+        return other is self or self._layout() == other._layout()
+
+    def _layout(self) -> object:
+        kinds = [(row.dtype, row.device) for row in self.rows]
+        return list(map(id, self.tensors)), kinds, self.cuts
 
     def like(self, tensors: Iterable[Tensor]) -> Buckets:
         """Return buckets with the same layout and owners, for tensors of the shapes of ``rows``."""

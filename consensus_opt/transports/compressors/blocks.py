@@ -41,11 +41,9 @@ class Section(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """A section as tensors.
+    """A ``Section`` whose ranges are given as indices and views.
 
     Attributes:
-        sent: See ``Section``.
-        bits: See ``Section``.
         at: The index of its blocks.
         groups: The index of their groups.
         views: Of the parameters in these blocks, and of the padding between them.

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -91,7 +91,7 @@ class Exchange:
         sums = None
         if self.sums is not None:
             self.sums.append(sums := torch.zeros(2, dtype=torch.float64, device=flat.device))
-        bucket = _Bucket(flat, layout, self.bits, place, self._residuals, sums)
+        bucket = _Bucket(flat, layout, place, self._residuals, sums)
         self.bytes_sent += bucket.bytes_sent
         self.plain_bytes += 2 * (place.workers - 1) * flat.nbytes // self.ranks
         if place.worker is None:
@@ -112,17 +112,12 @@ class Exchange:
     @torch.no_grad()
     @without_autocast()
     def _finish(self, pending: Pending, bucket: _Bucket) -> None:
-        with self._waiting(bucket.flat.device):
-            pending.wait()
-            if self._place.ranks > 1:  # only the training thread may call the node's NCCL
-                bucket.decode_shards(self._inside)
-
-    @contextmanager
-    def _waiting(self, device: torch.device) -> Iterator[None]:
         begun = time.perf_counter()
         try:
-            with self.timing(device):
-                yield
+            with self.timing(bucket.flat.device):
+                pending.wait()
+                if self._place.ranks > 1:  # only the training thread may call the node's NCCL
+                    bucket.decode_shards(self._inside)
         except RuntimeError:
             _STAGES[self._transport].abandon()
             self._transport.abandon()
@@ -155,20 +150,18 @@ class _Bucket:
         self,
         flat: Tensor,
         layout: Layout,
-        bits: int,
         place: Place,
         residuals: tuple[Residuals, Residuals],
         sums: Tensor | None,
     ) -> None:
         self.flat = flat
         self._layout = layout
-        self._bits = bits
         self._workers = workers = place.workers
         self._worker = place.worker or 0
         self._residuals = residuals
         self._sums = sums
         self._slices = [sum(rows) for rows in layout.rows]
-        rows, owned, width = layout.codec.rows, layout.of_slice.rows, row_bytes(bits)
+        rows, owned, width = layout.codec.rows, layout.of_slice.rows, row_bytes(layout.codec.bits)
         self._received = self._messages(workers, owned)
         self._result = self._received if workers == 2 else self._messages(1, rows)
         has_slices = len(self._slices) > 1  # the means then replace the slices that were sent
@@ -179,7 +172,7 @@ class _Bucket:
             self.bytes_sent = (rows + (workers - 2) * owned) * width
 
     def _messages(self, *shape: int) -> Tensor:
-        return self.flat.new_empty((*shape, row_bytes(self._bits)), dtype=torch.uint8)
+        return self.flat.new_empty((*shape, row_bytes(self._layout.codec.bits)), dtype=torch.uint8)
 
     def _residual(self, stage: int, rows: list[list[int]]) -> Tensor:
         names = [each.name for each in self._layout.gradients]

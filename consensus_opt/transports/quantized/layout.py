@@ -64,7 +64,7 @@ class Layout:
         self.of_slice = self.codec
         if owners > 1:
             values = BLOCK * sum(self.rows[place.worker or 0])
-            self.of_slice = codec_for(bits, [(0, values)] if values else [], device)
+            self.of_slice = codec_for(bits, [(0, values)], device)
 
 
 def bucket_values(total: int) -> int:
