@@ -62,11 +62,6 @@ class GradientSteps:
             wait_seconds=now[2] - before[2],
             ddp_step_bytes=now[3] - before[3] if exchange.is_under_ddp else None,
             due_step=clock,
-            method=context.method.name,
-            rank=context.job_rank,
-            workers=context.transport.size,
-            ranks_per_worker=context.ranks_per_node,
-            total_steps=context.total_steps,
             bits=8 * row_bytes(exchange.bits) / BLOCK,
             quantization_error=self._error,
         )

@@ -203,11 +203,6 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         due_step=plan.clock,
         share=plan.part.size / plan.part.total,
         is_awaited=plan.part.is_awaited or context.write_back is WriteBack,
-        method=context.method.name,
-        rank=context.job_rank,
-        workers=context.transport.size,
-        ranks_per_worker=context.ranks_per_node * context.shards.size,
-        total_steps=context.total_steps,
         limit=limit,
         bits=_bits(flight),
     )

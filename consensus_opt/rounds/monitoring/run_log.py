@@ -131,10 +131,11 @@ class RunLog:
         return new
 
     def add(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
-        """Count a round; return its record with the times, and with DDP's bytes."""
+        """Count a round; return its record with the job's facts, the times and DDP's bytes."""
         counted = self._ddp_step_bytes
         self._update_sizes(context, x)
-        if record.ddp_step_bytes is not None:  # DDP averages in each backward pass, not each step
+        if record.ddp_step_bytes is not None:
+            # DDP's hook has counted all backward passes, where count_step() has assumed one.
             self._ddp_step_bytes = record.ddp_step_bytes
             self._ddp_bytes += record.ddp_step_bytes - counted
         self._rounds, self._exchanges = self._rounds + 1, self._exchanges + record.exchanges
@@ -147,6 +148,11 @@ class RunLog:
         self._awaits_push &= not record.pushed
         record = replace(
             record,
+            method=context.method.name,
+            rank=context.job_rank,
+            workers=context.transport.size,
+            ranks_per_worker=context.ranks_per_node * context.shards.size,
+            total_steps=context.total_steps,
             ddp_step_bytes=self._ddp_step_bytes,
             seconds=self._last_step - self._recorded_at,
             idle_seconds=idle,
