@@ -4,7 +4,6 @@ A node averages a bucket of gradients in full precision. Each of its ranks then 
 and exchanges it with its counterparts on the other nodes. All ranks decode the same bytes, so they
 hold bitwise identical gradients. From the top down:
 
-- ``reference``: the whole method as a plain loop, with which the tests compare the rest.
 - ``exchange``: the messages of one bucket.
 - ``stages``: the threads and streams on which they run beside the backward pass.
 - ``layout``: which rank sends which blocks, and which node averages them.

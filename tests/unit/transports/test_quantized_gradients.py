@@ -23,10 +23,10 @@ from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.integrations.gradient_buckets import divide
 from consensus_opt.transports.quantized.layout import Gradient, _runs
-from consensus_opt.transports.quantized.reference import Reference
 from consensus_opt.transports.quantized.residuals import Residuals
 from consensus_opt.transports.transport import SoloTransport
 from tests.support.problems import flat, mlp, train
+from tests.support.quantized_reference import Reference
 
 SIZE = 64 * 40 + 5
 CPU = torch.device("cpu")
