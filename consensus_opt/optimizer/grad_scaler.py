@@ -44,7 +44,7 @@ class ScaledStep(Step):
         self.has_gradients = self.scale is None
 
     @cached_property
-    def is_applied(self) -> bool:
+    def is_applied(self) -> bool:  # type: ignore[override]  # a cached property is writable
         """Whether the step changes parameters. On a GPU this costs one host sync."""
         return not self.found_inf  # None, a tensor, or 0 where no parameter had a gradient
 

@@ -38,7 +38,7 @@ from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
-from consensus_opt.transports.tensors import probes
+from consensus_opt.transports.tensors import searched_views
 from consensus_opt.transports.transport import Done, Pending
 
 _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
@@ -100,7 +100,7 @@ class Check:
         self.not_finite: Callable[[], int] = lambda: 0
         if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
             sent = list(chain(*sends))
-            searched = parameters.probes.gathered() + probes(sent)
+            searched = parameters.searched.gathered() + searched_views(sent)
             self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
         self._measurement: Callable[[], Tensor] | None = None
         self.part = parts.part_of(context, state) if is_ahead else Part(size=0)
@@ -120,7 +120,7 @@ class Check:
             step_time=context.timer.seconds if is_step else 0.0,
             is_launch=is_launch or is_ahead,
             is_ahead=is_ahead,
-            buffers=diagnostics.learning_buffers[1],
+            notes=diagnostics.notes[1],
             parts=self.part.size,
             groups=groups,
             is_resent=is_step and state.launched is not None and context.method.adds_differences,

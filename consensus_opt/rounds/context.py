@@ -18,7 +18,7 @@ from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.handshake import describe
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.parameters import Inventory, Named
-from consensus_opt.rounds.probes import Probes
+from consensus_opt.rounds.probes import Searched
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
@@ -38,7 +38,7 @@ class Participants(NamedTuple):
         named: The same tensors, sorted by their names.
         is_ordered: Whether the ranks have agreed on the position of each.
         text: The description whose hash ranks compare.
-        probes: What is searched for NaN and for writes, in that order.
+        searched: What is searched for NaN and for writes, in that order.
         meter: Measures them, if the method streams.
     """
 
@@ -46,7 +46,7 @@ class Participants(NamedTuple):
     named: Named
     is_ordered: bool
     text: str
-    probes: Probes
+    searched: Searched
     meter: Meter | None
 
 
@@ -198,7 +198,7 @@ class Context:
         is_ordered = named.keys() <= self.order.keys()
         may_fuse = model_compressor(self.method.compress) is not None
         meter = Meter(x, may_fuse) if self.method.adds_differences else None
-        return Participants(x, named, is_ordered, describe(same), Probes(named.values()), meter)
+        return Participants(x, named, is_ordered, describe(same), Searched(named.values()), meter)
 
     def cut(self, tensors: Sequence[Tensor]) -> Buckets:
         """Split tensors into buckets of the transport's size."""

@@ -19,25 +19,25 @@ _NAN = 1 << 20
 
 
 @torch.no_grad()
-def count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> int:
+def count(tensors: Sequence[Tensor], searched: Sequence[Tensor]) -> int:
     """Return the number of tensors with an infinity; one with a NaN counts ``_NAN`` times.
 
-    The tensors are only searched if their views ``probes`` are not all finite.
+    The tensors are only counted if the views in ``searched`` are not all finite.
     """
-    if not probes or norms(probes).isfinite().all():
+    if not searched or norms(searched).isfinite().all():
         return 0
     return sum(_NAN if t.isnan().any() else int(t.isinf().any()) for t in map(local, tensors))
 
 
 @torch.no_grad()
-def start_count(tensors: Sequence[Tensor], probes: Sequence[Tensor]) -> Callable[[], int]:
+def start_count(tensors: Sequence[Tensor], searched: Sequence[Tensor]) -> Callable[[], int]:
     """Start :func:`count` without waiting for a GPU; return what waits for it, in any thread."""
-    on_gpu = [probe for probe in probes if probe.is_cuda and probe.numel()]
+    on_gpu = [view for view in searched if view.is_cuda and view.numel()]
     if not on_gpu:
-        counted = count(tensors, probes)
+        counted = count(tensors, searched)
         return lambda: counted
     others = [tensor for tensor in tensors if not tensor.is_cuda]
-    on_host = count(others, [probe for probe in probes if not probe.is_cuda])
+    on_host = count(others, [view for view in searched if not view.is_cuda])
     largest = start_copy_to_host(norms(on_gpu, math.inf))
 
     def result() -> int:

@@ -64,7 +64,7 @@ class Header(NamedTuple):
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
         replica: Hash of what must be identical on the ranks of one worker.
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
-        buffers: Checksum of the buffers that change in training, for the diagnostics.
+        notes: Checksum of what the diagnostics have noted, such as buffers that change in training.
         parts: The number of parts in the payload that was sent ahead.
         groups: Its size in groups of one-bit blocks, if it has no range of parts; else -1.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
@@ -82,7 +82,7 @@ class Header(NamedTuple):
     not_finite: int = 0
     replica: int = 0
     is_ahead: bool = False
-    buffers: int = 0
+    notes: int = 0
     parts: int = 0
     groups: int = -1
     is_resent: bool = False

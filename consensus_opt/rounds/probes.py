@@ -9,18 +9,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.transports.tensors import norms, probes
+from consensus_opt.transports.tensors import norms, searched_views
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 _SMALL = 8192
 """On a CPU, copying this many values costs less than an operation of their own."""
 
 
-class Probes:
-    """The ``probes`` of some tensors, in ``views``."""
+class Searched:
+    """The ``searched_views`` of some tensors, in ``views``."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self.views = probes(tensors)
+        self.views = searched_views(tensors)
         self._is_on_cpu = all(view.is_cpu for view in self.views)
         self._large: dict[int, Tensor] = {}
         small: dict[torch.dtype, dict[int, Tensor]] = {}

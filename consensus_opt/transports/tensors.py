@@ -127,7 +127,7 @@ def layout(tensor: Tensor, batch: tuple[int, ...] = ()) -> str:
     return f"{text}, axes in memory {tuple(order)}" if unusual else text
 
 
-def probes(tensors: Iterable[Tensor]) -> list[Tensor]:
+def searched_views(tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return the views to search for NaN and writes: all values, except of a large CPU model.
 
     There a pass over memory takes a tenth of a round, so only a matrix's first row and column are

@@ -27,7 +27,7 @@ from consensus_opt.optimizer.mean_model.buffers import (
 )
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
-from consensus_opt.optimizer.mean_model.writes import Writes
+from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
 from consensus_opt.rounds.alignment import layouts
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.rounds.handshake import Call, common
@@ -114,7 +114,7 @@ class MeanModel:
                     undo.callback(self._inner.train)
                 self.recompute(buffers)
                 if warns:
-                    undo.callback(Writes(context.inventory, modes, at_first, snapshot).warn)
+                    undo.callback(MeanModelWatch(context.inventory, modes, at_first, snapshot).warn)
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)

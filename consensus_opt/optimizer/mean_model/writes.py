@@ -19,7 +19,7 @@ _SUM_ERROR = 1e-5
 """A bound on the relative rounding error of a mean over some hundred ranks in fp32."""
 
 
-class Writes:
+class MeanModelWatch:
     """Compares the tensors that snapshots will restore with the mean model, in training mode."""
 
     def __init__(self, inventory: Inventory, modes: Modes, *snapshots: Snapshot) -> None:

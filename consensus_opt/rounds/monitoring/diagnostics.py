@@ -43,7 +43,7 @@ class Diagnostics:
         gradients: Samples the gradients, which workers compare once their parameters differ.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
-        learning_buffers: What :meth:`note` has got for the next header: warnings and a checksum.
+        notes: What :meth:`note` has got for the next header: warnings and a checksum.
         trained_shapes: Of all parameters that have been seen to train.
         after_compare: Called in each round, when copies from a GPU begun before it are complete.
     """
@@ -52,7 +52,7 @@ class Diagnostics:
         self.watched: int | None = None
         self.gradients = GradientSample()
         self.are_averaged: bool | None = None
-        self.learning_buffers: tuple[dict[str, str], int] = {}, 0
+        self.notes: tuple[dict[str, str], int] = {}, 0
         self.trained_shapes: set[torch.Size] = set()
         self.after_compare: Callable[[Diagnostics], None] = lambda _: None
         self._warned: set[str] = set()
@@ -85,10 +85,10 @@ class Diagnostics:
         if rank == 0 and others_wait and (text := self._slow.find(timer.of_workers)):
             warnings.warn(text, stacklevel=2)
         self._compare_samples(rank, own, peers)
-        if any(other.buffers != own.buffers for other in peers.values()):
-            for what, text in self.learning_buffers[0].items():
+        if any(other.notes != own.notes for other in peers.values()):
+            for what, text in self.notes[0].items():
                 self.warn_once(what, text)
-        self.learning_buffers = {}, 0
+        self.notes = {}, 0
         self.after_compare(self)
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
@@ -111,8 +111,8 @@ class Diagnostics:
 
     def note(self, what: str, text: str, values: object) -> None:
         """Warn in the next round, unless all workers have noted the same values."""
-        texts, noted = self.learning_buffers
-        self.learning_buffers = texts | {what: text}, fingerprint(f"{noted} {values}")
+        texts, noted = self.notes
+        self.notes = texts | {what: text}, fingerprint(f"{noted} {values}")
 
     def check_schedules(
         self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]

@@ -24,7 +24,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import AnyCompressor
 
 
-class Layout(NamedTuple):
+class AgreedLayout(NamedTuple):
     """What determines the message sizes of streamed rounds; it is kept in ``Transport.agreed``."""
 
     method: Method
@@ -35,7 +35,7 @@ class Layout(NamedTuple):
 def note_layout(context: Context, state: State, x: Buckets) -> None:
     """Record the layout of a streamed round, so that the next one can be sent ahead."""
     if context.method.adds_differences:  # only these can be discarded without side effects
-        context.transport.agreed = Layout(context.method, x, state.compressors)
+        context.transport.agreed = AgreedLayout(context.method, x, state.compressors)
 
 
 def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:

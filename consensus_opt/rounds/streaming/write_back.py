@@ -32,8 +32,8 @@ class AddDifference(WriteBack):
         if staging.multiple:
             self.flat = list(zip(self._values.buffers, self._differences.buffers, strict=True))
         pairs = zip(buckets, self._values.views, strict=True)
-        for _, alike in groupby(pairs, lambda pair: (pair[0][0].device, pair[0][0].dtype)):
-            sources, places = zip(*((v, _split_like(v, flat)) for v, flat in alike), strict=True)
+        for _, matching in groupby(pairs, lambda pair: (pair[0][0].device, pair[0][0].dtype)):
+            sources, places = zip(*((v, _split_like(v, flat)) for v, flat in matching), strict=True)
             torch._foreach_copy_(list(chain(*places)), list(chain(*sources)))
 
     def read(self, bucket: int) -> tuple[Tensor, Tensor]:

@@ -22,7 +22,7 @@ from torch import Tensor
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.rounds.context import Participants
-from consensus_opt.rounds.probes import Probes
+from consensus_opt.rounds.probes import Searched
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.tensors import start_copy_to_device
 
@@ -46,10 +46,10 @@ class Writes(NamedTuple):
     """The state of the search.
 
     Attributes:
-        sums: Of the parameters' probes, as the last step has left them.
+        sums: Of the parameters' searched, as the last step has left them.
         source: Those parameters; None after a load.
-        weights: Two rows: the size of each probe, and the decay of its count.
-        recent: For each probe, a decaying count of its writes.
+        weights: Two rows: the size of each view, and the decay of its count.
+        recent: For each view, a decaying count of its writes.
         is_new: Whether the last search has found a write that is not routine.
         is_pending: Whether there was such a write that no applied round has told all ranks of.
     """
@@ -63,21 +63,21 @@ class Writes(NamedTuple):
 
     def noted(self, parameters: Participants) -> Writes:
         """Return the state with the current values as those to compare with."""
-        if not (views := parameters.probes.views):
+        if not (views := parameters.searched.views):
             return Writes()
-        sums = parameters.probes.checksums()
+        sums = parameters.searched.checksums()
         weights = self.weights if self.source is parameters else _weights(views, sums.device)
         return self._replace(sums=sums, source=parameters, weights=weights, is_new=None)
 
     def compared(self, parameters: Participants, is_first: bool) -> Writes:
         """Search; a write after the first step with this set of parameters counts as routine."""
-        probes = parameters.probes
+        searched = parameters.searched
         if self.source is not parameters:  # after a load, or tensors may have new memory
-            probes = Probes((self.source or parameters).named.values())
-        if self.sums is None or len(probes.views) != len(self.sums):
+            searched = Searched((self.source or parameters).named.values())
+        if self.sums is None or len(searched.views) != len(self.sums):
             return self
-        now = probes.checksums()
-        weights = _weights(probes.views, now.device) if self.weights is None else self.weights
+        now = searched.checksums()
+        weights = _weights(searched.views, now.device) if self.weights is None else self.weights
         sizes, decay = weights.to(now.device)
         changed = torch.ne(now, self.sums.to(now), out=torch.empty_like(sizes))
         if self.recent is None or self.recent.shape != now.shape:

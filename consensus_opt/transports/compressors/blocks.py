@@ -132,8 +132,8 @@ class Blocks:
             return [(1, [before_end]), (1, [range(edges[max(0, end - part.total)])])]
         by_bits: dict[int, list[range]] = {}
         first = 0
-        for bits, alike in groupby(part.bits):
-            end = first + len(list(alike))
+        for bits, matching in groupby(part.bits):
+            end = first + len(list(matching))
             by_bits.setdefault(bits, []).append(range(edges[first], edges[end]))
             first = end
         return [each for each in by_bits.items() if each[0]]

@@ -14,7 +14,7 @@ from torch import Tensor
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors.blocks import Blocks, address_table
 from consensus_opt.transports.compressors.model import Runs
-from consensus_opt.transports.compressors.operations import Factors, Operations
+from consensus_opt.transports.compressors.operations import MeanFactors, Operations
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.sample import MASKED, Sample
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES, FIRST_GAINS
@@ -95,7 +95,7 @@ class FusedOperations(Operations):
         reference: Tensor,
         message: Tensor,
         received: Tensor,
-        factors: Factors,
+        factors: MeanFactors,
         gate: Tensor | None,
     ) -> None:
         numbers = {name: float(value) for name, value in factors._asdict().items()}

@@ -33,7 +33,12 @@ from consensus_opt.transports.compressors.model import ModelCompressor, Probe, R
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.self_check import operations_for
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
-from consensus_opt.transports.compressors.transfers import Exchange, ShardedMean, Swap, Transfer
+from consensus_opt.transports.compressors.transfers import (
+    NeighbourSwap,
+    ShardedMean,
+    Swap,
+    Transfer,
+)
 from consensus_opt.transports.tensors import checksum
 from consensus_opt.transports.transport import Pending, Transport
 
@@ -151,7 +156,7 @@ class OneBit(ModelCompressor):
         message = reference.new_empty(*x.batch, operations.rows, BLOCK_BYTES, dtype=torch.uint8)
         gain = part.pull if mixing is None else 1.0  # more would make gossip oscillate
         operations.pack(reference, gain, message)
-        kind = Exchange if mixing is not None else ShardedMean if blocks.group > 1 else Swap
+        kind = NeighbourSwap if mixing is not None else ShardedMean if blocks.group > 1 else Swap
         self._transfers = self._earlier + [
             kind(transport, *each, mixing, state) for each in (*resent, (operations, part, message))
         ]

@@ -17,7 +17,7 @@ from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.signs import clear_padding, decode, encode, is_dense
 
 
-class Factors(NamedTuple):
+class MeanFactors(NamedTuple):
     """Of a mean: ``r += advance mean``, and ``x += strength (mean - q + outer mean)``."""
 
     advance: float
@@ -85,7 +85,7 @@ class Operations:
         reference: Tensor,
         message: Tensor,
         received: Tensor,
-        factors: Factors,
+        factors: MeanFactors,
         gate: Tensor | None,
     ) -> None:
         """Move r and x by the means that the owners of each group's blocks have sent.

@@ -15,7 +15,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE, Blocks, is_addressable
 from consensus_opt.transports.compressors.fused import FusedOperations, FusedSample
 from consensus_opt.transports.compressors.model import Runs
-from consensus_opt.transports.compressors.operations import Factors, Operations
+from consensus_opt.transports.compressors.operations import MeanFactors, Operations
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.sample import Sample
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
@@ -116,8 +116,8 @@ def _results(
         operations.average(1, received, state, 1.25, found["mean"], residual)
         operations.keep(residual, state)
     apply = partial(operations.apply_mean, reference, message, received)
-    apply(Factors(1 / 3, 0.67, 0.5), None)
-    apply(Factors(0.9, 0.0, 1.0), torch.tensor(False, device=device))
+    apply(MeanFactors(1 / 3, 0.67, 0.5), None)
+    apply(MeanFactors(0.9, 0.0, 1.0), torch.tensor(False, device=device))
     x = torch.cat([row.double() for row in blocks.x.rows]).nan_to_num_(0.5)
     return found | {"reference": reference.view(torch.int32), "state": state, "model": x}
 

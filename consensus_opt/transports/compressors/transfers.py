@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.topology.mixing_matrix import MixingMatrix
-from consensus_opt.transports.compressors.operations import Factors, Operations
+from consensus_opt.transports.compressors.operations import MeanFactors, Operations
 from consensus_opt.transports.compressors.plain import Part, all_to_all, post
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
 from consensus_opt.transports.gates import all_open
@@ -81,11 +81,11 @@ class Transfer(ABC):
         """
         return self._shards.all_gather(gate) if self.operations.rows else gate
 
-    def _factors(self, share: float, strength: float) -> Factors:
+    def _factors(self, share: float, strength: float) -> MeanFactors:
         """Return those for an all-reduce whose result times ``share`` is the mean."""
         rate = self.part.outer_rate
         advance = share / (1.0 if self.part.is_awaited else self.part.pull)
-        return Factors(advance * rate, rate - 1, strength * share)
+        return MeanFactors(advance * rate, rate - 1, strength * share)
 
     def _padded(self, senders: int, rows: int) -> Tensor:
         """Return space for messages of so many rows, each with more rows that align the next."""
@@ -145,7 +145,7 @@ class Swap(Transfer):
         self.operations.apply_mean(reference, self.message, received, factors, gate)
 
 
-class Exchange(Swap):
+class NeighbourSwap(Swap):
     """Gossip: each worker gets the messages of its neighbours."""
 
     _mixing: MixingMatrix

@@ -25,7 +25,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import fused, self_check
 from consensus_opt.transports.compressors.blocks import Blocks
 from consensus_opt.transports.compressors.one_bit import OneBit
-from consensus_opt.transports.compressors.operations import Factors, Operations
+from consensus_opt.transports.compressors.operations import MeanFactors, Operations
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.sample import Sample
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
@@ -78,7 +78,7 @@ def bytes_for_a_value() -> dict[str, float]:
     received, residual = torch.stack([message, message]), torch.empty_like(state)
     operations.average(0, received, state, 1.0, message, residual)
     operations.keep(residual, state)
-    operations.apply_mean(reference, message, received[:1], Factors(1, 0, 1), None)
+    operations.apply_mean(reference, message, received[:1], MeanFactors(1, 0, 1), None)
     operations.apply_gossip(reference, message, received, [[0.5]] * 2, state.float(), 1.0, None)
     assert x.tensors[0]._version == 2  # autograd and Horovod's engine learn of both writes
     return {name: moved[name] / values[name] for name in values}

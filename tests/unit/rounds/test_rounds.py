@@ -24,7 +24,7 @@ from consensus_opt import (
 from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import finite, reference
 from consensus_opt.transports import SoloTransport
-from consensus_opt.transports.tensors import checksum, probes
+from consensus_opt.transports.tensors import checksum, searched_views
 from tests.support.problems import random_rows, same, stacked
 
 START, OPTIMA = (random_rows(4, 30, seed, torch.float64) for seed in (0, 1))
@@ -131,9 +131,9 @@ def test_checksums_tell_round_numbers_and_signs_apart() -> None:
 def test_a_row_or_column_of_nan_is_found_in_a_large_matrix() -> None:
     table = torch.zeros(9000, 1000)
     for line in (table[1234], table[:, 567]):
-        assert finite.count([table], probes([table])) == 0
+        assert finite.count([table], searched_views([table])) == 0
         line.fill_(torch.nan)
-        assert finite.count([table], probes([table])) > 0
+        assert finite.count([table], searched_views([table])) > 0
         line.zero_()
 
 
