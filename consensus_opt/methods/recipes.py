@@ -61,18 +61,18 @@ def controlled_streaming(
     wait: bool = False,
     tolerance: float = 1.0,
 ) -> Method:
-    """The recommended method: one bit per value, and only as many values as keep workers close.
+    """The recommended method: one bit per parameter, for only as many as keep workers close.
 
     Keep the settings that you use with DDP. In every step the workers exchange a fraction of the
     model while they compute gradients. Control chooses that fraction. If the whole model
-    is not enough, the step waits for its exchange. See :class:`Steering`.
+    is not enough, the step blocks on its exchange. See :class:`Steering`.
 
     Args:
         target: The consensus distance to hold, as a multiple of the largest local step. By default
             it follows from how the workers' mean moves; prefer ``tolerance`` to change it.
         max_bytes: Cap on the payload that a worker sends per step. It warns if the cap keeps the
             distance above the target.
-        max_exchanges: The most that a step waits for, in exchanges of one bit; 0 never waits.
+        max_exchanges: The most bits per parameter that a blocking step sends; 0 never blocks.
         topology: Gossip over this fixed graph instead of averaging over all workers.
         delay: Number of steps that a round may stay in flight while later rounds start. It evens
             out late rounds, and hides no latency. A round with more than ``1 / delay`` of the model
@@ -320,7 +320,7 @@ def dppf(
         topology: Average over neighbours in this graph; the gossip average also replaces x_A.
         exchanges: Exchanges per round, with a topology.
         stream: Pull and push one of ``period`` parts in each step, in the background and by
-            default with one bit per value.
+            default with one bit per parameter.
         **options: ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
     """
     if topology is not None and average != AllReduce():

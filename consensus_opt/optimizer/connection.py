@@ -120,7 +120,7 @@ class Connection(Wrapper):
             has_kernels(device)  # the first call waits for the GPU, which no backward pass should
         if isinstance(context.engine, ReducingEngine):
             context.engine.hook_gradients(exchange, transport)
-        elif not hasattr(transport.levels()[-1], "group"):  # which is one of torch.distributed
+        elif not hasattr(transport.levels()[-1], "group"):  # only torch.distributed has one
             quantized.hook_optimizer(self, transport, exchange)
         elif self._ddp is None:
             hook = partial(quantized.hook_ddp, exchange)

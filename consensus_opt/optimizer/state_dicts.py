@@ -28,7 +28,8 @@ class Entry(dict[str, Any]):
     in a tuple. A tuple is saved and loaded in one piece, so no two workers' states are mixed.
     """
 
-    shard = unloaded = ""  # whose tensors it holds; the carrier's value until a load replaces it
+    shard = ""  # the shard whose tensors this entry holds
+    unloaded = ""  # the value under _CARRIER, until a load replaces it
     tensors: tuple[str, ...] = ()  # a periodic method shows them too, for earlier folders
 
     def shown(self) -> dict[str, Any]:

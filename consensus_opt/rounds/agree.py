@@ -124,7 +124,7 @@ class Checks:
         return agreed
 
     def before_round(self, call: Call, at: State, lr: float, may_go_ahead: bool) -> Start:
-        """Agree on the round of step ``at.clock``, for which this rank proposes that rate."""
+        """Agree on the round of step ``at.clock``, for which this rank proposes ``lr``."""
         owner = self._owner
         context = owner.context
         sends = owner.sends(at)

@@ -44,7 +44,7 @@ from consensus_opt.transports.transport import Done, Pending
 _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
 _DECIDES_ON_PAYLOAD = attrgetter("clock", "exchanges", "extra", "not_finite")
 _HEAD_START = 0.002
-"""Seconds for a backend's own thread to send the header, which is due before the payload is."""
+"""The backend's thread gets these seconds to send the header, before the payload delays it."""
 
 
 class Check:

@@ -78,14 +78,14 @@ class Engine:
         rates = [group.get("lr") for group in self.optimizer.param_groups]
         on_gpu = [rate for rate in rates if getattr(rate, "is_cuda", False)]
         versions = [(id(rate), rate._version) for rate in on_gpu]
-        if on_gpu and versions != self._lr_cache[0]:  # a host sync, so once a step
+        if on_gpu and versions != self._lr_cache[0]:  # this syncs the host, so it is cached
             stacked = torch.stack([rate.reshape(()).to(on_gpu[0]) for rate in on_gpu])
             self._lr_cache = versions, float(stacked.max())
         others = [float(rate or 0.0) for rate in rates if not getattr(rate, "is_cuda", False)]
         return max([*others, self._lr_cache[1]] if on_gpu else others)
 
     def is_adaptive(self) -> bool:
-        """Guess from its settings whether the optimizer normalizes its updates, as Adam does."""
+        """Guess from its settings whether the optimizer is adaptive, as Adam is."""
         return any("betas" in group or "eps" in group for group in self.optimizer.param_groups)
 
     def momentum(self) -> float:

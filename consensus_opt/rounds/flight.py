@@ -65,7 +65,7 @@ class Flight:
         self._holds_result = write_back.in_background and holds_result
         self._only_sends = self._holds_result and not write_back.adds_differences
         self._stage(is_hard)
-        self._compressors_before = plan.compressors  # a model's changes only when it is applied
+        self._compressors_before = plan.compressors  # a ModelCompressor changes only in apply()
         if self._of_buckets and write_back.in_background and not self._holds_result:
             self._buffers = {n: write_back.scratch.copy_of(n, b) for n, b in self._buffers.items()}
             self._compressors_before = [each.copy() for each in start.compressors]

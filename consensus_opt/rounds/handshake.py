@@ -102,7 +102,7 @@ class Agreement(NamedTuple):
         extras_match: Whether all workers send the same extra tensors with the parameters.
         is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
         is_resent_alone: Whether it is void because only some workers have loaded a state.
-        measurements: Of a streamed method, shape ``(workers, shards, ranks of a node, k)``.
+        measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
     """
 
     call: Call

@@ -61,7 +61,7 @@ class Plan(NamedTuple):
         push: lambda.
         outcome: The control's decision: the number of exchanges.
         matrices: One for each exchange; None for the mean over all workers.
-        weight: Of this worker in x_C, 1 on average; None for equal weights.
+        weight: The weight of this worker in x_C, 1 on average; None for equal weights.
         spread: The workers' distances from x_C; None for methods that do not push.
         strength: ``alpha - lambda / r`` of a streamed round, for the r of the round before.
         measured: What the headers of a streamed round say, once they are in.

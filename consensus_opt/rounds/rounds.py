@@ -209,7 +209,7 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ a round
 
     def begin_period(self, clock: int, lr: float | None = None) -> None:
-        """Start a new period at this step; ``lr`` is the agreed rate, by default this rank's."""
+        """Start a period at this step, with the agreed learning rate or else this rank's own."""
         own = self.context.engine.lr()
         self.assign(period=Period(clock, own if lr is None else lr, own))
 

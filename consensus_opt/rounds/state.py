@@ -32,7 +32,7 @@ class Period(NamedTuple):
     own_lr: float = 0.0
 
     def at(self, lr: float) -> Period:
-        """Scale the agreed rate by the factor by which this rank's has risen in a warm-up."""
+        """Scale the agreed learning rate by as much as this rank's own has risen in a warm-up."""
         if lr <= self.own_lr:
             return self
         ratio = self.agreed_lr / self.own_lr if self.own_lr else 1
@@ -54,8 +54,8 @@ class State(NamedTuple):
         worker: The rank of this worker.
         has_averaged: Whether these workers have made a round together since the last reset.
         control: The state of a periodic method's control.
-        steering: That of a streamed method.
-        normalizes: Whether the optimizer was measured to normalize its updates; None if unknown.
+        steering: The state of a streamed method's control.
+        normalizes: Whether the optimizer was measured to be adaptive; None if unknown.
         writes: What tells a streamed method that the script has written parameters.
         moved: Positions in the optimizer of the parameters that trained since the last round.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.

@@ -26,9 +26,9 @@ class Staging(NamedTuple):
     """How a round wants its values prepared.
 
     Attributes:
-        part: Which elements.
+        part: The elements that the round sends.
         strength: The factor of the part's pull.
-        compressor: That of the model, or of the first bucket.
+        compressor: The compressor of the model, or of the first bucket.
         transport: Reaches the other workers.
         mixing: The graph of the first exchange; None for an all-reduce.
         multiple: If not 0, they lie in one flat buffer for each dtype, padded to a multiple of it.

@@ -99,7 +99,7 @@ class Pipeline:
 
         Args:
             transport: Carries the buckets.
-            device: Of the buckets.
+            device: The device of the buckets.
             used: Tensors that the side stream uses, and whose owner may be freed meanwhile.
             preamble: Runs in the thread; it needs a transport for which there is one.
             avoids_nccl: Whether the thread sends them through host memory even beside NCCL. They
@@ -255,11 +255,11 @@ def mixed(
 
     Args:
         transport: Reaches the other workers.
-        values: Of the bucket.
+        values: The values of the bucket.
         target: Gets the result; it may be ``values``.
         matrices: One for each exchange; None for the mean over all workers.
-        compression: Of this bucket.
-        weight: Of this worker in the mean, shape ``batch``, 1 on average; None for equal weights.
+        compression: The compressor of this bucket.
+        weight: This worker's weight, shape ``batch``, 1 on average; None for equal weights.
     """
     if weight is not None:
         values = target.copy_(weighted(values, weight))

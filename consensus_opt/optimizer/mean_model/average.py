@@ -110,7 +110,7 @@ class MeanModel:
                 self.in_place = buffers
                 trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
                 if trains and self._has_modes:
-                    self._inner.eval()  # of the mean of its state
+                    self._inner.eval()  # this uses its state, which is averaged by now
                     undo.callback(self._inner.train)
                 self.recompute(buffers)
                 if warns:

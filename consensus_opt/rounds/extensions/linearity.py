@@ -4,8 +4,8 @@ With any momentum and weight decay, the update u of such an optimizer obeys
 
     u_t = a g_t + b g_(t-1) + c u_(t-1) + d x_t
 
-with the same coefficients for all values of a parameter group. One that normalizes, by value, by
-tensor or by matrix, leaves much of its update unexplained by a least-squares fit of these.
+with the same coefficients for all values of a parameter group. A least-squares fit of these leaves
+much of the update unexplained if the optimizer is adaptive, by value, by tensor or by matrix.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.tensors import in_memory_order, local
 
 _TENSORS, _VALUES = 32, 256
-"""The sample: so many tensors of a group, and so many values of each."""
+"""The sample takes this many tensors of a group, and this many values of each."""
 _MIN_VALUES = 16
-"""Fewer fit any four coefficients."""
+"""A smaller sample proves nothing, because four coefficients would fit it by chance."""
 _LINEAR, _NOT_LINEAR = 1e-3, 0.1
-"""Shares of the update's energy that stay unexplained; between them the settings decide."""
+"""If the unexplained share of the squared update lies between these, the settings decide."""
 _ATTEMPTS = 16
 """A warm-up or half precision can hide the first updates in rounding error."""
 

@@ -54,7 +54,7 @@ class OuterStep(Extension):
         torch._foreach_add_(x.rows, start.rows)
         if self._outer.follows_lr:
             initial = group.setdefault("initial_lr", group["lr"])
-            lr = lr or group["lr"] / initial  # once the schedule reaches 0, use its last rate
+            lr = lr or group["lr"] / initial  # if the learning rate is 0, use the last one
             group["lr"] = lr * initial
             torch._foreach_div_(x.rows, lr)
         for before, change in zip(start.tensors, x.rows, strict=True):

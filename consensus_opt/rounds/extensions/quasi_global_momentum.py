@@ -52,14 +52,14 @@ class QuasiGlobalMomentum(Extension):
             buffers = [held.get(p, {}).get(_BUFFER) for p in parameters]
             pairs = zip(parameters, buffers, strict=True)
             found = [torch.zeros_like(p) if b is None else b for p, b in pairs]
-            # Copies, in few kernels:
+            # Multiplying by 1 copies all tensors in a few kernels.
             momenta = list(torch._foreach_mul(found, 1.0))
             starts = list(torch._foreach_mul([p.detach() for p in parameters], 1.0))
             self._groups.append((group, group["lr"] * faster, parameters, starts, momenta))
 
     @torch.no_grad()
     def after_step(self, context: Context, state: State, step: Step) -> None:
-        """Set the momentum after the step and its round; a rate of 0 leaves it as it was."""
+        """Set the momentum after the step and its round; a learning rate of 0 keeps it."""
         groups, self._groups = self._groups, []
         for group, lr, parameters, starts, momenta in groups if step.is_applied else ():
             held = [context.engine.state.get(p, {}).get(_BUFFER) for p in parameters]

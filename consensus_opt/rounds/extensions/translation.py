@@ -144,7 +144,7 @@ def _settings(
 
 
 def _decouples_decay(optimizer: Any, group: dict[str, Any]) -> bool:
-    """Tell it by the flags that torch, DeepSpeed and timm have; without one, by its size."""
+    """Tell whether decay is decoupled, from the flags of torch, DeepSpeed and timm or its size."""
     if (decay := group.get("weight_decay")) is None:
         return False
     flags = [getattr(optimizer, "adam_w_mode", None), *map(group.get, _DECOUPLING_FLAGS)]

@@ -23,7 +23,7 @@ PATIENCE = 10
 NOISE = 0.005
 """Seconds of jitter that are ignored."""
 _GOOD_RADIUS, _MAX_RADIUS = 1 / 5, 1 / 3
-"""As shares of the parameters' norm. In docs/papers.md, 0.2 is among the best and 0.4 is worse."""
+"""DPPF's radius over the parameters' norm: 0.2 was among the best, and 0.4 was worse."""
 _PLATEAU = 5
 """Rounds at the peak learning rate after which it counts as constant."""
 
@@ -44,7 +44,7 @@ class Diagnostics:
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
-        trained_shapes: Of all parameters that have been seen to train.
+        trained_shapes: The shapes of all parameters that have been seen to train.
         after_compare: Called in each round, when copies from a GPU begun before it are complete.
     """
 

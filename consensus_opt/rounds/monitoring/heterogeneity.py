@@ -16,7 +16,7 @@ from consensus_opt.topology.mixing_matrix import Matrix
 _MIN_LAG, _MEMORIES = 24, 2.5
 """The lag is at least that many steps, and that many times ``1 / (1 - momentum)``."""
 _FIRST, _LAST = 1.3, 20
-"""The pairs of steps, in lags, before the first verdict and the last one."""
+"""Verdicts begin and end when the number of compared steps reaches these multiples of the lag."""
 _HEALTHY, _NOISE = 0.25, 0.3
 """The correlation that momentum leaves, and three standard errors of it with two workers."""
 _SLOW_MOMENTUM, _HEALTHY_IF_SLOW = 0.97, 0.55

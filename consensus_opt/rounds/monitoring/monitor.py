@@ -72,7 +72,7 @@ class Monitor:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
         self.saves.are_workers_equal = False
         has_peers = context.transport.size > 1 and not context.transport.batch
-        earlier_steps = state.clock - context.method.mix_first  # which has counted this one
+        earlier_steps = state.clock - context.method.mix_first  # mix_first has counted this step
         if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers and context.has_rounds:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 

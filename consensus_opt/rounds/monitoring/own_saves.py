@@ -1,8 +1,8 @@
 """Notices, during the run, that a script saves one worker's model and never forms the mean.
 
 A call of ``state_dict()`` alone proves nothing: each rank may save its own state for an exact
-resume. It is told only if the model is in evaluation mode, as after a validation, or if some
-workers do not make that call.
+resume. The warning comes only if the model is in evaluation mode, as after a validation, or if
+some workers do not make that call.
 """
 
 from __future__ import annotations

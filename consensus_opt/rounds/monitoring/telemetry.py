@@ -27,8 +27,8 @@ class RoundRecord:
         distance: Consensus distance Xi after the last exchange and before the force; 0 after hard
             all-reduce averaging. For streamed methods, Xi where the latest gradients were computed.
             None where nothing measured it.
-        distance_source: "exact", or "sketch": an estimate within about 3 %, in streamed rounds 10
-            %.
+        distance_source: "exact", or "sketch": an estimate within about 3 %, or in streamed rounds
+            within 10 %.
         target: The control's upper bound for the distance; None if it was inactive.
         radius: ``||x_m - x_C||`` before a push (x_C is the mean, or stands for it under gossip), by
             a sketch; None where there is no push.
@@ -46,7 +46,7 @@ class RoundRecord:
             the number of that worker.
         due_step: The step to which the round belongs; before ``step`` only with ``delay``.
         share: The share of the model that each exchange sent.
-        is_awaited: Whether the step waited for the round.
+        is_awaited: Whether the step blocked until the round was applied.
         method: The name of the method.
         rank: The number of this process, counted worker by worker; None for stacked workers. In an
             elastic job it changes with the members.
@@ -61,7 +61,7 @@ class RoundRecord:
         time: When the round ended, in seconds since 1970.
         started: When this optimizer began its first step; it tells the starts of a run apart.
         bits: Under ``controlled_streaming()`` and ``quantized_gradients()``, the bits that the
-            round sent for each value of the model, on average.
+            round sent per parameter, on average.
         gradient_bytes: What DDP's all-reduce sends in the steps since the last record in which the
             workers' gradients were the same, because something else still averages them.
         quantization_error: Under ``quantized_gradients()``, where each step has a record, the norm

@@ -1,6 +1,6 @@
-"""The energy of a worker's update in each part of the model, as a header carries it.
+"""A worker's mean squared update ("energy") in each part of the model, as a header carries it.
 
-An energy is a mean square, estimated from the meter's sample. Its power of two takes six bits, and
+Each of these numbers is estimated from the meter's sample. Its power of two takes six bits, and
 an fp32 value holds four of these exactly.
 """
 
@@ -32,7 +32,7 @@ class Packer:
         self._places: NDArray[Any] | None = None
 
     def pack(self, change: NDArray[Any], probe: Probe) -> NDArray[Any]:
-        """Return those of the sample's change, shape ``batch + (WIDTH,)``; 0 if it is empty."""
+        """Return the packed energies of a change, shape ``batch + (WIDTH,)``; 0 if it is empty."""
         *batch, length = change.shape
         if not length or probe.places is None:
             return np.zeros((*batch, WIDTH))
@@ -53,7 +53,7 @@ class Packer:
 
 def unpack(packed: Matrix) -> Matrix:
     """Return the energies of all workers and shards together, up to a common factor."""
-    if not packed.any():  # only a step that waits with SGD measures them
+    if not packed.any():  # only a blocking step with SGD measures them
         return np.full(ALLOCATED_PARTS, packed.size / WIDTH)
     levels = packed.astype(int)[..., None] // _DIGITS % _LEVELS
     summed: Matrix = np.ldexp(1.0, levels.reshape(-1, ALLOCATED_PARTS)).sum(0)

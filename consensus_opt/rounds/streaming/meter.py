@@ -29,13 +29,13 @@ from consensus_opt.transports.compressors.self_check import sample_for
 from consensus_opt.transports.tensors import start_copy_to_device, start_copy_to_host
 
 _POSITION, _UPDATE = 64, 32
-"""The values of the two sketches."""
+"""The lengths of the sketches of the parameters and of their update."""
 _RUNS, _RUN_LENGTH = 256, 64
 """The size of the sample."""
 _PRIME = 16_777_213
-"""The largest one that fp32 holds exactly."""
+"""The largest prime that fp32 holds exactly."""
 _GOSSIP_ROUNDING = 1e-5
-"""Of the norm, times the root of the steps: a hundred times what rounding adds to a reference."""
+"""This times the norm and the root of the steps is 100 times a reference's rounding error."""
 
 
 class Scalars(NamedTuple):
@@ -44,11 +44,11 @@ class Scalars(NamedTuple):
     Attributes:
         lag: The norm of ``x - r``, for the compressor's reference r.
         reference: In gossip, a sketch of r in one number.
-        correction: The same of ``Probe.correction``.
+        correction: In gossip, such a sketch of ``Probe.correction``.
         is_written: Whether the script has written parameters since r was made.
-        checksum: Of r, modulo ``_PRIME``.
+        checksum: The checksum of r, modulo ``_PRIME``.
         has_update: Whether there was an update since the last round.
-        normalizes: Whether the optimizer normalizes its updates.
+        normalizes: Whether the optimizer is adaptive.
         epsilon: The precision of most parameters.
         blocks: See ``Probe``.
         group: See ``Probe``.
@@ -107,7 +107,7 @@ class Meter:
             weights += [math.sqrt(width / (number * length or 1))] * (number * length)
         padding = -len(weights) % _POSITION
         weights += [0.0] * padding
-        signs = np.random.RandomState(0).choice([-1, 1], len(weights))  # a stream that is frozen
+        signs = np.random.RandomState(0).choice([-1, 1], len(weights))  # NumPy never changes these
         self._energies = energies.Packer(weights)
         self._weights = start_copy_to_device((signs * weights).astype(np.float32), x.device)
         self._sample = (sample_for if may_fuse else Sample)(x, self.runs, self._weights)

@@ -13,7 +13,7 @@ from consensus_opt.transports.compressors.plain import Part
 
 
 def is_awaited(context: Context, state: State) -> bool:
-    """Tell whether control wants the next round before the next gradients."""
+    """Tell whether the step blocks until its round is applied."""
     return context.method.steering is not None and state.steering.exchanges > 0
 
 
@@ -23,7 +23,7 @@ def repeats(context: Context, state: State) -> bool:
 
 
 def cycle(context: Context, state: State) -> int:
-    """Return how often the whole model was sent: the graph's phase, so each part meets all."""
+    """Return how often the model was sent. As the graph's phase, it gives each part all phases."""
     return state.exchanges // context.method.cycle
 
 
@@ -59,7 +59,7 @@ def outer_rate(context: Context, state: State) -> float:
 
 
 def normalizes(context: Context, state: State) -> bool:
-    """Tell whether this rank's optimizer normalizes its updates: as measured, or by a guess."""
+    """Tell whether this rank's optimizer is adaptive, as measured or else by its settings."""
     return context.engine.is_adaptive() if state.normalizes is None else state.normalizes
 
 

@@ -46,8 +46,8 @@ class Writes(NamedTuple):
     """The state of the search.
 
     Attributes:
-        sums: Of the parameters' searched, as the last step has left them.
-        source: Those parameters; None after a load.
+        sums: The checksums of the searched views, as the last step has left them.
+        source: The parameters that these views belong to; None after a load.
         weights: Two rows: the size of each view, and the decay of its count.
         recent: For each view, a decaying count of its writes.
         is_new: Whether the last search has found a write that is not routine.

@@ -32,7 +32,7 @@ class Section(NamedTuple):
     Attributes:
         ranges: Their numbers.
         sent: Their rows in the message: those of the first bit, then those of the next.
-        bits: A value.
+        bits: The bits per parameter.
     """
 
     ranges: Sequence[range]
@@ -70,7 +70,7 @@ class Blocks:
         starts: The first block of each tensor.
         count: The number of blocks; empty ones fill the last group.
         lengths: The number of values in each block, on the parameters' device.
-        is_addressable: See the function.
+        is_addressable: Whether fused kernels can read and write the parameters.
     """
 
     def __init__(self, x: Buckets, group: int) -> None:

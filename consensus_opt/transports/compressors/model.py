@@ -28,7 +28,7 @@ class Probe(NamedTuple):
         group: Parts begin and end at multiples of this many blocks.
         reference: Its values in the sample, shape ``batch + (k,)``.
         correction: In gossip, those of ``sum_j W[m, j] (r_j - r_m)`` as this worker has kept it.
-        checksum: Of the reference, in int32 and of shape ``batch``.
+        checksum: The checksum of the reference, in int32 and of shape ``batch``.
         places: The block of each value in the sample.
     """
 

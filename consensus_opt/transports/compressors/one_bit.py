@@ -1,10 +1,10 @@
-"""One bit a value: workers send the signs of their differences from a reference ``r``.
+"""One bit per parameter: workers send the signs of their differences from a reference ``r``.
 
 All-reduce. The workers share r. For the parts whose turn it is:
 
     q_m = Q(x_m - r),    r <- r + mean(q),    x_m <- x_m + pull (mean(q) - q_m)
 
-A message holds ``pull q_m``. If the step waits, r moves by ``pull mean(q)`` too: the next exchange
+A message holds ``pull q_m``. In a blocking step r moves by ``pull mean(q)`` too: the next exchange
 then sends exactly what this one has left. What Q drops stays in ``x_m - r`` and is sent later:
 error feedback without a buffer of its own. Two workers swap their messages. Of more, each averages
 every n-th block and sends ``Q(mean + e)`` to all, with a residual e for those blocks. So the bytes
@@ -74,7 +74,7 @@ class OneBit(ModelCompressor):
     def buffers(self) -> list[Tensor]:
         found = list(self._state)
         for part, message in self._saved + [(each.part, each.message) for each in self._earlier]:
-            assert not part.bits  # a step waits for these
+            assert not part.bits  # only blocking steps allocate bits
             found += [torch.tensor(part[:-1], dtype=torch.float64, device="cpu"), message]
         return found
 

@@ -18,7 +18,7 @@ from consensus_opt.transports.compressors.signs import clear_padding, decode, en
 
 
 class MeanFactors(NamedTuple):
-    """Of a mean: ``r += advance mean``, and ``x += strength (mean - q + outer mean)``."""
+    """A mean is applied as ``r += advance mean``, ``x += strength (mean - q + outer mean)``."""
 
     advance: float
     outer: float
@@ -32,8 +32,8 @@ class Operations:
     axis for its senders before the rows. A ``gate`` that holds False leaves x as it is.
 
     Attributes:
-        blocks: Of the parameters.
-        rows: Of a worker's message.
+        blocks: The parameters, as blocks.
+        rows: The number of rows in a worker's message.
     """
 
     def __init__(self, blocks: Blocks, part: Part) -> None:

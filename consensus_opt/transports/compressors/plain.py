@@ -26,10 +26,10 @@ class Part(NamedTuple):
         pull: The factor of ``average - value`` in a streamed round.
         size: The number of parts that it sends; after the last one comes part 0.
         steps: The steps until they are applied.
-        is_awaited: Whether the step waits for them.
-        mean_gain: What ``pull`` is to a worker's one-bit message, for that of a shard's mean.
+        is_awaited: Whether the step blocks until they are applied.
+        mean_gain: The factor on the one-bit message of a shard's mean, in place of ``pull``.
         outer_rate: The factor of the mean's move; above 1 it makes up for damped local steps.
-        bits: In place of ``number`` and ``total``: the bits a value for each of some equal parts.
+        bits: The bits per parameter of some equal parts. It replaces ``number`` and ``total``.
     """
 
     number: int = 0

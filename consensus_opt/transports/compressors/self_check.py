@@ -33,7 +33,7 @@ def operations_for(blocks: Blocks, part: Part) -> Operations:
 
 
 def sample_for(x: Buckets, runs: Runs, weights: Tensor) -> Sample:
-    """The same for a sample."""
+    """Return a sample that a fused kernel reads if it can, or else the plain operations."""
     return (FusedSample if is_addressable(x) and _is_served(x.device) else Sample)(x, runs, weights)
 
 
@@ -96,7 +96,7 @@ def _results(
     kind: type[Operations], sample: type[Sample], device: torch.device, group: int
 ) -> dict[str, Tensor]:
     """Run all operations on a small model. Strengths are powers of two, so x is exact too."""
-    random = np.random.RandomState(0)  # a stream that is frozen, and not the script's
+    random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
     blocks, reference = _model(random, device, group)
     operations = kind(blocks, _PART)
     message = reference.new_empty(operations.rows, BLOCK_BYTES, dtype=torch.uint8)

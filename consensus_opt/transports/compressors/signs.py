@@ -5,7 +5,7 @@ A *symmetric* block stands for ``sign(v) gain mean |v|``. That would move values
 outliers is *one-sided*: a bit stands for ``s = sum v^2 / sum |v|`` or for 0, whichever is nearer.
 It sends the sign that has the larger sum of squares; error feedback sends the other one later.
 
-More bits a value are further such blocks, each of what the earlier ones have left.
+Each further bit per parameter is another such block, which encodes what the earlier ones have left.
 
 The scale is a bf16 number. Its sign says which sign the set bits stand for, and its lowest bit
 whether the block is one-sided.

@@ -82,7 +82,7 @@ class Transfer(ABC):
         return self._shards.all_gather(gate) if self.operations.rows else gate
 
     def _factors(self, share: float, strength: float) -> MeanFactors:
-        """Return those for an all-reduce whose result times ``share`` is the mean."""
+        """Return the factors for an all-reduce whose result times ``share`` is the mean."""
         rate = self.part.outer_rate
         advance = share / (1.0 if self.part.is_awaited else self.part.pull)
         return MeanFactors(advance * rate, rate - 1, strength * share)

@@ -1,6 +1,6 @@
 """Which rank of a node sends which blocks of a bucket, and which node averages them.
 
-Each gradient is divided by itself. So its residual stays with the same rank when the buckets
+Each gradient is sharded separately. So its residual stays with the same rank when the buckets
 change, as DDP's do after the first step, and the result does not depend on the buckets.
 """
 
@@ -36,12 +36,12 @@ class Place(NamedTuple):
 
 
 class Layout:
-    """The shards of a bucket. Each has a slice for each owner, and that a run for each gradient.
+    """The shards of a bucket. A shard has a slice per owner, and a slice has a run per gradient.
 
     Attributes:
-        codecs: For the shard of each rank of a node.
-        codec: For this rank's shard.
-        of_slice: For the slice of that shard which this node averages.
+        codecs: A codec for the shard of each rank of a node.
+        codec: The codec for this rank's shard.
+        of_slice: The codec for the slice of that shard which this node averages.
         rows: The number of blocks in each run of this rank's shard, by owner.
     """
 

@@ -47,7 +47,7 @@ def _results(
     codec: Codec, dtype: torch.dtype, device: torch.device
 ) -> tuple[dict[str, Tensor], Tensor]:
     """Encode three gradients, average them and decode. Return what is exact, and the sums."""
-    random = np.random.RandomState(0)  # a stream that is frozen, and not the script's
+    random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
     residual = noise(random, device, codec.rows, BLOCK).mul_(0.1)
     sums = residual.new_zeros(2, dtype=torch.float64)
     messages = residual.new_zeros(4, codec.rows + 1, row_bytes(codec.bits), dtype=torch.uint8)
