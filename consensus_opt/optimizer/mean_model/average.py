@@ -27,7 +27,7 @@ from consensus_opt.optimizer.mean_model.buffers import (
 )
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
-from consensus_opt.optimizer.mean_model.writes import Writes
+from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
 from consensus_opt.rounds.alignment import layouts
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.rounds.handshake import Call, common
@@ -110,11 +110,11 @@ class MeanModel:
                 self.in_place = buffers
                 trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
                 if trains and self._has_modes:
-                    self._inner.eval()  # of the mean of its state
+                    self._inner.eval()  # this uses its state, which is averaged by now
                     undo.callback(self._inner.train)
-                self._recompute(buffers)
+                self.recompute(buffers)
                 if warns:
-                    undo.callback(Writes(context.inventory, modes, at_first, snapshot).warn)
+                    undo.callback(MeanModelWatch(context.inventory, modes, at_first, snapshot).warn)
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)
@@ -190,10 +190,11 @@ class MeanModel:
             make_writable(self.models)
             self._average(buffers)
             self._rounds.drop_flight()
-            self._recompute(buffers)
+            self.recompute(buffers)
         self._rounds.monitor.log.note_mean_model()
 
-    def _recompute(self, buffers: Buffers) -> None:
+    def recompute(self, buffers: Buffers) -> None:
+        """Give BatchNorm the statistics of the current parameters, if ``buffers`` asks for it."""
         if isinstance(buffers, Recompute):
             for model in self.models:
                 buffers.run(model, self._rounds.context.transport)

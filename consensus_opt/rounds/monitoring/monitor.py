@@ -72,7 +72,7 @@ class Monitor:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
         self.saves.are_workers_equal = False
         has_peers = context.transport.size > 1 and not context.transport.batch
-        earlier_steps = state.clock - context.method.mix_first  # which has counted this one
+        earlier_steps = state.clock - context.method.mix_first  # mix_first has counted this step
         if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers and context.has_rounds:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
@@ -203,11 +203,6 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         due_step=plan.clock,
         share=plan.part.size / plan.part.total,
         is_awaited=plan.part.is_awaited or context.write_back is WriteBack,
-        method=context.method.name,
-        rank=context.job_rank,
-        workers=context.transport.size,
-        ranks_per_worker=context.ranks_per_node * context.shards.size,
-        total_steps=context.total_steps,
         limit=limit,
         bits=_bits(flight),
     )

@@ -1,8 +1,8 @@
 """Notices, during the run, that a script saves one worker's model and never forms the mean.
 
 A call of ``state_dict()`` alone proves nothing: each rank may save its own state for an exact
-resume. It is told only if the model is in evaluation mode, as after a validation, or if some
-workers do not make that call.
+resume. The warning comes only if the model is in evaluation mode, as after a validation, or if
+some workers do not make that call.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class OwnSaves:
             if context.is_rank_0:
                 diagnostics.warn_once("own model", _WARNING)
             self.stop()
-        elif diagnostics.learning_buffers[0]:  # other notes share the header's field: try later
+        elif diagnostics.notes[0]:  # other notes share the header's field: try later
             return
         elif not context.is_elastic:  # there one node gives its state to a newcomer
             diagnostics.note("own model", _WARNING, "saved")

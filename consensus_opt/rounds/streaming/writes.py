@@ -1,11 +1,12 @@
 """Finds parameters that the script has written between two steps, also through ``.data``.
 
 The round in flight must not land on them. Their checksums are compared where they lie, so that a
-GPU need not be waited for. Three frozen rules decide what a write leads to:
+GPU need not be waited for. Four frozen rules decide what a write leads to:
 
 - Routine writes, as by clipping after every step, do not count (``Writes.compared``).
 - Other writes rebuild the reference of the compression, unless they are frequent (``are_rare``).
 - So does a jump of the parameters, which finds large writes among routine ones (``with_lag``).
+- Loaded weights reset the method's state, unless loads are frequent (``is_routine_load``).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from torch import Tensor
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.rounds.context import Participants
-from consensus_opt.rounds.probes import Probes
+from consensus_opt.rounds.probes import Searched
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.tensors import start_copy_to_device
 
@@ -45,10 +46,10 @@ class Writes(NamedTuple):
     """The state of the search.
 
     Attributes:
-        sums: Of the parameters' probes, as the last step has left them.
-        source: Those parameters; None after a load.
-        weights: Two rows: the size of each probe, and the decay of its count.
-        recent: For each probe, a decaying count of its writes.
+        sums: The checksums of the searched views, as the last step has left them.
+        source: The parameters that these views belong to; None after a load.
+        weights: Two rows: the size of each view, and the decay of its count.
+        recent: For each view, a decaying count of its writes.
         is_new: Whether the last search has found a write that is not routine.
         is_pending: Whether there was such a write that no applied round has told all ranks of.
     """
@@ -62,21 +63,21 @@ class Writes(NamedTuple):
 
     def noted(self, parameters: Participants) -> Writes:
         """Return the state with the current values as those to compare with."""
-        if not (views := parameters.probes.views):
+        if not (views := parameters.searched.views):
             return Writes()
-        sums = parameters.probes.checksums()
+        sums = parameters.searched.checksums()
         weights = self.weights if self.source is parameters else _weights(views, sums.device)
         return self._replace(sums=sums, source=parameters, weights=weights, is_new=None)
 
     def compared(self, parameters: Participants, is_first: bool) -> Writes:
         """Search; a write after the first step with this set of parameters counts as routine."""
-        probes = parameters.probes
+        searched = parameters.searched
         if self.source is not parameters:  # after a load, or tensors may have new memory
-            probes = Probes((self.source or parameters).named.values())
-        if self.sums is None or len(probes.views) != len(self.sums):
+            searched = Searched((self.source or parameters).named.values())
+        if self.sums is None or len(searched.views) != len(self.sums):
             return self
-        now = probes.checksums()
-        weights = _weights(probes.views, now.device) if self.weights is None else self.weights
+        now = searched.checksums()
+        weights = _weights(searched.views, now.device) if self.weights is None else self.weights
         sizes, decay = weights.to(now.device)
         changed = torch.ne(now, self.sums.to(now), out=torch.empty_like(sizes))
         if self.recent is None or self.recent.shape != now.shape:
@@ -124,6 +125,15 @@ def interval(method: Method, part: Part) -> int:
 def are_rare(state: SteeringState, cost: int) -> bool:
     """Tell whether writes are rare. Frequent ones would keep parts from ever being averaged."""
     return state.write_debt < _BURST * cost
+
+
+def is_routine_load(method: Method, state: SteeringState, steps: float) -> bool:
+    """Tell whether a load, so many steps after the last one, comes before all parts were averaged.
+
+    A script that clips by ``load_state_dict`` in every step would otherwise stop all averaging.
+    """
+    size = method.steering.size(state, method.cycle) if method.steering else 1
+    return method.adds_differences and steps <= math.ceil(method.cycle / size)
 
 
 def with_debt(state: SteeringState, cost: int, is_written: bool, ends_step: bool) -> SteeringState:

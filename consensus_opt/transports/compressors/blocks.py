@@ -32,7 +32,7 @@ class Section(NamedTuple):
     Attributes:
         ranges: Their numbers.
         sent: Their rows in the message: those of the first bit, then those of the next.
-        bits: A value.
+        bits: The bits per parameter.
     """
 
     ranges: Sequence[range]
@@ -41,11 +41,9 @@ class Section(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """A section as tensors.
+    """A ``Section`` whose ranges are given as indices and views.
 
     Attributes:
-        sent: See ``Section``.
-        bits: See ``Section``.
         at: The index of its blocks.
         groups: The index of their groups.
         views: Of the parameters in these blocks, and of the padding between them.
@@ -72,7 +70,7 @@ class Blocks:
         starts: The first block of each tensor.
         count: The number of blocks; empty ones fill the last group.
         lengths: The number of values in each block, on the parameters' device.
-        is_addressable: See the function.
+        is_addressable: Whether fused kernels can read and write the parameters.
     """
 
     def __init__(self, x: Buckets, group: int) -> None:
@@ -134,8 +132,8 @@ class Blocks:
             return [(1, [before_end]), (1, [range(edges[max(0, end - part.total)])])]
         by_bits: dict[int, list[range]] = {}
         first = 0
-        for bits, alike in groupby(part.bits):
-            end = first + len(list(alike))
+        for bits, matching in groupby(part.bits):
+            end = first + len(list(matching))
             by_bits.setdefault(bits, []).append(range(edges[first], edges[end]))
             first = end
         return [each for each in by_bits.items() if each[0]]
