@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from sklearn.datasets import load_digits
 from torch import nn
 
-from consensus_opt import ConsensusOptimizer, local_sgd
+from consensus_opt import ConsensusOptimizer, quantized_gradients
 
 EPOCHS, BATCH = 20, 32
 
@@ -32,22 +32,24 @@ model = nn.Sequential(
     nn.Flatten(),
     nn.Linear(32 * 3 * 3, 10),
 )
+if dist.is_initialized():  # under MPI, the optimizer averages the gradients without DDP
+    model = nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-optimizer = ConsensusOptimizer(optimizer, local_sgd(period=4), model=model)
+optimizer = ConsensusOptimizer(optimizer, quantized_gradients(), model=model)
 rank, workers = optimizer.transport.rank, optimizer.transport.size
 
 for _ in range(EPOCHS):
     mine = train[torch.randperm(len(train))][: len(train) // workers]
-    for batch in mine.split(BATCH):  # as many batches on all workers
+    for batch in mine.split(BATCH):  # all workers take the same number of steps
         optimizer.zero_grad()
         loss = F.cross_entropy(model(images[batch]), labels[batch])
         loss.backward()
         optimizer.step()
 
-with optimizer.averaged(), torch.no_grad():  # the mean of all workers, on all of them
+with torch.no_grad():  # all workers have the same model, as under DDP
     accuracy = (model(images[test]).argmax(1) == labels[test]).float().mean()
 if rank == 0:
-    print(f"{workers} workers, {optimizer.rounds} rounds, accuracy {accuracy:.1%}")
+    print(f"{workers} workers, {optimizer.clock} steps, accuracy {accuracy:.1%}")
 
 if dist.is_torchelastic_launched():
     dist.destroy_process_group()

@@ -19,12 +19,12 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset, random_split
 
-from consensus_opt import ConsensusOptimizer, local_sgd
+from consensus_opt import ConsensusOptimizer, controlled_streaming, local_sgd
 
 parser = argparse.ArgumentParser(description="Train on images of digits.")
 parser.add_argument("--steps", type=int, default=3000)
-parser.add_argument("--pause", type=float, default=0.1, help="seconds a step, to leave you time")
-parser.add_argument("--by-time", action="store_true", help="slower nodes skip steps")
+parser.add_argument("--pause", type=float, default=0.1, help="seconds to sleep in each step")
+parser.add_argument("--by-time", action="store_true", help="use local SGD; slow nodes skip steps")
 args = parser.parse_args()
 dist.init_process_group("gloo")
 
@@ -38,7 +38,9 @@ batches = iter(DataLoader(train, 32, sampler=sampler))
 
 model = DistributedDataParallel(nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-optimizer = ConsensusOptimizer(optimizer, local_sgd(period=10), model=model)
+# A slow node can skip steps only if the method has several steps between two rounds.
+method = local_sgd(period=10) if args.by_time else controlled_streaming()
+optimizer = ConsensusOptimizer(optimizer, method, model=model)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.steps)
 
 for step in optimizer.steps(args.steps, scheduler, by_time=args.by_time):

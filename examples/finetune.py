@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from consensus_opt import local_sgd
+from consensus_opt import controlled_streaming
 from consensus_opt.integrations.accelerate import Accelerator
 
 parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
@@ -28,7 +28,7 @@ parser.add_argument("--batch-size", type=int, default=4, help="sequences per wor
 parser.add_argument("--context", type=int, default=128, help="tokens per sequence")
 options = parser.parse_args()
 
-accelerator = Accelerator(method=local_sgd(period=4))
+accelerator = Accelerator(method=controlled_streaming())
 
 tokenizer = AutoTokenizer.from_pretrained(options.model)
 model = AutoModelForCausalLM.from_pretrained(options.model)

@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from small_images import read
 from torch.utils.data import DataLoader, DistributedSampler
 
-from consensus_opt import ConsensusOptimizer, checkpoint, local_sgd
+from consensus_opt import ConsensusOptimizer, checkpoint, controlled_streaming
 
 parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
 parser.add_argument("data", type=Path, help="folder with train/CLASS/")
@@ -50,7 +50,7 @@ classes = int(train.tensors[1].max()) + 1
 model = timm.create_model(options.model, pretrained=True, num_classes=classes).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, fused=True)
 if not options.baseline:  # it finds Horovod or MPI by itself
-    optimizer = ConsensusOptimizer(optimizer, local_sgd(period=4), model=model)
+    optimizer = ConsensusOptimizer(optimizer, controlled_streaming(), model=model)
 elif options.engine == "horovod":
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 else:

@@ -1,6 +1,6 @@
-"""A small GPT on the bytes of any text, on workers that take local steps.
+"""A small GPT on the bytes of any text, with `controlled_streaming()` or another method.
 
-torchrun --nproc-per-node 2 examples/gpt.py README.md docs/*.md --method controlled_streaming
+torchrun --nproc-per-node 2 examples/gpt.py README.md docs/*.md
 """
 
 from __future__ import annotations
@@ -19,12 +19,19 @@ from consensus_opt import (
     diloco,
     dppf,
     local_sgd,
+    quantized_gradients,
     streaming,
 )
 from consensus_opt.integrations.environment import init_process_group, local_rank, place
 
-METHODS = {"controlled_streaming": lambda period: controlled_streaming()}  # it has no period
-METHODS |= {"streaming": streaming, "dppf": dppf, "local_sgd": local_sgd, "diloco": diloco}
+METHODS = {
+    "controlled_streaming": lambda period: controlled_streaming(),  # the first two have no period
+    "quantized_gradients": lambda period: quantized_gradients(),
+    "streaming": streaming,
+    "dppf": dppf,
+    "local_sgd": local_sgd,
+    "diloco": diloco,
+}
 
 
 class GPT(nn.Module):
@@ -51,7 +58,11 @@ class GPT(nn.Module):
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("text", type=Path, nargs="+", help="files")
-    parser.add_argument("--method", choices=METHODS, default="local_sgd", help="how to average")
+    parser.add_argument(
+        "--method",
+        choices=METHODS,
+        help="if not given: controlled_streaming, or with --period local_sgd",
+    )
     parser.add_argument(
         "--period", type=int, help="steps between averages: 2 for streaming, else 4"
     )
@@ -60,6 +71,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--batch-size", type=int, default=16, help="sequences per worker and step")
     parser.add_argument("--context", type=int, default=64, help="bytes of a sequence")
     options = parser.parse_args()
+    if options.method is None:
+        options.method = "controlled_streaming" if options.period is None else "local_sgd"
     if options.period is None:
         options.period = 2 if options.method == "streaming" else 4
     return options
@@ -102,6 +115,8 @@ def main() -> None:
     device, rank = connect()
     train, test = read(options.text)
     model = GPT(options.context).to(device)
+    if options.method == "quantized_gradients" and dist.is_initialized():
+        model = nn.parallel.DistributedDataParallel(model)  # its communication hook sends them
     optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.1)
     method = METHODS[options.method](period=options.period)
     optimizer = ConsensusOptimizer(optimizer, method, model=model, total_steps=options.steps)

@@ -2,7 +2,8 @@
 
     deepspeed --num_accelerators 4 --no_local_rank examples/gpt_deepspeed.py README.md docs/*.md
 
-The "consensus" block of `zero3.json` has the method and the number of ranks that share a model: 2.
+The "consensus" block of `zero3.json` sets the method, and lets two ranks share each model.
+This script therefore ignores --method and --period.
 """
 
 from pathlib import Path

@@ -1,6 +1,6 @@
 """The GPT of `gpt.py` under Horovod: the import of `hvd` changes, and `method=` is new.
 
-horovodrun -np 2 python examples/gpt_horovod.py README.md docs/*.md --method controlled_streaming
+horovodrun -np 2 python examples/gpt_horovod.py README.md docs/*.md
 """
 
 import torch

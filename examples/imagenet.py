@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from imagenet_data import load
 from imagenet_jobs import JOBS, DeepSpeed, Job
-from imagenet_recipes import RECIPES, SHORT, Recipe
+from imagenet_recipes import RECIPES, SHORT, Recipe, sgd
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn
 from torch.utils.data import DataLoader
@@ -40,7 +40,11 @@ def parse() -> argparse.Namespace:
     add("--recipe", choices=RECIPES | SHORT, default="resnet50", help="hyperparameters (resnet50)")
     add("--engine", choices=JOBS, default="torch", help="what carries the messages (torch)")
     add("--deepspeed", type=Path, metavar="JSON", help="use DeepSpeed, and this file's method")
-    add("--method", choices=from_json.RECIPES, help="controlled_streaming by default")
+    add(
+        "--method",
+        choices=from_json.RECIPES,
+        help="by default quantized_gradients for recipes with SGD, else controlled_streaming",
+    )
     add("--set", action="append", default=[], metavar="KEY=JSON", help="an argument of the method")
     add("--period", type=int, help="short for --set period=N; alone it selects local_sgd")
     add("--baseline", action="store_true", help="no method: average gradients in every step")
@@ -83,13 +87,20 @@ def value(text: str) -> Any:
 
 def method_of(options: argparse.Namespace) -> Method:
     """The method of the command line, whose keys are those of DeepSpeed's "consensus" block."""
-    name = options.method or ("local_sgd" if options.period else "controlled_streaming")
-    settings = {"method": name}
-    if options.period or name == "local_sgd":
+    given = {key: value(text) for key, _, text in (each.partition("=") for each in options.set)}
+    settings = {"method": options.method or default_method(options, set(given))}
+    if options.period or settings["method"] == "local_sgd":
         settings["period"] = options.period or 4
-    for key, _, text in (each.partition("=") for each in options.set):
-        settings[key] = value(text)
-    return from_json.method_from_json(settings)
+    return from_json.method_from_json(settings | given)
+
+
+def default_method(options: argparse.Namespace, keys: set[str]) -> str:
+    """The method that we recommend for the recipe, unless --period or --set belongs to another."""
+    if options.period:
+        return "local_sgd"
+    if choose(options).optimizer is sgd and keys <= {"bits"}:
+        return "quantized_gradients"
+    return "controlled_streaming"
 
 
 def choose(options: argparse.Namespace) -> Recipe:

@@ -100,6 +100,23 @@ def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
         assert found == words[1:2]
 
 
+def test_the_default_method_follows_the_recipe_and_the_other_flags(
+    runs: Path, tmp_path: Path
+) -> None:
+    expected = {
+        "--recipe=resnet50": "quantized_gradients",
+        "--recipe=vit_short": "controlled_streaming",
+        "--set=bits=8": "quantized_gradients",
+        "--set=tolerance=2": "controlled_streaming",
+        "--period=2": "local_sgd",
+    }
+    (tmp_path / "images").symlink_to(runs / "images")
+    run_ranks(2, _train_with_each, tmp_path, [[flag] for flag in expected], timeout=480)
+    for number, method in enumerate(expected.values()):
+        records = (tmp_path / str(number) / "rounds-0.jsonl").read_text().splitlines()
+        assert json.loads(records[-1])["method"] == method
+
+
 def _train_with_each(rank: int, runs: Path, flags: list[list[str]]) -> None:
     tiny = str(runs / "images"), "--quick", "--epochs=1", "--batch-size=6"
     for number, words in enumerate(flags):

@@ -41,7 +41,7 @@ def final(folder: Path) -> list[Any]:
 
 def test_a_killed_worker_restarts_with_the_job_and_fewer_workers_go_on(tmp_path: Path) -> None:
     example.write_images(tmp_path, 4)  # two steps in each of three epochs
-    line = [str(tmp_path), *example.SMALL, "--checkpoints"]
+    line = [str(tmp_path), *example.SMALL, "--method=controlled_streaming", "--checkpoints"]
     whole = tmp_path / "whole"
     killed = tmp_path / "killed"
     run_ranks(2, train, [*line, str(whole)], timeout=400)
