@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from importlib import import_module
 from typing import NamedTuple, NoReturn
 
@@ -16,6 +15,7 @@ from consensus_opt.backends.launcher import (
     disagreement,
     local_rank,
     place,
+    running_backends,
     warn_of_idle_tasks,
 )
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -23,6 +23,11 @@ from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.transports import SoloTransport, Transport
 
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"
+_TRANSPORTS = {
+    "torch.distributed": ("torch_distributed", "TorchTransport"),
+    "Horovod": ("horovod", "HorovodTransport"),
+    "MPI": ("mpi.transport", "MPITransport"),
+}
 
 
 class Candidate(NamedTuple):
@@ -69,7 +74,8 @@ def find_transport(
         RuntimeError: If backends or launchers disagree, or several processes are not connected.
         ImportError: If mpirun started this process, and mpi4py is missing.
     """
-    running = [each for each in (_torch(), _horovod(), _mpi()) if each is not None]
+    backends = running_backends()
+    running = [Candidate(name, *_TRANSPORTS[name], *ranks) for name, ranks in backends.items()]
     for other in running[1:]:
         one = running[0]
         if (other.rank, other.size) != (one.rank, one.size):
@@ -84,11 +90,11 @@ def find_transport(
     several = any(each is not None and each.size > 1 for each in (*running, launch))
     if not several:
         warn_of_idle_tasks()
-    elif _torch() is None and _horovod() and running[0].size > 1:
+    elif "torch.distributed" not in backends and "Horovod" in backends and running[0].size > 1:
         from consensus_opt.backends import horovod_gloo
 
         return horovod_gloo.connect(None, timeout, replica_size)
-    elif _torch() is None:
+    elif "torch.distributed" not in backends:
         world = _over_all_ranks(running, launch, timeout)
         return group_into_workers(world, replica_size, local_rank())
     elif running[0].size > 1:
@@ -136,30 +142,6 @@ def _over_all_ranks(
             f"transport={found.transport}() if each is meant to train alone"
         )
     return found.connect(timeout)
-
-
-def _torch() -> Candidate | None:
-    if not (dist.is_available() and dist.is_initialized()):
-        return None
-    rank, size = dist.get_rank(), dist.get_world_size()
-    return Candidate("torch.distributed", "torch_distributed", "TorchTransport", rank, size)
-
-
-def _horovod() -> Candidate | None:
-    hvd = sys.modules.get("horovod.torch")
-    if hvd is None or not hvd.is_initialized():
-        return None
-    return Candidate("Horovod", "horovod", "HorovodTransport", hvd.rank(), hvd.size())
-
-
-def _mpi() -> Candidate | None:
-    mpi = sys.modules.get("mpi4py.MPI")
-    if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
-        return None
-    rank, size = mpi.COMM_WORLD.Get_rank(), mpi.COMM_WORLD.Get_size()
-    if size == 1:  # as in any program that imports mpi4py without mpirun
-        return None
-    return Candidate("MPI", "mpi.transport", "MPITransport", rank, size)
 
 
 def _over_mpi(launch: LaunchInfo, timeout: float | None) -> Transport:

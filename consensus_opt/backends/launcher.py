@@ -191,19 +191,23 @@ def _nodes_of_torchrun() -> int:
     return int(_first("GROUP_WORLD_SIZE", "CROSS_SIZE") or 0)
 
 
+def running_backends() -> dict[str, tuple[int, int]]:
+    """Return the rank and the size that each initialised backend reports, by its name."""
+    hvd, mpi = sys.modules.get("horovod.torch"), sys.modules.get("mpi4py.MPI")
+    running = {}
+    if dist.is_available() and dist.is_initialized():
+        running["torch.distributed"] = dist.get_rank(), dist.get_world_size()
+    if hvd is not None and hvd.is_initialized():
+        running["Horovod"] = hvd.rank(), hvd.size()
+    # MPI also runs, with one rank, in any program that imports mpi4py without mpirun.
+    if mpi and mpi.Is_initialized() and not mpi.Is_finalized() and mpi.COMM_WORLD.Get_size() > 1:
+        running["MPI"] = mpi.COMM_WORLD.Get_rank(), mpi.COMM_WORLD.Get_size()
+    return running
+
+
 def _confirmed(found: dict[Launcher | None, LaunchInfo]) -> dict[Launcher | None, LaunchInfo]:
     """Return the launchers whose ranks a backend has connected already."""
-    hvd, mpi = sys.modules.get("horovod.torch"), sys.modules.get("mpi4py.MPI")
-    if len(found) < 2:
-        return {}
-    if dist.is_available() and dist.is_initialized():
-        running = dist.get_rank(), dist.get_world_size()
-    elif hvd is not None and hvd.is_initialized():
-        running = hvd.rank(), hvd.size()
-    elif mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized():
-        running = mpi.COMM_WORLD.Get_rank(), mpi.COMM_WORLD.Get_size()
-    else:
-        return {}
+    running = next(iter(running_backends().values()), None) if len(found) > 1 else None
     return {key: at for key, at in found.items() if at.size > 1 and (at.rank, at.size) == running}
 
 

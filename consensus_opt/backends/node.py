@@ -85,12 +85,6 @@ class NodeTransport(GlooTransport):
 
     NCCL connects at the first such tensor. A background round stages its tensors in host memory
     instead: NCCL deadlocks if two threads call it in an order that differs between ranks.
-
-    Args:
-        store: Hosted by the first rank, and used for nothing else.
-        rank: This rank's place in ``job_ranks``.
-        job_ranks: The ranks in the whole job.
-        timeout: Seconds to wait for a peer.
     """
 
     def __init__(self, store: Any, rank: int, job_ranks: list[int], timeout: float) -> None:

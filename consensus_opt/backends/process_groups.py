@@ -117,16 +117,15 @@ def of_worker(workers: Sequence[Sequence[int]], timeout: float | None) -> tuple[
     return make(own, timeout)[0], make(counterparts, timeout)[0]
 
 
-def gloo(place: Place, timeout: float, host: str) -> Any:
-    """Make a gloo backend that listens on this address, unless the user names an interface."""
-    if os.environ.get("GLOO_SOCKET_IFNAME"):
+def gloo(place: Place, timeout: float, host: str | None) -> Any:
+    """Make a gloo backend that listens on this address, unless the user names an interface.
+
+    Without a ``host`` it listens on the loopback, whichever interface the user has named.
+    """
+    if host is not None and os.environ.get("GLOO_SOCKET_IFNAME"):
         return _DIST.ProcessGroupGloo(*place, timedelta(seconds=timeout))
-    return _gloo_on(place, timeout, host)
-
-
-def _gloo_on(place: Place, timeout: float, host: str) -> Any:
     options = _DIST.ProcessGroupGloo._Options()
-    options._devices = [_DIST.ProcessGroupGloo.create_device(hostname=host)]
+    options._devices = [_DIST.ProcessGroupGloo.create_device(hostname=host or LOOPBACK)]
     options._timeout = timedelta(seconds=timeout)
     return _DIST.ProcessGroupGloo(*place, options)
 
@@ -154,11 +153,8 @@ def nccl(group: Any, place: Place, timeout: float, device: torch.device, **confi
 
 
 def detached(place: Place, timeout: float, host: str | None) -> Any:
-    """Create a gloo group that needs no default group, and leaves torch's state alone.
-
-    Without a ``host`` it listens on the loopback, whichever interface the user has named.
-    """
-    backend = _gloo_on(place, timeout, LOOPBACK) if host is None else gloo(place, timeout, host)
+    """Create a gloo group that needs no default group, and leaves torch's state alone."""
+    backend = gloo(place, timeout, host)
     group, kind = _DIST.ProcessGroup(*place), _DIST.ProcessGroup.BackendType.GLOO
     group._register_backend(torch.device("cpu"), kind, backend)
     group._set_default_backend(kind)

@@ -134,7 +134,7 @@ def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | Non
         link = measure(transport, numbers, device, pause) if len(nodes) > 1 else None
         gather_numbers(transport, [0])  # a barrier
         rendezvous.close()
-    return Findings(rendezvous.backend, nodes, link, inside) if here.rank == 0 else None
+    return Findings(transport.backend, nodes, link, inside) if here.rank == 0 else None
 
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:

@@ -131,11 +131,9 @@ def show_check(
     params: str | None,
     step_time: str | None,
     engine: str | None,
-    sharded: bool,
-    elastic: bool,
-    offload: bool,
     optimizer: str | None,
     timeout: str,
+    **flags: bool,
 ) -> None:
     """Check that a job's ranks connect, measure their link, and plan.
 
@@ -153,7 +151,7 @@ def show_check(
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
     model = (units.count(params), units.duration(step_time)) if params and step_time else None
     engine = engine or meeting.engine_of_launcher()
-    job = _Job(sharded, elastic, offload)
+    job = _Job(**flags)
     job.check(engine)
     pause = model[1] if model else PAUSE
     if (found := check.examine(engine, units.duration(timeout), pause)) is not None:

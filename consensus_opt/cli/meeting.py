@@ -46,24 +46,21 @@ class Rendezvous:
     """One rank's connection to the others; each stage has ``timeout`` seconds.
 
     Attributes:
-        backend: The name of the communication backend, once the ranks are connected.
         advice: What to try where the ranks do not connect.
     """
 
     def __init__(self, here: LaunchInfo, engine: str, timeout: float) -> None:
         self._here = here
         self._engine = engine
+        self._uses_torch = engine not in ("horovod", "mpi")
         self._timeout = timeout
-        self.backend = ""
         self.advice = interfaces.advice(engine)
 
     def connect(self) -> BackendTransport:
         """Initialize the backend, and return a transport over all ranks."""
         if gpus := torch.cuda.device_count():
             torch.cuda.set_device(local_rank() % gpus)
-        if self._engine not in ("horovod", "mpi") and {"MASTER_ADDR", "MASTER_PORT"} <= {
-            *os.environ
-        }:
+        if self._uses_torch and {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
             last = self._wait_for_ranks()
             advice = self.advice = interfaces.advice(self._engine, last)
         else:
@@ -72,17 +69,16 @@ class Rendezvous:
             transport = self._start_backend()
         if transport.size != self._here.size:
             raise ValueError(
-                f"{self._here.launcher} started {self._here.size} ranks, and {self.backend} sees "
-                f"{transport.size}; use that backend's own launcher, or give another --engine"
+                f"{self._here.launcher} started {self._here.size} ranks, and {transport.backend} "
+                f"sees {transport.size}; use that backend's own launcher, or give another --engine"
             )
         return transport
 
     def try_nodes(self, world: BackendTransport, nodes: list[list[int]], device: str) -> str:
         """All-reduce inside each node, as ``replica_size`` would; return the backend's name."""
-        is_beside = self._engine in ("horovod", "mpi")
-        over_gloo = LOOPBACK_ADVICE if is_beside else self.advice
+        over_gloo = self.advice if self._uses_torch else LOOPBACK_ADVICE
         with self.stage("connect inside its node", NCCL_ADVICE if device == "cuda" else over_gloo):
-            if is_beside:
+            if not self._uses_torch:
                 (node,) = inside_workers(world, nodes, 1)
             else:
                 own = next(ranks for ranks in nodes if world.rank in ranks)
@@ -161,15 +157,12 @@ class Rendezvous:
             hvd.init()
             transport = connect(timeout=self._timeout)
             assert isinstance(transport, BackendTransport)
-            self.backend = transport.backend
             return transport
         if self._engine == "mpi":
             from consensus_opt.backends.mpi.transport import MPITransport
 
-            self.backend = "MPI"
             return MPITransport(timeout=self._timeout)
-        self.backend = "nccl" if torch.cuda.is_available() else "gloo"
-        init_process_group(self.backend, self._timeout)
+        init_process_group("nccl" if torch.cuda.is_available() else "gloo", self._timeout)
         return TorchTransport(timeout=self._timeout)
 
     def close(self) -> None:

@@ -38,19 +38,19 @@ def settings() -> Settings:
 
 def advice(link: Link, ranks: Sequence[Settings], over_nccl: bool) -> str:
     """Return the commands that would make this link faster, with their reasons; empty if none."""
-    found = [*_slow_start(link, ranks), *(buffers := [*_buffers(link, ranks)])]
-    adds_up = link.flows > 1 and link.bandwidth > _ADDS_UP * link.flows * link.flow
-    if over_nccl and (buffers or (adds_up and link.flow < _FASTEST_SOCKET)):
-        found += _nccl_sockets(ranks)
-    if not found:
-        return ""
-    return "\n".join(["Set this on every node, and run the check again:", "", *found])
-
-
-def _slow_start(link: Link, ranks: Sequence[Settings]) -> Iterator[str]:
+    found = []
     if link.slow_start and any(each.get(_SLOW_START, "0") != "0" for each in ranks):
-        yield "    # TCP starts slowly after each pause between two rounds."
-        yield f"    sudo sysctl -w net.ipv4.{_SLOW_START}=0"
+        found += ["# TCP starts slowly after each pause between two rounds."]
+        found += [f"sudo sysctl -w net.ipv4.{_SLOW_START}=0"]
+    buffers = list(_buffers(link, ranks))
+    found += buffers
+    adds_up = link.flows > 1 and link.bandwidth > _ADDS_UP * link.flows * link.flow
+    lacks_sockets = over_nccl and not all(each.keys() & _NCCL_SOCKETS for each in ranks)
+    if lacks_sockets and (buffers or (adds_up and link.flow < _FASTEST_SOCKET)):
+        found += ["# The flows limit the bandwidth. Over TCP, NCCL can open several for each peer."]
+        found += ["export " + " ".join(f"{name}={value}" for name, value in _NCCL_SOCKETS.items())]
+    commands = "".join(f"\n    {line}" for line in found)
+    return f"Set this on every node, and run the check again:\n{commands}" if found else ""
 
 
 def _buffers(link: Link, ranks: Sequence[Settings]) -> Iterator[str]:
@@ -64,14 +64,8 @@ def _buffers(link: Link, ranks: Sequence[Settings]) -> Iterator[str]:
     in_flight = link.bandwidth / link.flows * 2 * link.latency
     if in_flight < _FULL * smallest or smallest >= _LARGEST_BUFFER:
         return
-    yield f"    # A flow sends at most its buffer of {scaled(smallest, 'B')} in a round trip."
+    yield f"# A flow sends at most its buffer of {scaled(smallest, 'B')} in a round trip."
     wanted = min(_GROWTH * smallest, _LARGEST_BUFFER)
     for name, (least, initial, largest) in sizes.items():
         if int(largest) < wanted:
-            yield f'    sudo sysctl -w net.ipv4.{name}="{least} {initial} {wanted}"'
-
-
-def _nccl_sockets(ranks: Sequence[Settings]) -> Iterator[str]:
-    if not all(each.keys() & _NCCL_SOCKETS for each in ranks):
-        yield "    # The flows limit the bandwidth. Over TCP, NCCL can open several for each peer."
-        yield "    export " + " ".join(f"{name}={value}" for name, value in _NCCL_SOCKETS.items())
+            yield f'sudo sysctl -w net.ipv4.{name}="{least} {initial} {wanted}"'

@@ -277,9 +277,9 @@ class Job:
             inside = MemberTransport(local.rank, local.size, self._timeout)
             levels = {f"inside {rank}": inside} | levels
         self.roster, self._run, self.transport = roster, roster.run, across
-        self._levels = list(levels.values())
-        has_failed = partial(_has_failed, self._levels)
-        self.membership.watch(Watched(roster, partial(_abandon, self._levels), has_failed))
+        own = self._levels = list(levels.values())
+        alarm = partial(_abandon, self._levels)
+        self.membership.watch(Watched(roster, alarm, lambda: any(t.failure for t in own)))
         try:
             for name, level in levels.items():
                 level.connect(self.address, f"{roster.key}/{name}", self._device)
@@ -316,10 +316,6 @@ class Job:
 def _abandon(levels: list[MemberTransport]) -> None:
     for level in levels:
         level.abandon()
-
-
-def _has_failed(levels: list[MemberTransport]) -> bool:
-    return any(level.failure for level in levels)
 
 
 def _mismatch(where: str, membership: Membership) -> str:

@@ -250,11 +250,8 @@ class ElasticWorkers(FixedWorkers):
                 failure.callback(rounds.configure, order=rounds.context.order)
                 if undo is not None:
                     failure.callback(undo())
-                self._is_nested = True
-                try:
+                with patched(self, _is_nested=True):
                     counts = job.commit(job.attempt(lambda: results.append(call())))
-                finally:
-                    self._is_nested = False
                 if counts:
                     failure.pop_all()
             self._follow()

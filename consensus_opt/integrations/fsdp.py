@@ -62,12 +62,7 @@ _AVERAGERS: WeakKeyDictionary[nn.Module, ShardAverager] = WeakKeyDictionary()
 
 
 class FullyShardedEngine(ReducingEngine):
-    """An optimizer over parameters that ``fully_shard`` has sharded.
-
-    Args:
-        optimizer: The optimizer.
-        model: The module, which may hold all-gathered parameters.
-    """
+    """An optimizer over parameters that ``fully_shard`` has sharded."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
         super().__init__(optimizer)

@@ -1,20 +1,20 @@
 """``quantized_gradients()`` under FSDP2: each rank averages its shard with its counterparts.
 
-FSDP runs a parameter's post-accumulate-grad hooks when it has reduced its gradient. A bucket starts
-there, and the end of the backward pass waits for all. ``set_all_reduce_hook`` cannot do that: FSDP
-reads the buffer as soon as that hook returns, so over gloo nothing would overlap.
+FSDP runs a parameter's post-accumulate-grad hooks when it has reduced its gradient. Buckets start
+there, and not in ``set_all_reduce_hook``: FSDP reads the buffer as soon as that hook returns, so
+over gloo nothing would overlap.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
 
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from consensus_opt.integrations.gradient_hooks import HookedAverager
+from consensus_opt.integrations.gradient_buckets import HookedAverager
 from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 
@@ -23,18 +23,13 @@ class ShardAverager(HookedAverager):
     """Averages the gradients of sharded parameters over the replicas, for as long as it lives."""
 
     def __init__(
-        self, model: nn.Module, parameters: Iterable[Any], exchange: Exchange, transport: Transport
+        self, model: nn.Module, parameters: list[Any], exchange: Exchange, transport: Transport
     ) -> None:
         self._groups = WeakSet(_parameter_groups(model))  # they refer to the model
-        parameters = list(parameters)
         for parameter in parameters:
             if parameter.is_floating_point():
                 _check_device(parameter)
         super().__init__(parameters, exchange, transport)
-
-    def _local(self, tensor: Any) -> Tensor:
-        shard: Tensor = tensor.to_local()
-        return shard
 
     def _arrive(self, parameter: Any) -> None:
         """As under HSDP, ``set_requires_all_reduce(False)`` keeps a pass inside its replica."""

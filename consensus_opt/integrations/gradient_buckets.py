@@ -1,14 +1,22 @@
-"""Buckets for the gradients that FSDP or DeepSpeed has reduced, under ``quantized_gradients()``."""
+"""Buckets for the gradients that FSDP or DeepSpeed has reduced, under ``quantized_gradients()``.
+
+A bucket starts in the post-accumulate-grad hook of its last parameter, and the end of the backward
+pass waits for all buckets.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.gradients.autograd import after_backward
+from consensus_opt.patching import WeakHook
+from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.layout import (
     BUCKET_VALUES,
@@ -16,6 +24,7 @@ from consensus_opt.transports.quantized.layout import (
     bucket_values,
     in_buckets,
 )
+from consensus_opt.transports.tensors import local
 
 Named: TypeAlias = Mapping[str, Tensor]
 
@@ -46,3 +55,100 @@ class Bucket:
         for (name, _), mean in zip(self._gradients, means, strict=True):
             if name in gradients:
                 gradients[name].copy_(mean.view_as(gradients[name]))
+
+
+class HookedAverager:
+    """Averages the gradients of these parameters in each backward pass, for as long as it lives."""
+
+    def __init__(self, parameters: Iterable[Any], exchange: Exchange, transport: Transport) -> None:
+        self._exchange = exchange
+        self._transport = transport
+        self._parameters = {str(i): p for i, p in enumerate(parameters) if p.is_floating_point()}
+        self._names = {id(p): name for name, p in self._parameters.items()}
+        self._order = list(reversed(self._parameters))
+        self._arrived: dict[str, int] = {}  # each gradient of this pass, with its position
+        self._repeated: set[str] = set()
+        self._plan: list[list[str]] = []
+        self._started: list[Bucket] = []
+        self._streams: set[Any] = set()
+        for parameter in self._parameters.values():
+            is_trained = parameter.requires_grad  # a frozen one takes no hook, and may train later
+            parameter.requires_grad_().register_post_accumulate_grad_hook(WeakHook(self._arrive))
+            parameter.requires_grad_(is_trained)
+
+    def _may_still_change(self, parameter: Any) -> bool:
+        """Tell whether a gradient that arrives now has to wait for the next one."""
+        return False
+
+    @torch.no_grad()
+    def _arrive(self, parameter: Any) -> None:
+        """Start the buckets that are complete, in the order that all replicas have planned."""
+        if not self._arrived:
+            self._make_plan()
+        if (name := self._names[id(parameter)]) in self._arrived:
+            self._repeated.add(name)
+        self._arrived.setdefault(name, len(self._arrived))
+        if parameter.is_cuda:  # FSDP reduces on a stream of its own
+            self._streams.add(torch.cuda.current_stream(parameter.device))
+        for names in self._plan[len(self._started) :]:
+            has_all = all(each in self._arrived for each in names)
+            if not has_all or (name in names and self._may_still_change(parameter)):
+                break
+            self._started.append(self._start(names))
+        after_backward(self._end_pass)  # each time, because a pass that raises drops its callbacks
+
+    def _make_plan(self) -> None:
+        trained = (name for name in self._order if self._parameters[name].requires_grad)
+        self._plan = list(divide({name: local(self._parameters[name]) for name in trained}))
+
+    def _start(self, names: list[str]) -> Bucket:
+        own = self._gradients(names)
+        missing = (name for name in names if name not in own)
+        own |= {name: torch.zeros_like(local(self._parameters[name])) for name in missing}
+        return Bucket(self._exchange, {name: own[name] for name in names})
+
+    def _gradients(self, names: Iterable[str]) -> dict[str, Tensor]:
+        found = ((name, self._parameters[name].grad) for name in names)
+        return {name: local(gradient) for name, gradient in found if gradient is not None}
+
+    def _end_pass(self) -> None:
+        if self._arrived:
+            self._finish()
+
+    @torch.no_grad()
+    def _finish(self) -> None:
+        """Send what is left, and replace each gradient by its mean."""
+        while self._streams:
+            stream = self._streams.pop()
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
+        started, self._started = self._started, []
+        started += map(self._start, self._plan[len(started) :])
+        repeated = self._agree()
+        for names, bucket in zip(self._plan, started, strict=True):
+            if repeated.intersection(names):  # its copy may lack what has arrived later
+                bucket.finish({})
+                self._start(names).finish(self._gradients(names))
+            else:
+                bucket.finish(self._gradients(names))
+
+    def _agree(self) -> set[str]:
+        """Return the gradients that any replica has reduced twice; the replicas may differ in it.
+
+        A parameter that only other replicas have used gets a gradient. The next pass plans its
+        buckets in the order in which the gradients have arrived on the first replica.
+        """
+        own = [
+            [self._arrived.get(name, math.inf), p.grad is not None, name in self._repeated]
+            for name, p in self._parameters.items()
+        ]
+        self._arrived, self._repeated = {}, set()
+        rows = torch.tensor(own, dtype=torch.float32, device="cpu")
+        for level in reversed(self._transport.levels()):  # few bytes go between the nodes
+            rows = level.gather(rows.flatten())
+        positions, used, repeated = rows.view(-1, len(own), 3).unbind(2)
+        names = list(self._parameters)
+        self._order = [names[i] for i in positions[0].argsort(stable=True).tolist()]
+        for parameter, is_used in zip(self._parameters.values(), used.any(0).tolist(), strict=True):
+            if is_used and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        return {names[i] for i in repeated.any(0).nonzero().flatten().tolist()}

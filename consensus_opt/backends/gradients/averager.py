@@ -10,7 +10,7 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import compress
 from threading import Lock
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
+from consensus_opt.patching import patched
 from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
@@ -182,14 +183,9 @@ class GradientAverager:
             self._is_synchronized = True
             self._reached.clear()
 
-    @contextmanager
-    def skip_synchronize(self) -> Iterator[None]:
+    def skip_synchronize(self) -> AbstractContextManager[None]:
         """Let ``step()`` trust what all ranks have written in place after ``synchronize()``."""
-        self._skips_synchronize = True
-        try:
-            yield
-        finally:
-            self._skips_synchronize = False
+        return patched(self, _skips_synchronize=True)
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         if self._passes and self._is_pending and "found_inf" in vars(optimizer):
@@ -205,11 +201,8 @@ class GradientAverager:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _wait(self, call: Call) -> None:
-        self._call = call
-        try:
+        with patched(self, _call=call):
             self._coordinator.wait(call, self)
-        finally:
-            self._call = None
 
     # ------------------------------------------------------------------ for the coordinator
 

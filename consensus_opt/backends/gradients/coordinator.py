@@ -182,8 +182,7 @@ class Coordinator:
             )
         if self._awaited is None:
             is_same = bool(rows.eq(rows[0]).all())
-            texts = [text] if is_same else gather_texts(self._transport, text)
-            self._serve([_parse(each) for each in texts if each])
+            self._serve([text] if is_same else gather_texts(self._transport, text))
         self._is_open = True
         return calls
 
@@ -197,7 +196,8 @@ class Coordinator:
         calls = {Call(each) for each in rows[:, 0].tolist()}
         return calls - {Call.JOIN} if self._adds_zeros else calls
 
-    def _serve(self, requests: list[Request]) -> None:
+    def _serve(self, texts: list[str]) -> None:
+        requests = [_parse(text) for text in texts if text]  # a joined rank sends an empty text
         keys = [set(request.optimizers) for request in requests]
         chosen = sorted(set.union(*keys)) if set.intersection(*keys) else []
         calls = {request.call for request in requests}
@@ -282,9 +282,7 @@ class Coordinator:
                 with ExitStack() as stack:
                     for averager in list(self.averagers.values()):
                         stack.enter_context(averager.without_gradients())
-                    self._serve(
-                        [_parse(each) for each in gather_texts(self._transport, "") if each]
-                    )
+                    self._serve(gather_texts(self._transport, ""))
             self._is_open = True
             self._joined = self._tell(Call.JOIN) if calls else None
 

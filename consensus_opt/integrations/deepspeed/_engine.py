@@ -169,13 +169,11 @@ class Masters:
 class DeepSpeedEngine(ReducingEngine):
     """The ``Engine`` through which rounds average the master weights of a DeepSpeed engine."""
 
-    def __init__(self, masters: Masters) -> None:
-        super().__init__(masters)
-        self._masters = masters
+    optimizer: Masters
 
     @property
     def base_optimizer(self) -> Any:
-        return self._masters.engine.basic_optimizer
+        return self.optimizer.engine.basic_optimizer
 
     def start_values(self) -> list[Tensor]:
         """Return the masters, and the weights that the model computes with."""
@@ -185,40 +183,40 @@ class DeepSpeedEngine(ReducingEngine):
         return [*masters, *(weight for weight in weights if id(weight) not in known)]
 
     def weights(self) -> list[Tensor]:
-        return list(self._masters.engine.module.parameters())
+        return list(self.optimizer.engine.module.parameters())
 
     def is_private(self, tensor: Tensor) -> bool:
         """Return False: each replica has all experts, and a round averages copies of each."""
         return False
 
     def lr(self) -> float:
-        return self._masters.lr
+        return self.optimizer.lr
 
     def gradient_norm(self) -> float | None:
-        return self._masters.gradient_norm
+        return self.optimizer.gradient_norm
 
     def begin_step(self) -> bool:
         """Record the learning rate, unless gradients only accumulate."""
-        if self._masters.steps_next:
-            self._masters.lr, self._masters.gradient_norm = self._masters.current_lr(), None
-        return self._masters.steps_next and super().begin_step()
+        if self.optimizer.steps_next:
+            self.optimizer.lr, self.optimizer.gradient_norm = self.optimizer.current_lr(), None
+        return self.optimizer.steps_next and super().begin_step()
 
     def around_update(
         self, change: Callable[[Any], AbstractContextManager[None]]
     ) -> AbstractContextManager[None]:
         block = partial(change, self.base_optimizer)
-        return patched(self._masters, around_update=block)
+        return patched(self.optimizer, around_update=block)
 
     def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        _gradients.prepare(self._masters.engine, exchange, transport)
-        self._masters.exchange = exchange
+        _gradients.prepare(self.optimizer.engine, exchange, transport)
+        self.optimizer.exchange = exchange
 
     def refresh(self) -> None:
-        self._masters.refresh()
+        self.optimizer.refresh()
 
     def refresh_before_step(self) -> None:
         """Leave it to DeepSpeed's update, which rebuilds the weights unless it is skipped."""
-        self._masters.is_stale = True
+        self.optimizer.is_stale = True
 
     def spell(self, name: str, value: object) -> str:
         return spell(name, value)

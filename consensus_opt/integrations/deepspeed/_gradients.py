@@ -16,8 +16,7 @@ from torch import nn
 
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.integrations.deepspeed import _config as configuration
-from consensus_opt.integrations.gradient_buckets import Bucket, Named, divide
-from consensus_opt.integrations.gradient_hooks import HookedAverager
+from consensus_opt.integrations.gradient_buckets import Bucket, HookedAverager, Named, divide
 from consensus_opt.patching import require
 from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange

@@ -133,11 +133,8 @@ def scale_loss(engine: Any) -> None:
         parts = engine.gradient_accumulation_steps() if scale_wrt_gas else 1
         scale = engine.optimizer.loss_scale / parts
         register: Any = loss.register_hook
-        handle = register(lambda gradient: torch.full_like(gradient, scale))
-        try:
+        with register(lambda gradient: torch.full_like(gradient, scale)):
             return backward(loss, retain_graph, scale_wrt_gas)
-        finally:
-            handle.remove()
 
     engine.backward = scaled
 

@@ -100,11 +100,8 @@ class Replica:
         stages = SimpleNamespace(get_pipe_parallel_world_size=self._across.size)
         with patched(groups, mpu=stages, **self._expert_groups):
             for size in sizes:
-                require(
-                    "deepspeed",
-                    groups,
-                    " ".join([*_EXPERT_GROUPS, "_create_expert_and_data_parallel"]),
-                )
+                require("deepspeed", groups, " ".join(_EXPERT_GROUPS))
+                require("deepspeed", groups, "_create_expert_and_data_parallel")
                 groups._create_expert_and_data_parallel(
                     size, use_data_before_expert_parallel_=data_first
                 )

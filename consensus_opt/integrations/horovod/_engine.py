@@ -17,12 +17,7 @@ from consensus_opt.transports import SoloTransport, Transport
 
 
 class HorovodEngine(Engine):
-    """An optimizer in a Horovod job, which may be elastic.
-
-    Args:
-        optimizer: The inner optimizer.
-        named_parameters: Horovod's argument.
-    """
+    """An optimizer in a Horovod job, which may be elastic."""
 
     _initialization: object = None
 
