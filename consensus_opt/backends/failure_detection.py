@@ -139,7 +139,7 @@ def brief(error: BaseException) -> str:
 
 
 def _status(cause: Exception) -> str:
-    """Tell a timeout from other failures; only their messages do, in all backends."""
+    """Tell a timeout from other failures by its message: backends raise one class for both."""
     text = brief(cause)
     is_late = isinstance(cause, TimeoutError) and not _LOST_PEER.search(text)
     return _FAILED if is_late or _TIMED_OUT.search(text) else _AT_ONCE + text

@@ -19,7 +19,7 @@ from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
 _NO_TIMEOUT = timedelta(days=20)
-"""In milliseconds it still fits into 32 bits."""
+"""A timeout that no job reaches, and whose milliseconds still fit into 32 bits."""
 
 
 class GlooTransport(TorchTransport):

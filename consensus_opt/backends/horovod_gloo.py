@@ -72,7 +72,7 @@ class _Job(HorovodTransport):
     """Larger groups send through Horovod."""
 
     def _connect_liveness_check(self) -> None:
-        """Leave that to the groups."""
+        """Connect none: each group that this transport creates has its own liveness check."""
 
     def split(self, groups: Sequence[Sequence[int]]) -> Any:
         """Return this rank's gloo group, or on all ranks Horovod's transport if one fails."""

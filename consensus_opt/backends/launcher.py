@@ -94,7 +94,7 @@ LAUNCHERS = (
     Launcher("srun on a Cray", True, "PALS_RANKID", _TASKS, "PALS_LOCAL_RANKID", "PALS_LOCAL_SIZE"),
     Launcher("srun", False, "SLURM_PROCID", _TASKS, "SLURM_LOCALID", "SLURM_STEP_TASKS_PER_NODE"),
 )
-"""In their usual nesting, innermost first. Containers and scripts also set ``RANK``."""
+"""The order is their usual nesting, innermost first. Containers and scripts also set ``RANK``."""
 
 
 def place() -> LaunchInfo | None:

@@ -1,7 +1,7 @@
 """Hands the gradients of a backward pass to the quantized exchange.
 
-There are two seams: DistributedDataParallel's communication hook, and under Horovod and MPI the
-``GradientAverager``, whose ranks then negotiate over the whole job.
+Under torch.distributed they come from DDP's communication hook. Under Horovod and MPI they come
+from the ``GradientAverager``, whose ranks then negotiate over the whole job.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.layout import Gradient, in_buckets
 
 _CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
-"""DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
+"""DDP's default bucket fits into one chunk. A rank that is alone in its node uses smaller chunks,
+because it holds the residuals of the whole bucket, and not of one shard."""
 _HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
 _NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
 _NEGOTIATIONS = WeakKeyDictionary()

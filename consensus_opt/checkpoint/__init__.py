@@ -232,7 +232,7 @@ def _write_shared(
 
 
 def _write_optimizer(state: Path, optimizer: ConsensusOptimizer) -> dict[str, int]:
-    """Write the optimizer's tensors that all ranks have alike, and return their fingerprints."""
+    """Write the optimizer's tensors that match on all ranks, and return their fingerprints."""
     held = model_state.of_optimizer(optimizer.state_dict())
     identical = model_state.common(held, optimizer.transport)
     with raise_on_all_ranks(optimizer.transport, f"write {state}"), suppress(FileExistsError):

@@ -19,23 +19,25 @@ from typing import NamedTuple
 BACKENDS = {
     "torch": (
         "import torch.distributed as backend",
-        "[b for b in ('gloo', 'nccl', 'mpi') if getattr(backend, f'is_{b}_available')()]",
+        "'built with ' + ', '.join("
+        "b for b in ('gloo', 'nccl', 'mpi') if getattr(backend, f'is_{b}_available')())",
         "pip install torch, a build with distributed support",
     ),
     "mpi4py": (
         "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI",
-        "MPI.Get_library_version().splitlines()[0]",
+        "'uses ' + MPI.Get_library_version().splitlines()[0].split(',')[0]",
         "apt-get install openmpi-bin libopenmpi-dev && pip install mpi4py",
     ),
     "horovod": (
         "import horovod.torch as backend",
-        "[b for b in ('mpi', 'gloo', 'nccl', 'cuda') if getattr(backend, f'{b}_built')()]",
+        "'built with ' + ', '.join("
+        "b for b in ('mpi', 'gloo', 'nccl', 'cuda') if getattr(backend, f'{b}_built')())",
         "HOROVOD_WITH_PYTORCH=1 HOROVOD_WITH_GLOO=1 pip install --no-build-isolation horovod "
         "(torch >= 2.1 needs a compiler set to C++17: in a clone, make engines)",
     ),
     "deepspeed": (
         "import deepspeed; from deepspeed.accelerator import get_accelerator",
-        "get_accelerator()._name",
+        "'runs on ' + get_accelerator()._name",
         "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'",
     ),
 }

@@ -17,9 +17,9 @@ from consensus_opt.cli.units import scaled
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 PAUSE, LONGEST_PAUSE = 1.0, 4.0
-"""Seconds of silence if no step time is given, and after which TCP has forgotten its window."""
+"""The default pause in seconds, and the longest one: by then TCP has reset its window anyway."""
 _SMALLEST, _LARGEST = 1 << 14, 1 << 26
-"""Bytes of a rank's messages."""
+"""The least and the most bytes that a rank sends in one measurement."""
 _ENOUGH = 0.4
 """Seconds that a transfer has to take for the initial burst to be negligible."""
 _PEERS = 7
@@ -27,7 +27,7 @@ _PEERS = 7
 _RAMP = 20
 """TCP regains its window within so many round trips."""
 _NEGLIGIBLE = 0.02
-"""Fraction of a step."""
+"""A delay below this fraction of a step is ignored."""
 
 
 class Link(NamedTuple):

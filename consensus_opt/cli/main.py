@@ -48,7 +48,7 @@ def command() -> None:
     show_default=True,
     help="Nodes to wait for.",
 )
-@click.option("--silence", default="5s", show_default=True, help="Until a node counts as dead.")
+@click.option("--silence", default="5s", show_default=True, help="Heartbeat timeout of a node.")
 def serve_store(address: str, nodes: int, silence: str) -> None:
     """Serve the rendezvous store for the nodes of one elastic job.
 
@@ -64,7 +64,7 @@ def serve_store(address: str, nodes: int, silence: str) -> None:
 
 
 @command.command("doctor")
-@click.option("--timeout", default="60s", show_default=True, help="For each backend to load.")
+@click.option("--timeout", default="60s", show_default=True, help="Time limit for each import.")
 def show_doctor(timeout: str) -> int:
     """Show which backends work here, and how to install the others.
 
@@ -75,5 +75,5 @@ def show_doctor(timeout: str) -> int:
         click.echo(f"{backend.package:<11} {backend.state:<8} {backend.details}")
         broken |= backend.state == "broken"
     for lock in doctor.locks():
-        click.echo(f"unless something is being compiled now: rm {lock}")
+        click.echo(f"A lock file can make DeepSpeed hang. Unless a compiler runs now: rm {lock}")
     return int(broken)

@@ -20,7 +20,7 @@ from consensus_opt.elastic.waiter import Interrupted, Waiter
 
 LOG = logging.getLogger("consensus_opt.elastic")
 _BEATS = 10
-"""Heartbeats in the time after which a node counts as dead, at least."""
+"""A node sends at least this many heartbeats in the time after which it would count as dead."""
 _LONGEST_PAUSE = 0.5
 """Seconds between heartbeats at most: they also tell who joins and who has left."""
 _SHORTEST_PAUSE = 0.03
@@ -76,7 +76,7 @@ class Membership:
         self._backup: Roster | None = None
         self._watched: Watched | None = None
         self._ages: dict[str, tuple[int, float]] = {}  # the last beat, and seconds since it came
-        self._is_asking, self._asked = False, 0.0  # and for how many seconds
+        self._is_asking, self._asked = False, 0.0  # _asked is the age of the request in seconds
         self._is_postponed = False
         self._beats, self._heard, self._confirmed = 0, 0.0, 0.0
         self._reporting = threading.RLock()  # a finalizer may call stop() at any time

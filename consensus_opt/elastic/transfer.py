@@ -29,11 +29,11 @@ from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 FORMAT = 2
-"""Of the messages. Nodes of releases that differ in it cannot be members of one job."""
+"""The version of the message format. All members of a job must have the same one."""
 _GROWTH = 256
 """How many times its own state a newcomer accepts: L-BFGS gathers 200 copies of the model."""
 _SPARE_BYTES = 4 << 30
-"""What it accepts besides, for objects that are empty at the start and do not follow the model."""
+"""Further bytes that it accepts, for objects that start empty and grow during training."""
 _DTYPES = {
     str(each): each
     for each in vars(torch).values()
@@ -67,7 +67,7 @@ class Entry(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Of the whole tensor."""
+        """The size of the whole tensor, also if this rank sends only a shard."""
         return math.prod(self.shape) * _DTYPES[self.dtype].itemsize
 
     def sent_bytes(self, local: Transport) -> int:

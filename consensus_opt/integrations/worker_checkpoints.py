@@ -66,7 +66,7 @@ def are_identical(parts: Iterable[object]) -> bool:
 
 
 def _is_saved_by_framework(part: object) -> bool:
-    """Of a schedule-free optimizer the framework saves the weights that ``eval()`` puts in."""
+    """A schedule-free optimizer is excluded: the framework saves only its evaluation weights."""
     return are_identical([part]) and not hasattr(getattr(part, "inner", None), "eval")
 
 

@@ -75,7 +75,7 @@ class GradientAverager:
         self._names: dict[Tensor, str] = {}  # of the parameters that are hooked
         self._in_pass: set[Tensor] = set()  # the parameters that the running pass has reached
         self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
-        self._call: Call | None = None  # in which this rank waits for the others
+        self._call: Call | None = None  # the call in which this rank waits for the others
         self._skips_synchronize = False
         self._begin_step()
         self._parameters()
@@ -99,17 +99,17 @@ class GradientAverager:
         coordinator.averagers[self.key] = self
         self._exchange = exchange
         self._buckets: list[Bucket] = []
-        self._started = 0  # of the buckets
+        self._started = 0  # how many of the buckets are in flight
         self._last: set[Tensor] | None = None  # what the last pass has averaged
         if is_first and self._optimizer._is_stepping:  # an unpickled one connects in its first step
             self._wait(Call.STEP)
 
     def _begin_step(self, *_: Any) -> None:
         self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
-        self._reached = Counter[Tensor]()  # by how many passes since the last synchronize()
+        self._reached = Counter[Tensor]()  # passes per parameter since the last synchronize()
         self._passes = 0
         self._is_pending = True
-        self._is_synchronized = False  # by the script, since the last pass
+        self._is_synchronized = False  # whether the script has synchronized since the last pass
 
     # ------------------------------------------------------------------ the backward pass
 
@@ -318,7 +318,7 @@ class GradientAverager:
         return changed
 
     def _identical(self, edited: list[Tensor]) -> set[Tensor]:
-        """Return the gradients that all ranks have edited alike. The host waits for a GPU here."""
+        """Return the gradients that all ranks have edited identically; this waits for the GPU."""
         if not edited:
             return set()
         sums = [
@@ -350,7 +350,7 @@ class GradientAverager:
         return changed
 
     def _largest(self, own: list[Any]) -> Tensor:
-        """Return the maximum over the ranks. Between nodes a checksum mostly saves sending all."""
+        """Return the maximum over the ranks. Nodes send the values only if checksums differ."""
         values = torch.tensor(own, dtype=torch.int64, device="cpu")
         if self._exchange is not None:
             sums = gather_numbers(self.transport, [zlib.crc32(values.numpy().tobytes())])

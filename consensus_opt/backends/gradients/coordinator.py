@@ -2,7 +2,7 @@
 
 Ranks may run different numbers of backward passes, which may reach different optimizers. So no rank
 assumes where the others are. At the end of a pass, in ``synchronize()`` and in ``step()`` it sends
-them a request, and all ranks decide alike from the same requests:
+them a request, and all ranks derive the same decision from the same requests:
 
 - If some optimizer is in the requests of all ranks, they are at the same place in the script, and
   average the gradients of every optimizer that any of them has asked for.
@@ -310,7 +310,7 @@ def in_scripts_call(call: Call) -> Iterator[None]:
 
 
 def _header(call: Call, text: str = "") -> Tensor:
-    """In most steps all requests are equal, which their hashes show."""
+    """Return the call and a hash of the request; ranks send requests only if the hashes differ."""
     return torch.tensor([call, zlib.crc32(text.encode())], dtype=torch.int64, device="cpu")
 
 

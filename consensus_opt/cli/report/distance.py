@@ -13,7 +13,7 @@ from consensus_opt.cli.report.words import Finding, counted, percent
 _ABOVE = 1.2
 """Up to this multiple of its target a distance is on target: sketches err by as much."""
 _OFTEN, _ENOUGH = 0.1, 5
-"""Advice needs this share of the rounds, and this many."""
+"""The report gives advice only if it concerns this fraction of the rounds, and this many."""
 
 
 def findings(run: Run) -> list[Finding]:
@@ -35,7 +35,8 @@ def findings(run: Run) -> list[Finding]:
 def held_back(rounds: Table) -> Table:
     """Return the rounds in which a limit kept the distance above its target, if they are many."""
     controlled = rounds[rounds["target"] > 0]
-    is_older = (controlled["method"] == "") & ~(controlled["share"] < 1)  # no other cause was there
+    # Older records name no limit. If they sent the whole model, only max_exchanges could be it.
+    is_older = (controlled["method"] == "") & ~(controlled["share"] < 1)
     is_limited = (controlled["limit"] != "") | is_older
     held: Table = controlled[is_limited & (controlled["distance"] > _ABOVE * controlled["target"])]
     return held if len(held) >= max(_ENOUGH, _OFTEN * len(controlled)) else held[:0]
@@ -46,8 +47,8 @@ def _quantization(measured: Table) -> Finding:
     if len(errors := measured["quantization_error"]):
         text += (
             f" Quantization changed a node's gradient by {percent(np.median(errors))} of its norm "
-            f"in the median, and by at most {percent(errors.max())}; error feedback sends that in "
-            "later steps."
+            f"in the median, and by at most {percent(errors.max())}; error feedback sends the "
+            "difference in later steps."
         )
     return Finding("Distance", text)
 
@@ -66,10 +67,10 @@ def _against_target(controlled: Table, run: Run) -> Finding:
     ratios, last = controlled["distance"] / controlled["target"], controlled[-1]
     above, step = np.mean(ratios > _ABOVE), min(last["step"], run.last_step)
     text = (
-        f"The median was {percent(np.median(ratios))} of the target, and "
+        f"The median distance was {percent(np.median(ratios))} of the target, and "
         f"{f'{percent(above)} of the rounds were' if above else 'no round was'} more than "
-        f"{_ABOVE - 1:.0%} above it. At step {step:,.0f} it was {last['distance']:.3g}, "
-        f"with a target of {last['target']:.3g}."
+        f"{_ABOVE - 1:.0%} above the target. At step {step:,.0f} the distance was "
+        f"{last['distance']:.3g}, with a target of {last['target']:.3g}."
     )
     repeats_exchanges = run.method != "controlled_streaming" and not (controlled["share"] < 1).any()
     if repeats_exchanges and last["round"] < run.rounds["round"][-1]:
@@ -106,17 +107,17 @@ def _without_target(run: Run) -> str:
     if len(measured):
         peak, last = measured[measured["distance"].argmax()], measured[-1]
         return (
-            f"It was {last['distance']:.3g} at step {last['step']:,.0f}, and largest at step "
-            f"{peak['step']:,.0f}, with {peak['distance']:.3g}. No target was set."
+            f"The distance was {last['distance']:.3g} at step {last['step']:,.0f}, and largest at "
+            f"step {peak['step']:,.0f}, with {peak['distance']:.3g}. No target was set."
         )
-    why = "These rounds did not measure it"
+    why = "These rounds did not measure the distance"
     if (run.rounds["distance_source"] == "exact").all():
         why = "Each round took the exact mean, and did not measure the distance before it"
     elif (run.rounds["distance"] == 0).any():
-        return "It was 0 wherever it was measured: the workers did not differ."
+        return "The distance was 0 wherever it was measured: the workers did not differ."
     elif run.method == "consensus_control":
-        why = "Control was off in these steps (see during=), so nothing measured it"
-    return f"{why}; optimizer.consensus_distance() does."
+        why = "Control was off in these steps (see during=), so no distance was measured"
+    return f"{why}; optimizer.consensus_distance() measures it."
 
 
 def _push(run: Run) -> Finding:

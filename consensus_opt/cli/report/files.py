@@ -79,7 +79,7 @@ def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
         )
     notes = [f"No records are in {listed(unused)}."] if unused else []
     if lines := [f"{file.name}:{line}" for file in files for line in file.skipped]:
-        notes += [f"Skipped {counted(len(lines), 'torn or foreign line')}: {listed(lines)}."]
+        notes += [f"Skipped {counted(len(lines), 'unreadable line')}: {listed(lines)}."]
     return files, notes
 
 

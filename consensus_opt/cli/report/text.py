@@ -33,7 +33,7 @@ def title(run: Run) -> str:
 def report(run: Run, notes: list[str]) -> str:
     """Return the whole text; ``notes`` are those about the files."""
     found = [*distance.findings(run), traffic.finding(run), *waiting.findings(run)]
-    advice = [each.advice for each in found if each.advice] or ["Nothing, by these figures."]
+    advice = [each.advice for each in found if each.advice] or ["These figures suggest no change."]
     blocks = [
         [("Run", _summary(run)), *(("Note", note) for note in (*notes, *run.notes, *_gaps(run)))],
         [(each.topic, each.text) for each in found],
@@ -64,7 +64,7 @@ def _summary(run: Run) -> str:
         files = counted(len(run.ranks), "file")
         return f"{text}, in {files}. Its records name neither method nor rank."
     whose = listed([*run.ranks], 2) if len(run.ranks) <= 2 else f"{len(run.ranks):,} ranks"
-    return f"{text}. The records are those of {whose}."
+    return f"{text}. The records come from {whose}."
 
 
 def _gaps(run: Run) -> Iterator[str]:

@@ -22,7 +22,7 @@ from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 
 _IN_FLIGHT = 4
-"""Buckets are copies. This many keep encoding, sending and decoding busy at the same time."""
+"""Each bucket in flight costs memory. This many can overlap encoding, sending and decoding."""
 
 
 class _ModelAverager(HookedAverager):

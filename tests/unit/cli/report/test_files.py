@@ -38,7 +38,7 @@ def test_the_form_of_a_file_changes_nothing(form: str, tmp_path: Path) -> None:
 def test_folders_and_patterns_find_each_file_once(tmp_path: Path) -> None:
     paths = [write(tmp_path / f"node{m}" / "rounds.jsonl", by_formula(TEN, m)) for m in range(2)]
     (tmp_path / "model.pt").write_bytes(bytes(100))
-    assert "those of rank 0 and rank 1" in said(*paths)
+    assert "come from rank 0 and rank 1" in said(*paths)
     assert said(*paths) == said(tmp_path) == said(tmp_path / "node*" / "*.jsonl", paths[0])
 
 
@@ -55,7 +55,7 @@ def test_a_run_that_was_killed_in_mid_line_and_resumed_counts_each_round_once(
 ) -> None:
     (path := tmp_path / "rounds.jsonl").write_text(lines(by_formula(TEN)) + torn)
     assert "10 rounds" in said(path)
-    assert f"Skipped 1 torn or foreign line: {path}:11." in said(path)
+    assert f"Skipped 1 unreadable line: {path}:11." in said(path)
     path.write_text(
         path.read_text() + lines(by_formula(range(7, 13), started=2e9, bytes_sent=2000))
     )
@@ -170,7 +170,7 @@ def test_older_records_count_each_round_once(tmp_path: Path) -> None:
 def test_a_run_may_be_resumed_by_a_newer_release(tmp_path: Path) -> None:
     later = [replace(r, step=2 * r.round) for r in by_formula(range(13, 21), bytes_sent=6000)]
     (path := tmp_path / "rounds.jsonl").write_text("".join(OLD) + lines(later))
-    assert "20 rounds, from step 2 to 40. The records are those of rank 0." in said(path)
+    assert "20 rounds, from step 2 to 40. The records come from rank 0." in said(path)
     assert "sent 120 kB" in said(path)
 
 
