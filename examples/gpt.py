@@ -133,7 +133,8 @@ def main() -> None:
     with optimizer.averaged():  # the mean of all workers, on all of them
         result = report(model, test, options)
     if rank == 0:
-        print(f"{optimizer.rounds} rounds, {result}")
+        has_rounds = options.method != "quantized_gradients"
+        print(f"{optimizer.rounds} rounds, {result}" if has_rounds else result)
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ for _ in range(options.steps):
 with optimizer.averaged():  # the mean of all workers, on all of them
     result = report(model, test, options)
 if hvd.rank() == 0:
-    print(f"{optimizer.rounds} rounds, {result}")
+    has_rounds = options.method != "quantized_gradients"
+    print(f"{optimizer.rounds} rounds, {result}" if has_rounds else result)
 hvd.barrier()
 hvd.shutdown()
