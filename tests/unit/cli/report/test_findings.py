@@ -25,7 +25,10 @@ NOTHING, TWENTY = "Change: These figures suggest no change.", range(1, 21)
             co.local_sgd(4),
             ["Each round took the exact mean", "25% of the 9.18 MB"],
         ),  # 40 x 14 x 16k
-        (co.gossip_sgd("ring"), ["These rounds did not measure the distance", "114% of"]),  # 2 for 14 / 8
+        (
+            co.gossip_sgd("ring"),
+            ["These rounds did not measure the distance", "114% of"],
+        ),  # 2 for 14 / 8
         (co.quantized_gradients(), ["the same gradients", "Quantization changed", "13% of"]),
         (co.streaming(), ["No target was set", "25% of"]),
         (co.controlled_streaming(share=0.25), ["No target was set"]),
