@@ -1,6 +1,6 @@
 """The GPT of `gpt.py` under Horovod: the import of `hvd` changes, and `method=` is new.
 
-horovodrun -np 2 python examples/gpt_horovod.py README.md docs/*.md --method controlled_streaming
+horovodrun -np 2 python examples/gpt_horovod.py README.md docs/*.md
 """
 
 import torch
@@ -32,6 +32,7 @@ for _ in range(options.steps):
 with optimizer.averaged():  # the mean of all workers, on all of them
     result = report(model, test, options)
 if hvd.rank() == 0:
-    print(f"{optimizer.rounds} rounds, {result}")
+    has_rounds = options.method != "quantized_gradients"
+    print(f"{optimizer.rounds} rounds, {result}" if has_rounds else result)
 hvd.barrier()
 hvd.shutdown()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import compress
 from threading import Lock
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
+from consensus_opt.patching import patched
 from consensus_opt.transports import Transport
 from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
@@ -74,7 +75,7 @@ class GradientAverager:
         self._names: dict[Tensor, str] = {}  # of the parameters that are hooked
         self._in_pass: set[Tensor] = set()  # the parameters that the running pass has reached
         self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
-        self._call: Call | None = None  # in which this rank waits for the others
+        self._call: Call | None = None  # the call in which this rank waits for the others
         self._skips_synchronize = False
         self._begin_step()
         self._parameters()
@@ -98,17 +99,17 @@ class GradientAverager:
         coordinator.averagers[self.key] = self
         self._exchange = exchange
         self._buckets: list[Bucket] = []
-        self._started = 0  # of the buckets
+        self._started = 0  # how many of the buckets are in flight
         self._last: set[Tensor] | None = None  # what the last pass has averaged
         if is_first and self._optimizer._is_stepping:  # an unpickled one connects in its first step
             self._wait(Call.STEP)
 
     def _begin_step(self, *_: Any) -> None:
         self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
-        self._reached = Counter[Tensor]()  # by how many passes since the last synchronize()
+        self._reached = Counter[Tensor]()  # passes per parameter since the last synchronize()
         self._passes = 0
         self._is_pending = True
-        self._is_synchronized = False  # by the script, since the last pass
+        self._is_synchronized = False  # whether the script has synchronized since the last pass
 
     # ------------------------------------------------------------------ the backward pass
 
@@ -182,14 +183,9 @@ class GradientAverager:
             self._is_synchronized = True
             self._reached.clear()
 
-    @contextmanager
-    def skip_synchronize(self) -> Iterator[None]:
+    def skip_synchronize(self) -> AbstractContextManager[None]:
         """Let ``step()`` trust what all ranks have written in place after ``synchronize()``."""
-        self._skips_synchronize = True
-        try:
-            yield
-        finally:
-            self._skips_synchronize = False
+        return patched(self, _skips_synchronize=True)
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         if self._passes and self._is_pending and "found_inf" in vars(optimizer):
@@ -205,11 +201,8 @@ class GradientAverager:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _wait(self, call: Call) -> None:
-        self._call = call
-        try:
+        with patched(self, _call=call):
             self._coordinator.wait(call, self)
-        finally:
-            self._call = None
 
     # ------------------------------------------------------------------ for the coordinator
 
@@ -325,7 +318,7 @@ class GradientAverager:
         return changed
 
     def _identical(self, edited: list[Tensor]) -> set[Tensor]:
-        """Return the gradients that all ranks have edited alike. The host waits for a GPU here."""
+        """Return the gradients that all ranks have edited identically; this waits for the GPU."""
         if not edited:
             return set()
         sums = [
@@ -357,7 +350,7 @@ class GradientAverager:
         return changed
 
     def _largest(self, own: list[Any]) -> Tensor:
-        """Return the maximum over the ranks. Between nodes a checksum mostly saves sending all."""
+        """Return the maximum over the ranks. Nodes send the values only if checksums differ."""
         values = torch.tensor(own, dtype=torch.int64, device="cpu")
         if self._exchange is not None:
             sums = gather_numbers(self.transport, [zlib.crc32(values.numpy().tobytes())])
