@@ -55,4 +55,5 @@ def gossip(rank: int) -> list[RoundRecord]:
 
 def test_under_gossip_a_rank_compares_its_own_step_with_its_neighbours() -> None:
     for records in run_ranks(4, gossip):
+        assert len(records) == 6
         assert all(record.fastest_step < record.slowest_step for record in records[2:])

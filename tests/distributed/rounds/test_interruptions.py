@@ -225,6 +225,7 @@ def test_a_signals_handler_in_the_middle_of_a_round_is_told_to_set_a_flag(tmp_pa
     for before, (said, model, distances) in zip(quiet, disturbed, strict=True):
         assert (before[0], before[2]) == ([], distances)
         assert same(before[1], model)
+        assert said
         assert all("or a signal handler; make one call at a time" in text for text in said)
         assert all("write 'if optimizer.mean_of(flag):' on all" in text for text in said)
         assert len(said) == 2 * 3  # in the exchange, and where the sink measures

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import Tensor, optim
 
-from consensus_opt import controlled_streaming, local_sgd
+from consensus_opt import controlled_streaming, local_sgd, streaming
 from consensus_opt.methods.allocation import Allocation
 from consensus_opt.transports.compressors import signs
 from tests.support.noise import ADAM, SGD, Run
@@ -83,6 +83,43 @@ def test_damped_steps_of_sgd_move_the_mean_as_far_as_whole_ones(n: int) -> None:
     assert (way[0] - way[1]).norm() < 0.15 * way[1].norm()
 
 
+def test_the_target_of_sgd_is_the_same_with_and_without_damped_steps() -> None:
+    methods = (controlled_streaming(tolerance=0.3, translate=each) for each in (True, False))
+    damped, whole = (Run(each, 2, SGD).train(8).records[-1] for each in methods)
+    assert damped.is_awaited
+    assert damped.target == pytest.approx(whole.target, rel=0.01)
+
+
+def settings_in_the_next_update(run: Run) -> dict[str, Any]:
+    seen: dict[str, Any] = {}
+    run.optimizer.inner.register_step_pre_hook(lambda o, *_: seen.update(o.param_groups[0]))
+    run.train(1)
+    return seen
+
+
+@pytest.mark.parametrize(("given", "taken"), [(0.01, 0.005), (0.001, 0.001)])
+def test_weight_decay_without_a_flag_is_rescaled_if_it_is_large(given: float, taken: float) -> None:
+    run = Run(controlled_streaming(), 4, partial(Signs, lr=0.01, weight_decay=given)).train(8)
+    assert settings_in_the_next_update(run)["weight_decay"] == pytest.approx(taken, rel=0.1)
+
+
+@pytest.mark.parametrize(("given", "taken"), [(0.9**4, 0.9), (0.99, 0.995), (0.999, 0.999)])
+def test_a_beta2_that_is_a_tensor_is_rescaled_as_a_number_is(given: float, taken: float) -> None:
+    inner = partial(ADAM, betas=(torch.tensor(0.9), torch.tensor(given)))
+    _, beta2 = settings_in_the_next_update(Run(controlled_streaming(), 4, inner))["betas"]
+    torch.testing.assert_close(beta2, torch.tensor(taken))
+
+
+@pytest.mark.filterwarnings("ignore:training goes on without")
+def test_streaming_keeps_a_small_learning_rate_that_control_raised_before_a_resume() -> None:
+    inner = partial(ADAM, lr=1e-4)
+    before = Run(controlled_streaming(target=2.2), 4, inner)
+    assert settings_in_the_next_update(before)["lr"] == 2e-4
+    run = Run(streaming(), 4, inner)
+    run.optimizer.load_state_dict(before.optimizer.state_dict())
+    assert settings_in_the_next_update(run)["lr"] == 1e-4
+
+
 def test_the_whole_model_is_sent_in_the_background_before_a_step_blocks() -> None:
     records = Run(controlled_streaming(tolerance=0.9), 2, ADAM).train(100).records[40:]
     whole = [each for each in records if each.bits == 1 and not each.is_awaited]
@@ -146,15 +183,33 @@ def test_data_that_differ_are_found_and_noise_is_not(inner: Any) -> None:
         Run(controlled_streaming(), 4, inner).train(60, lambda weight, _: weight.grad.add_(bias))
 
 
-def test_lars_keeps_its_rate_and_is_warned_of() -> None:
+@pytest.mark.parametrize("tolerance", [0.7, 1, 2])
+def test_lars_keeps_its_rate_and_is_warned_of(tolerance: float) -> None:
     def lars(parameters: Any) -> Signs:
         return Signs([{"params": parameters, "trust_coefficient": 0.001}], lr=1e-4)
 
-    run, rates = Run(controlled_streaming(), 4, lars), []
+    run, rates = Run(controlled_streaming(tolerance=tolerance), 4, lars), []
     run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
     with pytest.warns(UserWarning, match="trust ratio.*may end worse.*quantized_gradients"):
         run.train(20)
     assert max(rates) <= 1e-4
+
+
+class WithoutRate(optim.Optimizer):
+    """Chooses the length of its steps itself, as Adafactor does with ``relative_step``."""
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, {"lr": None})
+
+    def step(self, closure: Any = None) -> None:
+        for p in self.param_groups[0]["params"]:
+            p.data.sub_(p.grad.sign(), alpha=0.01)
+
+
+@pytest.mark.parametrize("tolerance", [0.7, 1, 2])
+def test_an_optimizer_without_a_learning_rate_is_warned_of(tolerance: float) -> None:
+    with pytest.warns(UserWarning, match="WithoutRate has no learning rate.*2 times less"):
+        Run(controlled_streaming(tolerance=tolerance), 4, WithoutRate).train(3)
 
 
 @pytest.mark.parametrize("inner", [ADAM, SGD], ids=["Adam", "SGD"])

@@ -273,9 +273,24 @@ def test_a_cap_holds_in_each_step_and_is_named_when_it_binds(max_bytes: int) -> 
     assert 0.6 * max_bytes < max(each.bytes_sent for each in run.records) / 4 <= max_bytes
 
 
+@pytest.mark.filterwarnings("ignore:the consensus distance is")
+def test_a_cap_holds_for_parts_that_are_rounded_up_to_whole_blocks() -> None:
+    run = Run(controlled_streaming(share=1, max_bytes=500)).train(10)
+    assert 250 < max(each.bytes_sent for each in run.records) / 4 <= 500
+
+
+@pytest.mark.parametrize(
+    ("share", "wait", "exchanges"), [(1, False, 0), (1, True, 1), (0.5, True, 1), (1.2, False, 2)]
+)
+def test_a_fixed_share_blocks_for_whole_exchanges(share: float, wait: bool, exchanges: int) -> None:
+    last = Run(controlled_streaming(share=share, wait=wait), 2).train(3).records[-1]
+    assert last.is_awaited * last.exchanges == exchanges
+
+
 def test_a_small_constant_rate_is_raised_and_a_large_one_is_not() -> None:
-    for lr, gain in (1e-4, 2.0), (0.1, 1.0):
-        run, rates = Run(controlled_streaming(target=2.2), 4, partial(ADAM, lr=lr)), []
+    controlled = controlled_streaming(target=2.2)
+    for method, lr, gain in (controlled, 1e-4, 2), (controlled, 0.1, 1), (streaming(), 1e-4, 1):
+        run, rates = Run(method, 4, partial(ADAM, lr=lr)), []
         run.optimizer.inner.register_step_pre_hook(
             lambda o, *_, r=rates: r.append(o.param_groups[0]["lr"])
         )

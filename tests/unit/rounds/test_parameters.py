@@ -80,7 +80,7 @@ def test_a_small_layer_in_half_precision_does_not_end_the_push() -> None:
     )
     for _ in range(40):
         optimizer.step()
-    assert all(record.pushed for record in records)
+    assert [record.pushed for record in records] == [True] * 40
     assert float((large[0] - large[1]).detach().norm()) / 2 == pytest.approx(1.0, rel=0.1)
 
 

@@ -92,6 +92,17 @@ def test_an_outer_optimizer_survives_options_that_torch_adds_or_drops() -> None:
     assert Run(method).goes_on_like(first, state)
 
 
+def test_an_outer_optimizer_survives_another_implementation_of_its_step() -> None:
+    before, now = (diloco(2, partial(torch.optim.Adam, foreach=each)) for each in (None, False))
+    assert Run(now).goes_on_like(Run(before).train(5))
+
+
+def test_the_state_of_a_parameter_that_the_optimizer_lacks_is_named() -> None:
+    state = {"consensus": Run(easgd(2)).train(2).saved()["consensus"]}
+    with pytest.warns(UserWarning, match="without the state of 1 parameter"):
+        Run(easgd(2), order="a").optimizer.load_state_dict(state)
+
+
 @dataclass(frozen=True)
 class Circle(Ring):
     colour: str = "red"

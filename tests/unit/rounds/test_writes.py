@@ -38,6 +38,11 @@ def freeze(run: Run, where: Tensor) -> Callable[..., None]:
     return lambda weight, *_: weight.grad.masked_fill_(where, 0)
 
 
+def rebuilt_at(run: Run) -> list[int]:
+    """Return the steps that have broadcast a new reference."""
+    return [each.step for each in run.records if each.bytes_sent > run.values().nbytes / 2]
+
+
 def rebind(p: nn.Parameter) -> None:
     p.data = p.data.masked_fill(ODD, 0)
 
@@ -112,7 +117,55 @@ def test_writes_at_short_intervals_cost_a_limited_number_of_broadcasts(
     run = Run(controlled_streaming())
     for _ in range(rebuilds + 4):
         run.train(period).x[0].data.mul_(0.999)
-    assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == rebuilds
+    assert len(rebuilt_at(run)) == rebuilds
+
+
+def test_writes_within_one_cycle_stop_rebuilding_the_reference_until_they_pause() -> None:
+    """A write costs 19 steps here, and the debt never exceeds four writes."""
+    run = Run(controlled_streaming(share=1 / 16))
+    for steps in [8] * 9 + [24]:
+        run.train(steps).x[0].data.mul_(0.999)
+    assert rebuilt_at(run.train(3)) == [11, 19, 27, 35, 43, 51, 99]
+
+
+def test_a_step_with_several_exchanges_pays_off_one_step_of_a_writes_debt() -> None:
+    run = Run(controlled_streaming(share=3), 2).train(3)
+    run.x[0].data.mul_(0.999)
+    assert [run.train(1).optimizer.workers.steering.write_debt for _ in range(3)] == [7, 6, 5]
+
+
+@pytest.mark.parametrize(("jumps", "rebuilds"), [(1, 1), (5, 4)])
+def test_large_writes_among_routine_ones_rebuild_the_reference_unless_they_recur(
+    jumps: int, rebuilds: int
+) -> None:
+    run = Run(controlled_streaming())
+    for shift in [1e-4] * 6 + [1.0, 1e-4] * jumps + [1e-4] * 3:
+        run.train(1).x[0].data.add_(shift)
+    assert len(rebuilt_at(run)) == rebuilds
+
+
+@pytest.mark.parametrize("wait", [False, True])
+def test_a_run_resumes_bitwise_between_writes(wait: bool) -> None:
+    """After a load, a round in flight is sent again from the parameters as they are then.
+
+    So a run with overlapped rounds resumes only before the steps without a write.
+    """
+    method = controlled_streaming(share=1, wait=wait)
+    whole, resumed = (Run(method, 2) for _ in range(2))
+    for step in range(9):
+        if wait or step != 4:
+            saved = resumed
+            resumed = Run(method, 2)
+            resumed.x.load_state_dict(saved.x.state_dict())
+            resumed.optimizer.load_state_dict(copy.deepcopy(saved.optimizer.state_dict()))
+        for run in whole, resumed:
+            run.x[1].data.mul_(0.999 if wait else 1)
+            run.x[0].data.mul_(0.999 if step == 4 else 1)
+            run.train(1)
+    debts = [run.optimizer.workers.steering.write_debt for run in (resumed, whole)]
+    assert debts[0] == debts[1] > 0
+    assert torch.equal(resumed.values(), whole.values())
+    assert same(*(run.optimizer.state_dict()["consensus"]["history"] for run in (resumed, whole)))
 
 
 def test_the_smallest_weights_of_a_large_tensor_stay_pruned() -> None:
@@ -126,7 +179,7 @@ def test_writes_to_a_scalar_become_routine_and_many_large_ones_are_named() -> No
     run = Run(controlled_streaming(), sizes=(4000, 1))
     for _ in range(6):
         run.train(10).x[1].data.mul_(0.999)
-    assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == 2
+    assert len(rebuilt_at(run)) == 2
     for _ in range(8):
         run.train(9).x[0].data.mul_(0.999)
     with pytest.warns(UserWarning, match="written parameters between steps 10 times"):
@@ -183,4 +236,4 @@ def test_workers_whose_references_differ_say_so_and_repair_it(name: str) -> None
     reference = run.optimizer.workers.compressors[0].buffers[0]
     assert name == "ring" or same(reference, reference[:1].expand_as(reference))
     assert run.distance() < 1.5 * usual  # on a ring it varies with the number of exchanges
-    assert sum(each.bytes_sent > run.values().nbytes / 2 for each in run.records) == 1
+    assert len(rebuilt_at(run)) == 1

@@ -100,6 +100,32 @@ def test_a_state_of_other_workers_loads_without_a_warning() -> None:
     assert other.clock == 2
 
 
+def test_the_residuals_of_another_number_of_bits_are_dropped() -> None:
+    """They have the same shape, as those of another rank do."""
+    x, optimizer = stacked(3, bits=4)
+    x.grad = gradients(3, 0)
+    optimizer.step()
+    y, other = stacked(3, bits=8)
+    other.load_state_dict(optimizer.state_dict())
+    y.grad = gradients(3, 1)
+    other.step()
+    assert torch.equal(y.grad[0], Reference(SIZE, 3, 8).mean(gradients(3, 1).unbind()))
+
+
+def test_training_does_not_change_the_residuals_in_a_saved_or_loaded_state() -> None:
+    x, optimizer = stacked(3)
+    x.grad = gradients(3, 0)
+    optimizer.step()
+    saved = optimizer.state_dict()
+    means = []
+    for _ in range(3):
+        x.grad = gradients(3, 1)
+        optimizer.step()
+        means.append(x.grad)
+        optimizer.load_state_dict(saved)
+    assert all(torch.equal(each, means[0]) for each in means[1:])
+
+
 def test_a_single_worker_trains_as_the_inner_optimizer_does() -> None:
     model, alone = mlp(), mlp()
     inner = torch.optim.Adam(model.parameters())

@@ -77,6 +77,17 @@ def an_added_model_keeps_its_experts_and_what_a_resumed_run_has_loaded(rank: int
     assert same(flat(ema), flat(mlp(rank)))
 
 
+@CHECKS.add
+def an_added_model_keeps_what_is_loaded_after_it_was_added(rank: int) -> None:
+    model, ema = mlp(), mlp(rank)
+    first, resumed = (wrap(model.parameters(), model=model) for _ in range(2))
+    train(model, first, range(2), rank)
+    resumed.models.append(ema)
+    ema.load_state_dict(mlp(9).state_dict())
+    resumed.load_state_dict(first.state_dict())
+    assert same(flat(ema), flat(mlp(9)))
+
+
 class Swapping(nn.Linear):
     """Evaluates with other weights, as modules do that keep their own moving average."""
 
