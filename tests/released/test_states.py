@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import shutil
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.quality.released_rule import released_rule
-from consensus_opt import RoundRecord, checkpoint
+from consensus_opt import ConsensusOptimizer, RoundRecord, checkpoint, gossip_sgd
 from tests.released import states
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
@@ -26,7 +27,11 @@ LAGS = {("0.3.0", "control_three"): 0.16}
 """With a quarter of a bit, the released mean itself lags so far behind that of undamped steps."""
 CONTROLLED = [case for case in CASES if case[1] in NEAR]
 EXACT = [case for case in CASES if case[0] != "4f4dd6c" or case not in CONTROLLED]
-"""The cases whose numbers this tree reproduces; under control, with the rule of 0.3.0."""
+"""The cases whose numbers this tree reproduces; under control, with the rule of their release."""
+EARLIER_RULES = {"0.3.0": released_rule}
+"""A release needs an entry here once the default rule has changed after it."""
+FULL_RELEASES = [release for release in states.RELEASES if "." in release and release != "0.1.0"]
+"""Their archives also hold records and a Horovod optimizer."""
 
 
 class Resumed(NamedTuple):
@@ -49,6 +54,7 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
     found = {}
     for release in states.RELEASES:
         place = folder / release
+        its_rule = EARLIER_RULES.get(release, nullcontext)
         for name, form in states.cases_of(release, workers):
             released = torch.load(states.reached_file(place, rank, workers))[name, form]
             try:
@@ -57,15 +63,16 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
                 reached = run.train(states.END).numbers()
                 if name in NEAR:
                     found[release, name, form, "today's rule"] = Resumed(reached, released)
-                    with released_rule():
+                if name in NEAR and release in EARLIER_RULES:
+                    with its_rule():
                         reached = states.load(place, name, form).train(states.END).numbers()
             except Exception as error:
                 raise AssertionError(f"{name} of {release} does not resume from {form}") from error
             found[release, name, form] = Resumed(reached, released, is_whole)
-            if name in states.ONE_BIT and form == "state_dict":
+            if name in states.ONE_BIT and form == "state_dict" and (release, name, form) in EXACT:
                 run = states.load(place, name, form)
                 run.optimizer.reset_memory()
-                with released_rule():
+                with its_rule():
                     reached = run.train(states.END).numbers()
                 found[release, name, "reset"] = Resumed(reached, released)
     return found
@@ -133,10 +140,14 @@ def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: An
         assert (worker.reached - worker.released)[:-2].abs().max() > 1e-4  # without the counts
 
 
-@pytest.mark.parametrize("name", states.QUANTIZED)
-def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], name: str) -> None:
+@pytest.mark.parametrize(
+    "case",
+    [c[:2] for c in CASES if c[1] in states.QUANTIZED and c[2] == "state_dict"],
+    ids="-".join,
+)
+def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], case: Any) -> None:
     """A plain optimizer has loaded the state, and has dropped them."""
-    without, whole = (resumed["c76e9a1", name, f][0] for f in ("before_wrapping", "state_dict"))
+    without, whole = (resumed[(*case, f)][0] for f in ("before_wrapping", "state_dict"))
     assert (without.reached - whole.released).abs().max() > 1e-5
 
 
@@ -147,8 +158,16 @@ def test_a_released_state_with_a_numpy_learning_rate_loads(folder: Path, release
     assert run.optimizer.param_groups[0]["lr"] == 0.25
 
 
+def test_the_first_releases_error_feedback_is_dropped_on_another_graph(folder: Path) -> None:
+    saved = torch.load(folder / "0.1.0" / "gossip_references" / "state-0.pt")["optimizer"]
+    method = gossip_sgd("star", 3, compress="int8")
+    optimizer = ConsensusOptimizer(states.sgd(states.network()), method)
+    with pytest.warns(UserWarning, match="error-feedback state.*the topology has changed"):
+        optimizer.load_state_dict(saved)
+
+
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("release", FULL_RELEASES)
 def test_released_records_unpickle(folder: Path, release: str) -> None:
     records = pickle.loads((folder / release / "records-0.pickle").read_bytes())
     assert [(type(r), r.step, r.round) for r in records] == [
@@ -158,7 +177,7 @@ def test_released_records_unpickle(folder: Path, release: str) -> None:
 
 @pytest.mark.horovod
 def test_a_released_horovod_optimizer_goes_on_to_the_released_numbers(folder: Path) -> None:
-    places = [folder / release for release in ("0.2.0", "0.3.0")]
+    places = [folder / release for release in FULL_RELEASES]
     ranks = launch("horovodrun-gloo", states.RANKS, __name__, list(map(str, places)))
     for rank, reached in enumerate(ranks):
         released = [torch.load(place / "horovod" / f"reached-{rank}.pt") for place in places]
