@@ -5,7 +5,7 @@ strict: true
 
 nav:
   - Home: index.md
-  - Two machines: two-machines.md
+  - Two nodes: two-machines.md
   - ResNet-50 and ViT: recipes.md
   - Slurm and mpirun: clusters.md
   - Change a script:
@@ -24,13 +24,13 @@ nav:
   - Methods:
       - Choosing a method: choosing.md
       - Quantized gradients: methods/quantized.md
-      - Streaming: methods/streaming.md
+      - Controlled streaming: methods/streaming.md
       - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
       - Gossip: methods/gossip.md
       - DPPF: methods/dppf.md
   - Results:
+      - Results: results.md
       - Speed and loss: speed.md
-      - The two papers on CIFAR-10: papers.md
   - Reference:
       - Optimizer, checkpoints and tools: reference/optimizer.md
       - Methods and topologies: reference/methods.md

@@ -33,4 +33,4 @@ def test_the_page_has_every_case_as_it_was_measured(capsys: pytest.CaptureFixtur
     memory.main([f"--json={ROOT / 'benchmarks' / 'results' / 'memory.json'}", "--kept"])
     table = capsys.readouterr().out
     assert len(table.splitlines()) == 2 + len(memory.CASES)
-    assert table in (ROOT / "docs" / "large-models.md").read_text()
+    assert table in (ROOT / "docs" / "results.md").read_text()

@@ -168,7 +168,7 @@ def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
     assert [name for name in tuned if f"`{name} = " not in "".join(ablations.ABLATIONS)] == []
     kept = store.read(KEPT)
     assert rows.missing(kept, rows.ABLATED_ROWS, ablations.SEEDS) == []
-    assert tables.ablated(kept) in (ROOT / "docs" / "design.md").read_text()
+    assert tables.ablated(kept) in (ROOT / "docs" / "results.md").read_text()
 
 
 @pytest.mark.parametrize("name", ablations.ABLATIONS)

@@ -31,6 +31,7 @@ PACKAGE = ROOT / "consensus_opt"
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 GUIDES = [ROOT / "CONTRIBUTING.md", *PAGES]
 DOCUMENTS = [ROOT / "README.md", ROOT / "examples" / "README.md", *GUIDES]
+RESULTS = (ROOT / "docs" / "results.md").read_text()
 STAND_ALONE = ("CONTRIBUTING.md", "design.md")
 """Documents for developers, whose code imports all that it uses."""
 IMPORT = re.compile(r"^[+ ]*from (consensus_opt[\w.]*) import (\([^)]*\)|.+)$", re.M)
@@ -153,11 +154,15 @@ def messages() -> Iterator[str]:
                 yield node.value
 
 
+def results_under(heading: str) -> str:
+    """One section of the page of results, with its subsections."""
+    return RESULTS.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
 def test_measured_rows_are_those_of_the_results() -> None:
     """``python -m benchmarks.methods --kept`` prints them."""
     measured = methods.table(store.read(ROOT / "benchmarks" / "results" / "methods.json"))
-    section = (ROOT / "docs" / "choosing.md").read_text().split("## Measured")[1]
-    rows = re.findall(r"^\|.*", section, re.M)
+    rows = re.findall(r"^\|.*", results_under("Local SGD and gossip"), re.M)
     assert len(rows) > 10
     assert [row for row in rows if row not in measured.splitlines()] == []
 
@@ -175,49 +180,34 @@ def test_the_gains_of_dppf_in_the_text_are_those_of_the_results(
         return store.select(runs, comparison=f"fitted_{model}", method=name, seed=seed)[0]["test"]
 
     gains = [accuracy(method, seed) - accuracy(baseline, seed) for seed in (1, 2, 3)]
-    text = re.sub(r"^\|.*", "", (ROOT / "docs" / "papers.md").read_text(), flags=re.M)
+    text = re.sub(r"^\|.*", "", results_under("DPPF"), flags=re.M)
     assert f"{fmean(gains):.1f} ± {stdev(gains):.1f} " in text
 
 
 def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     tables = papers.tables(store.read(ROOT / "benchmarks" / "results" / "papers.json"))
-    page = (ROOT / "docs" / "papers.md").read_text()
+    page = "".join(map(results_under, ("Accuracy with SGD", "Consensus control", "DPPF")))
     left_out = r"\| [^|]*(underfits|: tries) \|"
     shown = [table for table in tables if not re.match(left_out, table)]
     assert sorted(re.findall(r"^(?:\|.*\n)+", page, re.M)) == sorted(f"{t}\n" for t in shown)
 
 
 @pytest.mark.parametrize(
-    ("table", "page"),
-    [(losses, "streaming.md"), (packing.table, "streaming.md"), (quantized, "quantized.md")],
-    ids=["losses", "packing", "quantized"],
-)
-def test_the_tables_of_quality_are_those_of_the_results(
-    table: Callable[..., str], page: str
-) -> None:
-    runs = store.read(ROOT / "benchmarks" / "results" / "quality.json")
-    assert table(runs) in (ROOT / "docs" / "methods" / page).read_text()
-
-
-def test_the_table_of_launchers_is_that_of_the_results() -> None:
-    measured = nodes.table(store.read(ROOT / "benchmarks" / "results" / "nodes.json"))
-    assert measured in (ROOT / "docs" / "speed.md").read_text()
-
-
-@pytest.mark.parametrize(
-    ("table", "file", "page"),
+    ("table", "file", "heading"),
     [
-        (gradients.table, "gradients.json", "methods/quantized.md"),
-        (jobs.table, "jobs.json", "recipes.md"),
+        (losses, "quality.json", "Accuracy of streaming"),
+        (quantized, "quality.json", "Accuracy of quantized gradients"),
+        (packing.table, "quality.json", "Step time"),
+        (gradients.table, "gradients.json", "Step time"),
+        (nodes.table, "nodes.json", "Launchers and recipes"),
+        (jobs.table, "jobs.json", "Launchers and recipes"),
     ],
-    ids=["steps", "jobs"],
+    ids=["losses", "quantized", "packing", "steps", "launchers", "jobs"],
 )
-def test_the_times_of_quantized_gradients_are_those_of_the_results(
-    table: Callable[..., str], file: str, page: str
-) -> None:
+def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, heading: str) -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / file)
     assert runs
-    assert table(runs) in (ROOT / "docs" / page).read_text()
+    assert table(runs) in results_under(heading)
 
 
 def test_each_page_is_in_the_navigation() -> None:
@@ -241,24 +231,28 @@ def test_the_plan_on_the_page_is_what_its_command_prints(
     assert capsys.readouterr().out in page
 
 
+def readme_has(pattern: str, *figures: str) -> bool:
+    """Tell whether these are the figures that the pattern finds in one paragraph of the README."""
+    paragraphs = (ROOT / "README.md").read_text().split("\n\n")
+    return any(tuple(re.findall(pattern, each)) == figures for each in paragraphs)
+
+
 def test_the_simulated_steps_are_those_of_the_results() -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
-    assert step_cost.table(runs) in (ROOT / "docs" / "large-models.md").read_text()
+    assert step_cost.table(runs) in results_under("Step time")
     measured = step_cost.table(runs, is_quantized=True)
-    assert measured in (ROOT / "docs" / "methods" / "quantized.md").read_text()
+    assert measured in results_under("Step time")
     (_, fp16, ours), (_, vit_fp16, vit) = (
         re.findall(r"[\d.]+", cell) for cell in re.findall(r"\| 8 \| 10 \|([^|]+)", measured)
     )
-    readme = (ROOT / "README.md").read_text()
-    assert f"takes {ours} or {vit} times" in readme
-    assert f"fp16 hook {fp16} or {vit_fp16} times" in readme
+    assert readme_has(r"\d+\.\d+", ours, vit, fp16, vit_fp16)
 
 
 def test_the_advice_for_three_models_is_that_of_plan() -> None:
     page = (ROOT / "README.md").read_text()
     sgd, adam = (prices.PRICES[kind][8] for kind in ("SGD", "Adam"))
     extra = [f"{100 * (each.steps - 1):.0f} %" for each in (sgd[1], adam[1], adam[3])]
-    assert re.findall(r"\d+ %", *re.findall("extra steps: .*", page)) == extra
+    assert readme_has(r"\d+ %", *extra)
     rows = re.findall(r"^\| [\w-]+: (\S+), (\w+), (\d+) ms \| (.+) \|$", page, re.M)
     assert len(rows) == 3
     for params, kind, step, cells in rows:
