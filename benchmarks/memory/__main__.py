@@ -1,6 +1,6 @@
 """The peak memory that a method adds to a process, in copies of the model.
 
-Each case runs in new processes, which keep no buffers of another case. See docs/large-models.md.
+Each case runs in new processes, which keep no buffers of another case. See docs/results.md.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def measure(case: str) -> store.Run:
 
 
 def table(runs: Sequence[store.Run]) -> str:
-    """Return the table of docs/large-models.md."""
+    """Return the table of docs/results.md."""
     found = {run["case"]: run["copies"] for run in runs}
     rows = [_row(case, found[case]) for case in CASES if case in found]
     return report.markdown(["method", "extra copies of the model"], rows)

@@ -1,4 +1,4 @@
-"""The comparisons of the papers on consensus control and DPPF, on CIFAR-10. See docs/papers.md.
+"""The comparisons of the papers on consensus control and DPPF, on CIFAR-10. See docs/results.md.
 
 Runs that the JSON file holds are not repeated, and one that was stopped goes on from its checkpoint
 in a folder beside the file.

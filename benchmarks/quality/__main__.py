@@ -1,4 +1,4 @@
-"""What a method costs in loss, bytes and waiting, against DDP. See docs/methods/streaming.md.
+"""What a method costs in loss, bytes and waiting, against DDP. See docs/results.md.
 
 Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed.
 """

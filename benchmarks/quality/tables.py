@@ -1,4 +1,4 @@
-"""The tables of all trainings, for docs/methods/streaming.md and quantized.md."""
+"""The tables of all trainings, for docs/results.md."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ def test_the_accuracies_on_cifar_are_those_of_the_kept_runs() -> None:
     vit = mean("dppf_vit", DDP) - mean("dppf_vit", "DPPF")
     assert has_figures(README, "underfit", f"{resnet:.1f}", f"{vit:.1f}")
     resnet, vit = (mean(f, AS_IN_PAPER) - mean(f, DDP) for f in ("fitted_resnet", "fitted_vit"))
-    assert has_figures(README, "papers.md#dppf", f"{resnet:.1f}", f"{vit:.1f}")
+    assert has_figures(README, "results.md#dppf", f"{resnet:.1f}", f"{vit:.1f}")
     long = mean("resnet20", DDP, SEEDS[:1]) - mean("resnet20", OURS)
     short = mean("resnet18", DDP, SEEDS[:1]) - mean("resnet18", RELEASED)  # each has one seed
     assert has_figures(README, "ResNet-18", f"{long:.1f}", f"{short:.1f}")

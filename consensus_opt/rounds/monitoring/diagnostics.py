@@ -23,7 +23,7 @@ PATIENCE = 10
 NOISE = 0.005
 """Seconds of jitter that are ignored."""
 _GOOD_RADIUS, _MAX_RADIUS = 1 / 5, 1 / 3
-"""As shares of the parameters' norm. In docs/papers.md, 0.2 is among the best and 0.4 is worse."""
+"""As shares of the parameters' norm. In docs/results.md, 0.2 is among the best and 0.4 is worse."""
 _PLATEAU = 5
 """Rounds at the peak learning rate after which it counts as constant."""
 
