@@ -45,7 +45,7 @@ def in_order(options: Namespace) -> Iterator[list[tuple[str, str, int]]]:
             yield [
                 (name, method, seed)
                 for seed, method in product(seeds, methods or task.methods)
-                if seed == seeds[0] or method not in task.run_once
+                if seed in task.seeds[: task.fewer_seeds.get(method)]
             ]
 
 

@@ -27,8 +27,6 @@ from consensus_opt.methods.schedules import Constant
 
 DDP, POWER_SGD, OURS = "DDP", "PowerSGD", "controlled_streaming()"
 QUANTIZED = "quantized_gradients()"
-RELEASED = "controlled_streaming() of 0.3.0"
-"""That release's default rule, at whose bytes PowerSGD runs."""
 IN_STEPS = "controlled_streaming(target=0.33)"
 FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control in the second phase"
 DRAWN = ("ring", FIRST_PHASE, SECOND_PHASE)
@@ -53,7 +51,8 @@ class Comparison:
         held_out: Training images that no run trains on; tuning chooses by their accuracy.
         sizes: Images and epochs. The first with which DDP reaches the goal is taken, or the last.
         goal: DDP's least accuracy in %, on "train" or "test".
-        run_once: Methods that run only on the first seed.
+        fewer_seeds: Methods that run only on so many of the first seeds.
+        rank: The rank of the matrices that PowerSGD sends.
         tunes: What is tuned: each method's "rate", or the "regularization" of DDP and DPPF.
         tuned_as: Methods whose rate is not tuned, and whose rate they take.
     """
@@ -72,7 +71,8 @@ class Comparison:
     held_out: int = 5_000
     goal: tuple[str, float] = ("train", 0)
     seeds: Sequence[int] = (1, 2, 3)
-    run_once: Sequence[str] = ()
+    fewer_seeds: Mapping[str, int] = field(default_factory=dict)
+    rank: int = 1
     tunes: Literal["rate", "regularization"] | None = None
     tuned_as: Mapping[str, str] = field(default_factory=dict)
 
@@ -175,7 +175,6 @@ _RESNET20 = Comparison(
         DDP: None,
         QUANTIZED: lambda _: quantized_gradients(),
         OURS: lambda _: controlled_streaming(),
-        RELEASED: lambda _: controlled_streaming(),
         POWER_SGD: None,
     },
     model=partial(models.ResNet20, 3, 10, "batch"),
@@ -190,17 +189,17 @@ _RESNET20 = Comparison(
     held_out=0,
     goal=("test", 88),
     seeds=(1, 2),
-    run_once=(OURS,),
+    fewer_seeds={OURS: 1},
 )
 _RESNET18 = replace(
     _RESNET20,
     title="ResNet-18, 8 workers",
-    methods={name: each for name, each in _RESNET20.methods.items() if name != OURS},
     model=models.resnet18,
     batch=64,
     sizes=[(50_000, 5)],
     seeds=(1, 2, 3),
-    run_once=(RELEASED, POWER_SGD),
+    fewer_seeds={OURS: 2, POWER_SGD: 1},
+    rank=4,
 )
 
 COMPARISONS = {

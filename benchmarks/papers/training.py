@@ -6,7 +6,6 @@ import json
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
 from functools import cache, partial
 from hashlib import sha256
 from itertools import islice
@@ -22,9 +21,8 @@ from benchmarks.common import cifar
 from benchmarks.common.evaluate import accuracy, with_own_statistics
 from benchmarks.common.simulated import Batch
 from benchmarks.common.store import Run
-from benchmarks.papers.comparisons import COMPARISONS, DRAWN, POWER_SGD, RELEASED, Comparison
+from benchmarks.papers.comparisons import COMPARISONS, DRAWN, POWER_SGD, Comparison
 from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized, Workers
-from benchmarks.quality.released_rule import released_rule
 from benchmarks.train.trainer import lr_factor
 from consensus_opt import RoundRecord
 
@@ -114,8 +112,7 @@ class Training:
         is_drawn = self.run["method"] in DRAWN and self.run["seed"] == SEEDS[0]
         numbered = enumerate(batches(self.task, self.run), start=1)
         for step, batch in islice(numbered, self.schedule.last_epoch, None):
-            with released_rule() if self.run["method"] == RELEASED else nullcontext():
-                self.workers.step(*(each.unflatten(0, (self.workers.n, -1)) for each in batch))
+            self.workers.step(*(each.unflatten(0, (self.workers.n, -1)) for each in batch))
             self.schedule.step()
             if is_drawn and step % max(1, self.total // POINTS) == 0:
                 distance = self.workers.optimizer.consensus_distance()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import count, product
+from itertools import product
 from operator import itemgetter
 
 from benchmarks.common.store import Run
@@ -11,11 +11,9 @@ from benchmarks.papers.comparisons import (
     COMPARISONS,
     DDP,
     POWER_SGD,
-    RELEASED,
     TUNED_DDP,
     TUNED_DPPF,
 )
-from benchmarks.papers.workers import power_sgd_bytes
 
 Make = Callable[[Sequence[Run]], list[Run]]
 """Returns the result for each of some settings."""
@@ -39,10 +37,8 @@ def settings(make: Make, name: str, method: str, seed: int) -> Run:
     if method == TUNED_DPPF:
         best = max(dppf_tries(make, name), key=_VALIDATION)
         return run | {key: best[key] for key in ("decay", "share", "radius")}
-    if method == POWER_SGD:  # the lowest rank that sends at least as much as we did
-        (ours,), model = make([run | {"method": RELEASED}]), task.model()
-        ranks = (rank for rank in count(1) if power_sgd_bytes(model, rank) >= min(ours["bytes"], 1))
-        return run | {"rank": next(ranks)}
+    if method == POWER_SGD:
+        return run | {"rank": task.rank}
     return run
 
 

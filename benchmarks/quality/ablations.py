@@ -61,12 +61,12 @@ def _apply_exact_mean(
     for chunk in self._chunks:
         own = operations.decode(message[..., chunk.sent, :], chunk.bits)
         mean = own.mean(0).expand_as(own)
-        operations._add(reference, chunk.at, mean * factors.advance)
-        self.blocks.add(chunk, mean * (1 + factors.outer) - own, factors.strength)
+        reference[..., chunk.at, :].add_(mean * factors.advance)
+        self.blocks.add(chunk, mean - own, factors.strength)
 
 
 ABLATIONS = {
-    "the rule of 0.3.0": Ablation(released_rule, [_PAIR, _MUON, _NARROW]),
+    "the rule of 0.3.0": Ablation(released_rule, [_PAIR, _MUON]),
     **_constant("TARGET", 1.2, _PAIR, _MUON, _NARROW),
     **_constant("BLOCKING_TARGET", 1, _PAIR),
     "the same target for a second bit": Ablation(
@@ -75,17 +75,12 @@ ABLATIONS = {
     "the target ignores momentum": Ablation(
         _replaced(motion, "lengthening", lambda _: 1 + tuning.ADAM_PERSISTENCE), [("adafactor", 8)]
     ),
-    **_constant("TARGET_DECAY", 0, _MUON, _NARROW),
+    **_constant("TARGET_DECAY", 0, _MUON),
     "tight early, loose later": Ablation(_in_phases(0.4, 1.5), [_MUON, _NARROW]),
-    "loose early, tight later": Ablation(_in_phases(2, 0.7), [_MUON, _NARROW]),
-    **_constant("ALLOCATION_POWER", 0, _NARROW),
-    **_constant("ALLOCATION_POWER", 1, _NARROW),
-    **_constant("MIN_RATE", 0.5, _NARROW),
-    **_constant("OUTER_RATE", 1, _NARROW),
+    "loose early, tight later": Ablation(_in_phases(2, 0.7), [_MUON]),
     "no second quantization": Ablation(
         _replaced(operations.Operations, "apply_mean", _apply_exact_mean), [_NARROW]
     ),
-    **_constant("BITS_PER_LEVEL", 1, ("cnn-sgd", 2), ("cnn-sgd", 8)),
     "the pull is always 1": Ablation(
         _replaced(DefaultRule, "gains", lambda *_: Gains(1.0, 1.0)), [_MUON]
     ),

@@ -1,7 +1,8 @@
 """The default rule of release 0.3.0, with all the constants that today's rule does without.
 
 It is their joint ablation. Under it, `tests/released` also holds that release's saved states to
-that release's numbers.
+that release's numbers. It lacks that release's blocking steps with SGD, which were damped and gave
+the parts of the model different numbers of bits.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from consensus_opt.methods import motion, steering, tuning
+from consensus_opt.methods import motion, steering
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.motion import Motion, rounded
 from consensus_opt.methods.steering_rules import peak_of, toward
@@ -56,7 +57,6 @@ def released_rule() -> Iterator[None]:
     """Let `controlled_streaming()` decide as it did in 0.3.0."""
     with (
         patch.object(steering, "DefaultRule", _Rule),
-        patch.object(tuning, "ALLOCATION_POWER", 1),
         patch.object(Motion, "shortfall", _shortfall),
         patch.object(motion, "newest_share", lambda weight: max((1 - 0.95) / weight, 0.1)),
         patch.object(

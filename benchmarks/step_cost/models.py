@@ -23,7 +23,7 @@ class Model(NamedTuple):
     seconds: float
 
     def price(self, workers: int) -> prices.Price:
-        """Return what the default control sent in the race, with such an optimizer."""
+        """Return what the default control sent in our trainings with such an optimizer."""
         return prices.PRICES[self.kind][prices.measured_as(workers)][1]
 
     def levels(self, workers: int) -> dict[str, Method]:

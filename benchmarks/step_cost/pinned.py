@@ -7,10 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from consensus_opt import Method, controlled_streaming
-from consensus_opt.methods import tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering import Reading, Steering, SteeringState
-from consensus_opt.methods.steering_state import Decision
 
 
 @dataclass(frozen=True)
@@ -19,23 +17,19 @@ class _PinnedRule(DefaultRule):
     waits: bool
 
     def with_level(self, reading: Reading, state: SteeringState, *_: float) -> SteeringState:
-        awaited = 1 + self.bits if reading.normalizes else self.bits / tuning.BITS_PER_LEVEL
-        return state._replace(level=awaited if self.waits else self.bits)
-
-    def decide(self, reading: Reading, state: SteeringState, may_damp: bool) -> Decision:
-        """A mean between whole bits is sent as such, and not rounded up."""
-        if self.waits and reading.normalizes and self.bits > 1 and self.bits % 1:
-            sizes = reading.part_bytes
-            return Decision(1, state.allocation.next(self.bits, reading.energies, sizes, math.inf))
-        return super().decide(reading, state, may_damp)
+        return state._replace(level=1 + self.bits if self.waits else self.bits)
 
 
 @dataclass(frozen=True)
 class Pinned(Steering):
-    """Measures and divides its bits as the default control does, but never changes its level."""
+    """Measures as the default control does, but never changes its level."""
 
     bits: float = 1.0
     waits: bool = False
+
+    def size(self, state: SteeringState, parts: int) -> int:
+        """A mean between whole bits is sent as the next whole number, for a part of the model."""
+        return max(1, math.floor(parts * self.bits / math.ceil(self.bits)))
 
     @property
     def rule(self) -> DefaultRule:

@@ -168,7 +168,7 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
     if ddp in _RANKS and _RANKS[ddp] == ranks:
         return
     try:
-        CommHook(ddp, group)
+        ddp.register_comm_hook(_HookState(ddp, group), _average_in_worker)
     except RuntimeError as error:
         raise RuntimeError(
             "DistributedDataParallel has a communication hook already, and takes only one: that "
@@ -187,28 +187,24 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
         ddp.reducer._update_process_group(group or process_groups.make([dist.get_rank()])[0])
 
 
-class CommHook:
-    """Registers itself with a DDP, and averages gradients over ``group``; None keeps them local."""
+class _HookState:
+    """The state of our communication hook. A copy of a DDP has no hook, and so needs none."""
 
-    def __init__(self, ddp: DDP, group: dist.ProcessGroup | None = None) -> None:
-        self._ddp: Any = ref(ddp)
-        self._group = group
-        ddp.register_comm_hook(self, _average)
-
-    def average(self, bucket: Any) -> Any:
-        is_in_join = (ddp := self._ddp()) is not None and ddp._join_config.enable
-        if is_in_join and torch._C._current_graph_task_id() < 0:  # no backward pass is running
-            raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
-        group = self._group
-        return noop_hook(None, bucket) if group is None else allreduce_hook(group, bucket)
+    def __init__(self, ddp: DDP, group: dist.ProcessGroup | None) -> None:
+        self.ddp: Any = ref(ddp)
+        self.group = group
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return tuple, ()  # a copy of a DDP has no hook, and so needs no state
+        return tuple, ()
 
 
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
-def _average(hook: CommHook, bucket: Any) -> Any:
-    return hook.average(bucket)
+def _average_in_worker(state: _HookState, bucket: Any) -> Any:
+    """A pickled DDP names this function, so it has to keep its name and its module."""
+    is_in_join = (ddp := state.ddp()) is not None and ddp._join_config.enable
+    if is_in_join and torch._C._current_graph_task_id() < 0:  # no backward pass is running
+        raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
+    return noop_hook(None, bucket) if state.group is None else allreduce_hook(state.group, bucket)
 
 
 def warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:

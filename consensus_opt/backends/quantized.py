@@ -1,21 +1,22 @@
 """Hands the gradients of a backward pass to the quantized exchange.
 
-Under torch.distributed they come from DDP's communication hook. Under Horovod and MPI they come
-from the ``GradientAverager``, whose ranks then negotiate over the whole job.
+There are two seams: DistributedDataParallel's communication hook, and under Horovod and MPI the
+``GradientAverager``, whose ranks then negotiate over the whole job.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import wraps
 from typing import Any, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import torch
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.ddp import CommHook
 from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.replicas import ReplicaTransport
@@ -24,8 +25,7 @@ from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.quantized.layout import Gradient, in_buckets
 
 _CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
-"""DDP's default bucket fits into one chunk. A rank that is alone in its node uses smaller chunks,
-because it holds the residuals of the whole bucket, and not of one shard."""
+"""DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
 _HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
 _NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
 _NEGOTIATIONS = WeakKeyDictionary()
@@ -65,27 +65,29 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int) -> None:
             "needs the buckets of DDP's own reducer; leave that setting at its default, True"
         )
     if ddp not in _HOOKS:
+        hook = _Hook(ddp)
         try:
-            _HOOKS[ddp] = _Hook(ddp)
+            ddp.register_comm_hook(hook, _average)
         except RuntimeError as error:
             raise RuntimeError(
                 "DistributedDataParallel has a communication hook already, and takes only one; "
                 "leave register_comm_hook() out, because quantized_gradients() compresses the "
                 "gradients. To change the method of a running script, make a new DDP"
             ) from error
+        _HOOKS[ddp] = hook
     exchange.is_under_ddp = True
     _HOOKS[ddp].exchange = exchange
     _HOOKS[ddp].names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
 
 
-class _Hook(CommHook):
-    """Hands the buckets of a DDP to the quantized exchange."""
+class _Hook:
+    """The state of the communication hook. A copy of a DDP has no hook, and so needs none."""
 
     exchange: Exchange
     names: dict[int, str]
 
     def __init__(self, ddp: DDP) -> None:
-        super().__init__(ddp)
+        self._ddp: Any = ref(ddp)
         self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
 
     def average(self, bucket: Any) -> Any:
@@ -109,6 +111,9 @@ class _Hook(CommHook):
             waiting.set_result(result)
         return future
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
 
 def _chunks(
     flat: torch.Tensor, gradients: list[Gradient], most_bytes: int
@@ -121,3 +126,8 @@ def _chunks(
     chunks = list(in_buckets(gradients, most_bytes // flat.itemsize))
     sizes = [sum(each.size for each in chunk) for chunk in chunks]
     return zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True)
+
+
+@wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
+def _average(hook: _Hook, bucket: Any) -> Any:
+    return hook.average(bucket)

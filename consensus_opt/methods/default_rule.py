@@ -3,7 +3,8 @@
 Its target is a multiple of the mean's effective step length (``motion.py``). A step that blocks
 sends one message of several bits per parameter; over a graph it repeats the exchange instead.
 
-Source of the damped local step: Xu & Huang, "Detached Error Feedback", ICML 2022.
+All parameters get the same bits, and each worker takes its whole step. Fewer bits for some tensors,
+or a damped local step, would save bytes with SGD, but they can make a loss spike much larger.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import math
 from dataclasses import dataclass
 
 from consensus_opt.methods import tuning
-from consensus_opt.methods.allocation import Allocation
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_rules import Rule, first_level, peak_of, toward
 from consensus_opt.methods.steering_state import Decision, Gains, Reading, SteeringState
@@ -29,7 +29,7 @@ class DefaultRule(Rule):
         state = super().measured(reading, state)._replace(normalizes=reading.normalizes)
         if not reading.step:
             return state
-        motion = state.motion.after(reading.updates, state.outer_rate)
+        motion = state.motion.after(reading.updates)
         return state._replace(motion=motion)
 
     def with_level(
@@ -56,24 +56,12 @@ class DefaultRule(Rule):
         multiple = tuning.TARGET_OVER_GRAPH if reading.is_gossip else tuning.TARGET
         return rounded(self.tolerance * multiple * peak * (now / peak) ** tuning.TARGET_DECAY)
 
-    def decide(self, reading: Reading, state: SteeringState, may_damp: bool) -> Decision:
-        """Return what the level means.
-
-        With an adaptive optimizer, whose updates are even, each parameter gets ``ceil(level - 1)``
-        bits. With SGD the parameters get ``level / 4`` bits on average, and most of them go to the
-        parts with the largest updates.
-        """
-        repeated = super().decide(reading, state, may_damp)
+    def decide(self, reading: Reading, state: SteeringState) -> Decision:
+        """Return what the level means: the step waits for ``ceil(level - 1)`` bits a parameter."""
+        repeated = super().decide(reading, state)
         if not repeated.exchanges or reading.is_gossip:
             return repeated
-        if reading.normalizes:
-            return Decision(1, Allocation.even(min(repeated.exchanges, tuning.MAX_BITS)))
-        # A run that was saved under another rule first goes on undamped, so its mean does not lag.
-        is_measured = state.motion.weight >= tuning.MEASURED * state.step_weight
-        cap = min(self.max_exchanges * reading.exchange_bytes, self.max_bytes or math.inf)
-        mean = tuning.BITS_PER_LEVEL * (state.level or 0.0)
-        allocation = state.allocation.next(mean, reading.energies, reading.part_bytes, cap)
-        return Decision(1, allocation, is_damped=may_damp and is_measured)
+        return Decision(exchanges=1, bits=repeated.exchanges)
 
     def gains(self, state: SteeringState, usual_pull: float) -> Gains:
         """Return those of the next exchange: the more momentum there is, the larger they are."""
@@ -81,13 +69,6 @@ class DefaultRule(Rule):
             return super().gains(state, usual_pull)
         pull = state.motion.between(min(usual_pull, 1.0), usual_pull)
         return Gains(pull, mean_gain=max(1.0, pull))
-
-    def max_level(self, reading: Reading, parts: int) -> float:
-        with_even_bits = super().max_level(reading, parts)
-        bits = self.max_bits(reading)
-        if reading.is_gossip or reading.normalizes or bits <= tuning.BITS_PER_LEVEL:
-            return with_even_bits
-        return bits / tuning.BITS_PER_LEVEL
 
     def max_bits(self, reading: Reading) -> float:
         return min(super().max_bits(reading), math.inf if reading.is_gossip else tuning.MAX_BITS)

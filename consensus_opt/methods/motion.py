@@ -40,7 +40,7 @@ class Motion(NamedTuple):
     stride: float = 0.0
     peak_stride: float = 0.0
 
-    def after(self, updates: Matrix, outer_rate: float) -> Motion:
+    def after(self, updates: Matrix) -> Motion:
         """Return the averages after a step, given the sketch of each worker's update."""
         mean = updates.mean(0)
         norm = rounded(math.hypot(*mean))
@@ -54,7 +54,7 @@ class Motion(NamedTuple):
         if self.update:
             cosine = mean @ self.update / (norm * math.hypot(*self.update))
             persistence = rounded(persistence + rate * (cosine - persistence))
-        stride = outer_rate * norm * lengthening(persistence)
+        stride = norm * lengthening(persistence)
         stride = keep * self.stride + (1 - keep) * stride
         return Motion(
             update=tuple(mean.tolist()),

@@ -85,23 +85,21 @@ class Steering(Control):
 
     def size(self, state: SteeringState, parts: int) -> int:
         """Return how many of the model's parts the next exchange sends; one before any reading."""
-        bits = state.allocation.bits
-        share = 1 - bits.count(0) / len(bits) if bits else state.level or 0.0
-        return max(1, min(parts, math.floor(share * parts)))
+        return max(1, min(parts, math.floor((state.level or 0.0) * parts)))
 
     def gains(self, state: SteeringState, usual: float) -> Gains:
         """Return the pull of the next exchange over all workers, and the gain of a shard's mean."""
         return self.rule.gains(state, usual)
 
     def observe(
-        self, reading: Reading, state: SteeringState, parts: int, decay: float, may_damp: bool
+        self, reading: Reading, state: SteeringState, parts: int, decay: float
     ) -> SteeringState:
         """Return the state after an exchange, at ``decay`` times the peak learning rate.
 
         Raises:
             ValueError: If ``max_bytes`` does not allow for one of the model's ``parts``.
         """
-        return self.rule.observe(reading, state, parts, decay, may_damp)
+        return self.rule.observe(reading, state, parts, decay)
 
     def is_capped_by_bytes(self, reading: Reading) -> bool:
         """Tell whether ``max_bytes`` is the tighter of the two limits."""

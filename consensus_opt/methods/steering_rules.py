@@ -44,7 +44,7 @@ class Rule(ABC):
     """Whether the rule keeps ``SteeringState.motion``, from the sketches of the updates."""
 
     def observe(
-        self, reading: Reading, state: SteeringState, parts: int, decay: float, may_damp: bool
+        self, reading: Reading, state: SteeringState, parts: int, decay: float
     ) -> SteeringState:
         """Return the state after an exchange; see ``Steering.observe``."""
         state = _with_rms(state, reading.norm / math.sqrt(reading.values or 1))
@@ -54,7 +54,7 @@ class Rule(ABC):
             state = state._replace(level=min(state.level or 0.0, most))
         if state.made + 1 < state.exchanges:
             return state._replace(made=state.made + 1)
-        return state._replace(made=0, **self.decide(reading, state, may_damp)._asdict())
+        return state._replace(made=0, **self.decide(reading, state)._asdict())
 
     def measured(self, reading: Reading, state: SteeringState) -> SteeringState:
         """Return the state with the moving averages after the workers' last update."""
@@ -70,7 +70,7 @@ class Rule(ABC):
     ) -> SteeringState:
         """Return the state with the level that the next step needs, which may exceed ``most``."""
 
-    def decide(self, reading: Reading, state: SteeringState, may_damp: bool) -> Decision:
+    def decide(self, reading: Reading, state: SteeringState) -> Decision:
         """Return what the level means: the step waits for ``ceil(level - 1)`` exchanges."""
         return Decision(exchanges=max(0, math.ceil((state.level or 0.0) - 1)))
 

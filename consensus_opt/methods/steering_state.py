@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus_opt.methods import tuning
-from consensus_opt.methods.allocation import Allocation
 from consensus_opt.methods.motion import Motion
 from consensus_opt.topology.mixing_matrix import Matrix
 
@@ -28,8 +26,6 @@ class Reading(NamedTuple):
         workers: Their number.
         is_gossip: Whether they average over a graph.
         updates: The sketches of their last updates; no row for a worker without one.
-        energies: For each of the parts that get bits, the mean square of those updates.
-        part_bytes: For each of these parts, its share of ``exchange_bytes``.
     """
 
     distance: float
@@ -45,8 +41,6 @@ class Reading(NamedTuple):
     workers: int
     is_gossip: bool
     updates: Matrix
-    energies: Matrix
-    part_bytes: Matrix
 
 
 class SteeringState(NamedTuple):
@@ -73,8 +67,7 @@ class SteeringState(NamedTuple):
         write_debt: Each write by the script adds some steps to it, and each step pays one off.
         normalizes: The last ``Reading.normalizes``, under the default target.
         motion: How the mean moves.
-        allocation: The bits in each exchange that the next step waits for.
-        is_damped: Whether that step leaves a part of its update to the outer rate.
+        bits: The bits per parameter in each exchange that the step waits for.
     """
 
     level: float | None = None
@@ -93,13 +86,7 @@ class SteeringState(NamedTuple):
     write_debt: int = 0
     normalizes: bool | None = None
     motion: Motion = Motion()
-    allocation: Allocation = Allocation()
-    is_damped: bool = False
-
-    @property
-    def outer_rate(self) -> float:
-        """The factor by which the next local step is shorter than the mean's move."""
-        return tuning.OUTER_RATE if self.is_damped else 1.0
+    bits: int = 1
 
 
 class Decision(NamedTuple):
@@ -107,13 +94,11 @@ class Decision(NamedTuple):
 
     Attributes:
         exchanges: The number of exchanges that the step waits for; 0 overlaps it with the next.
-        allocation: The bits per parameter in each part of the model; by default one for all.
-        is_damped: Whether the step leaves a part of its update to the outer learning rate.
+        bits: The bits per parameter in each exchange that the step waits for.
     """
 
     exchanges: int
-    allocation: Allocation = Allocation()
-    is_damped: bool = False
+    bits: int = 1
 
 
 class Gains(NamedTuple):

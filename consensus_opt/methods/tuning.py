@@ -26,18 +26,6 @@ ADAM_PERSISTENCE = 0.9
 
 MAX_BITS = 4
 """Set: the quantization error with so many bits per parameter is far below any target."""
-ALLOCATED_PARTS = 128
-"""Set: the mean squared updates of so many parts take 128 bytes of a header."""
-BITS_PER_LEVEL = 0.25
-"""Tuned: with SGD, blocking begins at so many bits per parameter."""
-ALLOCATION_POWER = 0.5
-"""Tuned: a part's bit rate is proportional to this power of its mean squared update."""
-MIN_RATE = 1 / 8
-"""Set: each part gets at least this fraction of the mean bit rate, so that none is starved."""
-MEASURED = 0.9
-"""Set: the effective step length has this weight about 45 steps after a change of the rule."""
-OUTER_RATE = 1.67
-"""Tuned: the outer learning rate of SGD's damped step. It gained nothing with adaptive updates."""
 
 # ---------------------------------------------------------------- pulls
 

@@ -28,7 +28,7 @@ class Loads:
     """
 
     def __init__(self, optimizer: Any, model: Any) -> None:
-        self._seam = optimizer.workers.engine
+        self._engine = optimizer.workers.engine
         self._mean_model = optimizer.mean_model
         self._weights: list[int] | None = None  # checksums from before the first load
         self._has_state = False
@@ -66,7 +66,7 @@ class Loads:
         return self._weights is not None and self._weights != self._checksums()
 
     def _checksums(self) -> list[int]:
-        return checksums(self._seam.weights() or self._seam.parameters())
+        return checksums(self._engine.weights() or self._engine.parameters())
 
 
 def checksums(tensors: Iterable[Tensor]) -> list[int]:

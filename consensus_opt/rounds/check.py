@@ -104,9 +104,8 @@ class Check:
             self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
         self._measurement: Callable[[], Tensor] | None = None
         self.part = parts.part_of(context, state) if is_ahead else Part(size=0)
-        groups = -1
         if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
-            groups = self._start_measurement(state, parameters.meter, is_ahead)
+            self._start_measurement(state, parameters.meter, is_ahead)
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
@@ -122,21 +121,20 @@ class Check:
             is_ahead=is_ahead,
             notes=diagnostics.notes[1],
             parts=self.part.size,
-            groups=groups,
+            bits=self.part.bits,
             is_resent=is_step and state.launched is not None and context.method.adds_differences,
             fingerprint=fingerprint(parameters.text),
             extra=fingerprint(extra),
             replica=fingerprint(self._texts["replica"]),
         )
 
-    def _start_measurement(self, state: State, meter: Meter, is_ahead: bool) -> int:
-        """Start to measure this worker for a streamed round, and return ``Header.groups``."""
+    def _start_measurement(self, state: State, meter: Meter, is_ahead: bool) -> None:
+        """Start to measure this worker for a streamed round."""
         if not is_ahead:  # the parameters may have changed since the update
             meter.latest = None
         probe = parts.probe(self._context, state, self._x, meter.runs)
         is_adaptive = parts.normalizes(self._context, state)
         self._measurement = meter.start(state.update, probe, state.writes.is_pending, is_adaptive)
-        return parts.groups(self.part, probe)
 
     def _own_row(self) -> Tensor:
         self.own = self.own._replace(not_finite=self.not_finite())

@@ -66,7 +66,7 @@ class Header(NamedTuple):
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
         notes: Checksum of what the diagnostics have noted, such as buffers that change in training.
         parts: The number of parts in the payload that was sent ahead.
-        groups: Its size in groups of one-bit blocks, if it has no range of parts; else -1.
+        bits: The bits per parameter of that payload.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
     """
@@ -84,7 +84,7 @@ class Header(NamedTuple):
     is_ahead: bool = False
     notes: int = 0
     parts: int = 0
-    groups: int = -1
+    bits: int = 1
     is_resent: bool = False
     is_launch: bool = False
 

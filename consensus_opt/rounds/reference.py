@@ -98,7 +98,7 @@ def controlled_streaming(
         latest = step + min(delay, PARTS // plan.parts)  # no round overtakes an earlier one
         in_flight = [(min(due, latest), k, change) for due, k, change in in_flight if due > step]
         parts = min(plan.parts, PARTS - sum(k for _, k, _ in in_flight))  # none is in flight twice
-        bits = messages.in_turn(turn, parts) if in_flight or plan.bits is None else plan.bits
+        bits = messages.in_turn(turn, parts) * (1 if in_flight else plan.bits)
         in_flight.append((latest, parts, messages.exchange(x, bits, plan)))
         turn = (turn + parts) % PARTS
         if plan.waits:
@@ -110,21 +110,20 @@ def controlled_streaming(
 
         positions = sketch(before if plan.waits else after, 64)  # where gradients are computed
         distance = rms_norm(positions - positions.mean(0))
-        control.rms = rms_norm(positions) / math.sqrt(BLOCK * messages.blocks(1))
-        target = control.target(after - before, plan, lr / max(rates[: step + 1]))
+        control.rms = rms_norm(positions) / math.sqrt(BLOCK * messages.blocks)
+        target = control.target(after - before, lr / max(rates[: step + 1]))
         target = control.steer(distance, target)
         yield x, parts / PARTS, plan.waits, distance, target
 
 
 class Plan(NamedTuple):
-    """What a step sends: so many parts in turn, or these bits for each value."""
+    """What a step sends: so many parts in turn, in so many bits per parameter."""
 
     parts: int
     waits: int
     pull: float
     mean_gain: float
-    bits: Tensor | None = None
-    outer_rate: float = 1.0
+    bits: int = 1
 
 
 class Control:
@@ -156,7 +155,7 @@ class Control:
         """Return the rate of the next step, and the shortfall."""
         return lr, 1.0
 
-    def target(self, updates: Tensor, plan: Plan, decay: float) -> float:
+    def target(self, updates: Tensor, decay: float) -> float:
         """Return the distance to hold after these updates: a multiple of the largest local step."""
         return self.multiple * self.smooth(rms_norm(sketch(updates, 32)), decay)[1]
 
@@ -188,14 +187,10 @@ class DefaultControl(Control):
         super().__init__(tolerance)
         self.messages = messages
         self.normalizes = normalizes
-        self.by_part = not normalizes and messages.weights is None
         self.level = 0.5 if normalizes else 3.0
-        self.max_level = 4 * 4.0 if self.by_part else 1 + 4.0
         self.mean: Tensor | None = None  # the sketch of the last mean update
         self.persistence = 0.9
         self.coherence = 1.0
-        self.credit: Tensor | None = None  # of each of 128 parts, in 1/1024 bits a value
-        self.energies = torch.ones(128).double()
 
     def plan(self) -> Plan:
         """Return that of the next step: one message, with gains that follow the persistence."""
@@ -203,39 +198,19 @@ class DefaultControl(Control):
         if self.messages.weights is not None:
             return plan
         plan = plan._replace(pull=self.by_momentum(1.5), mean_gain=self.by_momentum(1.5))
-        if not plan.waits:
-            self.credit = None
-            return plan
-        if self.normalizes:
-            bits = torch.full_like(self.messages.part(1), plan.waits) if plan.waits > 1 else None
-            return plan._replace(waits=1, bits=bits)
-        bits = self.allocate(self.level / 4)
-        parts = max(1, 2 * int(bits.count_nonzero()))
-        return Plan(parts, 1, plan.pull, plan.mean_gain, bits[self.messages.part(128)], 1.67)
-
-    def allocate(self, mean: float) -> Tensor:
-        """Return the bits of each part: it earns them in proportion to its typical update."""
-        blocks = self.messages.blocks(128)
-        rates = self.energies.sqrt()
-        for _ in range(8):
-            rates = (rates * mean * blocks.sum() / (rates * blocks).sum()).clamp(mean / 8, 4)
-        credit = torch.arange(128) * 633 % 1024 if self.credit is None else self.credit
-        credit = credit + (rates * 1024).round().long()
-        self.credit = credit % 1024
-        return credit // 1024
+        return plan._replace(waits=1, bits=plan.waits) if plan.waits else plan
 
     def translate(self, plan: Plan, lr: float, peak_lr: float) -> tuple[float, float]:
-        """Make up for the shortfall, up to a cap; leave a part of SGD's step to the outer rate."""
+        """Make up for the shortfall, up to a cap; SGD keeps its settings."""
         if not self.normalizes:
-            return lr * (1 / plan.outer_rate), 1.0
+            return lr, 1.0
         squared = rounded(self.coherence ** -self.by_momentum(1.25))
         shortfall = math.sqrt(min(len(self.messages.r), max(1.0, squared)))
         cap = peak_lr * (1.0 if not plan.waits or lr > peak_lr else 2.5 if lr == peak_lr else 1.7)
         return lr * max(1.0, min(shortfall, max(cap, 0.003 * self.rms) / lr)), shortfall
 
-    def target(self, updates: Tensor, plan: Plan, decay: float) -> float:
+    def target(self, updates: Tensor, decay: float) -> float:
         """Return the distance to hold after these updates: a multiple of the mean's stride."""
-        self.energies = self.energies_of(updates if self.credit is not None else 0 * updates)
         sketches = sketch(updates, 32)
         mean = sketches.mean(0)
         norm = rounded(float(mean.norm()))
@@ -246,7 +221,7 @@ class DefaultControl(Control):
             cosine = float(mean @ self.mean / (norm * self.mean.norm()))
             self.persistence = rounded(self.persistence + rate * (cosine - self.persistence))
         self.mean = mean
-        now, peak = self.smooth(plan.outer_rate * norm * (1 + max(0.0, self.persistence)), decay)
+        now, peak = self.smooth(norm * (1 + max(0.0, self.persistence)), decay)
         multiple = 0.6 if self.messages.weights is None else 0.9
         return rounded(self.multiple * multiple * peak * (now / peak) ** 0.5)
 
@@ -264,13 +239,6 @@ class DefaultControl(Control):
         """Return a factor that is 1 without momentum, and ``most`` with that of Adam."""
         return rounded(1 + min(1.0, max(0.0, self.persistence / 0.9)) * (most - 1))
 
-    def energies_of(self, updates: Tensor) -> Tensor:
-        """Sum the workers' mean squares in each part, each rounded up to a power of two."""
-        part = self.messages.part(128)
-        sums = torch.zeros(len(updates), 128).double().index_add(1, part, updates.double() ** 2)
-        means = sums / part.bincount(minlength=128).clamp(min=1)
-        return (2 ** (means.log2().floor() + 1).clamp(-62, 1)).sum(0)
-
 
 class Messages:
     """One-bit exchanges of ``x``, made of tensors of these sizes; gossip if there are weights."""
@@ -285,18 +253,12 @@ class Messages:
         self.places = self.is_value.flatten().cumsum(0).view(-1, BLOCK) - 1  # in x; padding repeats
         self.owners = len(x) if len(x) > 2 and weights is None else 1
         self.group = self.is_value.nonzero()[:, 0] // self.owners  # it has a block for each owner
-
-    def part(self, parts: int) -> Tensor:
-        """Return for each value in which of so many parts it lies."""
-        return ((self.group + 1) * parts - 1) // (self.group[-1] + 1)
-
-    def blocks(self, parts: int) -> Tensor:
-        """Return the number of blocks in each of so many parts."""
-        return ((self.group[-1] + 1) * torch.arange(parts + 1) // parts).diff() * self.owners
+        self.blocks = (int(self.group[-1]) + 1) * self.owners
 
     def in_turn(self, first: int, parts: int) -> Tensor:
         """Return one bit for the values of these parts, and none for the others."""
-        return ((self.part(PARTS) - first) % PARTS < parts).long()
+        part = ((self.group + 1) * PARTS - 1) // (self.group[-1] + 1)
+        return ((part - first) % PARTS < parts).long()
 
     def exchange(self, x: Tensor, bits: Tensor, plan: Plan) -> Tensor:
         """Send ``q = pull Q(x - r)`` in these bits; move r, and return x's change."""
@@ -313,8 +275,8 @@ class Messages:
             is_sparse = (first[:, self.places] == 0).any(-1, keepdim=True).all(0)  # else by chance
             mean, _ = self.in_bits(exact, bits, plan.mean_gain, is_sparse)
             self.e = torch.where(bits > 0, (exact - mean).bfloat16(), self.e)
-        self.r += mean * (plan.outer_rate if plan.waits else 1 / plan.pull)
-        return mean - q + mean * (plan.outer_rate - 1)
+        self.r += mean * (1.0 if plan.waits else 1 / plan.pull)
+        return mean - q
 
     def in_bits(
         self, values: Tensor, bits: Tensor, gain: float, is_sparse: Tensor | bool = True

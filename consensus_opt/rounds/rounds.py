@@ -110,8 +110,7 @@ class Rounds(Keeper):
             self._before_update = None
             now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
             meter = now if now is not None and now.runs == meter.runs else meter
-            by_part = bool(self.state.steering.allocation.credit)
-            self.assign(update=meter.update_since(sample, is_awaited(context, self.state), by_part))
+            self.assign(update=meter.update_since(sample, is_awaited(context, self.state)))
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()

@@ -34,7 +34,7 @@ from benchmarks.papers.comparisons import (
     TUNED_DPPF,
 )
 from benchmarks.papers.tuning import TUNING_SEED
-from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized, power_sgd_bytes
+from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized
 from consensus_opt import ConsensusOptimizer, quantized_gradients
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
@@ -235,13 +235,6 @@ def test_ddp_and_dppf_get_equally_many_tries_on_images_that_ddp_fits(
     assert set(reported[:12]) == {DDP, AS_IN_PAPER, TUNED_DDP, TUNED_DPPF}
     assert sorted(reported) == sorted(3 * [*COMPARISONS["fitted_resnet"].methods])
     assert "| DPPF | 0.002 | 0.1 | 0.00 | 20.0 | 99.5 | 70.0 |" in capsys.readouterr().out
-
-
-def test_power_sgd_gets_at_least_the_bytes_of_our_line(study: Callable[..., list[Run]]) -> None:
-    command = partial(study, lambda _: {"bytes": 0.06}, "--comparisons=resnet20")
-    (run,) = store.select(command(), method=POWER_SGD, seed=2)
-    sent = partial(power_sgd_bytes, COMPARISONS["resnet20"].model())
-    assert sent(run["rank"] - 1) < 0.06 <= sent(run["rank"])
 
 
 def test_the_kept_runs_are_those_that_the_study_would_make(

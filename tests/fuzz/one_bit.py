@@ -63,26 +63,20 @@ class OneBitRun(Run):
         assert values.isfinite().all()
         self.largest = max([self.largest, *values.abs().tolist()])
         for before, after in zip(seen[::2], seen[1::2], strict=True):
-            self._check_change(before, after, self._may_be_damped(self.records[known:]))
+            self._check_change(before, after)
         for record in self.records[known:]:
             self._check_record(record)
         for scheduler in self.schedulers[:1]:
             scheduler.step()
 
-    def _may_be_damped(self, records: list[RoundRecord]) -> bool:
-        """Tell whether an outer rate may have given the mean the rest of a damped step."""
-        steering = self.method.steering
-        can_damp = steering and steering.is_automatic and self.method.translate
-        return bool(can_damp) and not self.is_gossip and any(each.is_awaited for each in records)
-
-    def _check_change(self, before: list[Tensor], after: list[Tensor], is_damped: bool) -> None:
+    def _check_change(self, before: list[Tensor], after: list[Tensor]) -> None:
         for i, p in enumerate(self.parameters):
             if self.clock - self.added_at.get(i, -math.inf) <= 2:  # it comes from worker 0
                 continue
             if i not in self.trained and not self.workers.is_shared(p):
                 assert torch.equal(before[i], after[i]), f"parameter {i} is frozen"
             # Of more workers, the mean is sent in one bit too.
-            if (self.n <= 2 or self.is_gossip) and not is_damped:
+            if self.n <= 2 or self.is_gossip:
                 rounding = 16 * (eps(p.dtype) + eps(torch.float32)) * self.largest + least(p.dtype)
                 moved = (after[i] - before[i]).mean(0).abs()
                 assert (moved <= rounding).all(), f"the mean of parameter {i} has moved by {moved}"

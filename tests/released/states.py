@@ -102,14 +102,14 @@ STREAMING = {  # with AdamW; a round is in flight whenever these are saved
     "streaming_fp32": co.streaming(3, compress=None),
 }
 FORMS = ("checkpoint", "pickle", "before_wrapping")
-FORMAT_14 = [
+FORMAT_15 = [
     *product(QUANTIZED, (*FORMS, "state_dict")),
     *product(
         ("control_adam", "tolerance", "share_delayed"), ("checkpoint", "pickle", "state_dict")
     ),
     ("sharded", "fsdp"),
 ]
-"""The cases for a release that writes format 14, which adds the state of quantized gradients."""
+"""The cases for a release that writes format 15, which has the state of quantized gradients."""
 RELEASES = {
     "0.1.0": [
         *product((name for name in METHODS if name != "pushed_from_leader"), FORMS),

@@ -26,7 +26,10 @@ NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
 LAGS = {("0.3.0", "control_three"): 0.16}
 """With a quarter of a bit, the released mean itself lags so far behind that of undamped steps."""
 CONTROLLED = [case for case in CASES if case[1] in NEAR]
-EXACT = [case for case in CASES if case[0] != "4f4dd6c" or case not in CONTROLLED]
+DAMPED = {("0.3.0", "control_three"), ("0.3.0", "tolerance")}
+"""These took damped steps with a bit rate for each part, for which the package has no code."""
+ONLY_NEAR = [case for case in CONTROLLED if case[0] == "4f4dd6c" or case[:2] in DAMPED]
+EXACT = [case for case in CASES if case not in ONLY_NEAR]
 """The cases whose numbers this tree reproduces; under control, with the rule of their release."""
 EARLIER_RULES = {"0.3.0": released_rule}
 """A release needs an entry here once the default rule has changed after it."""
@@ -94,9 +97,16 @@ def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
 def has_control_of(run: states.Run, saved: dict[str, Any]) -> bool:
     """Tell whether the control's state and the reference of the compression are saved again."""
     before, now = saved["consensus"], run.optimizer.state_dict()["consensus"]
+    kept = {
+        key: each
+        for key, each in before["memory"].items()
+        if key not in ("allocation", "is damped")
+    }
+    if before["memory"].get("is damped"):  # the level counted quarters of a bit
+        kept["level"] = 1 + kept["level"] / 4
     return (
         {"level", "step", "target"} <= before["memory"].keys()
-        and before["memory"].items() <= now["memory"].items()
+        and kept.items() <= now["memory"].items()
         and same(*(each["history"]["compressed"][0][0] for each in (before, now)))
     )
 

@@ -85,7 +85,7 @@ def findings(run: Run) -> list[Finding]:
         each = {
             k: t["wait_seconds"].sum() / max(1, steps_of(t).sum()) for k, t in run.ranks.items()
         }
-        text = _extremes(each, lambda seconds: scaled(seconds, "s"), "a step")
+        text = _extremes(each, lambda seconds: scaled(seconds, "s"), "per step")
         unknown = "Older records have no wall time, so its share is unknown."
         return [Finding("Waiting", f"{text} {unknown}"), _stragglers(run, slow)]
     text = _extremes(shares, percent, "of the time")
@@ -125,9 +125,12 @@ def _overhead(run: Run) -> list[Finding]:
 def _extremes(waits: dict[str, float], show: Callable[[float], str], unit: str) -> str:
     least, *others = sorted(waits, key=waits.__getitem__)
     if not others:
-        return f"{show(waits[least])} {unit} on {least}."
+        return f"Waiting took {show(waits[least])} {unit} on {least}."
     most = others[-1]
-    return f"From {show(waits[least])} {unit} on {least} to {show(waits[most])} on {most}."
+    return (
+        f"Waiting took from {show(waits[least])} {unit} on {least} "
+        f"to {show(waits[most])} on {most}."
+    )
 
 
 def _share(table: Table) -> float:
@@ -187,7 +190,7 @@ def _remedy(run: Run, share: float) -> str:
     if method == "controlled_streaming":
         return _for_streaming(run, share, is_blocking)
     if method in ("streaming", "dsgd_ac") or run.is_quantized:
-        return f"Try controlled_streaming(), which sends one bit a value. {_LOSS}"
+        return f"Try controlled_streaming(), which sends one bit per parameter. {_LOSS}"
     longer = "min_period=" if method == "quadratic_sync" else "period="
     if not is_blocking:
         return f"Rounds outlast the steps that hide them. Raise {longer} to send less. {_LOSS}"
@@ -224,25 +227,25 @@ def _for_streaming(run: Run, share: float, is_blocking: bool) -> str:
 
 def _stragglers(run: Run, slow: Straggler | None) -> Finding:
     if run.is_quantized:
-        return Finding("Straggler", "Unknown. As under DDP, the rank that waits least is slowest.")
+        return Finding("Straggler", "As under DDP, the slowest rank is the one that waits least.")
     if slow is None:
         timed = _timed(_recent(run.rounds, run))
         if len(timed) < _ENOUGH:
             return Finding("Straggler", "Too few rounds have compared the ranks' step times.")
         among = "" if _sees_all(run) else " among the neighbours"
-        text = f"None{among}. {_step_times(timed, 'the slowest rank')}"
+        text = f"There is none{among}. {_step_times(timed, 'the slowest rank')}"
         if not run.method:
             text += " If rounds overlapped steps, older records leave out the gradients' time."
         return Finding("Straggler", text)
     if not slow.is_single:
         return Finding(
             "Straggler",
-            f"No single one. Step times were uneven in {percent(slow.often)} of the rounds, and "
-            f"{slow.name} was the slowest in {percent(slow.mostly)} of these. "
+            f"No single rank is to blame. Step times were uneven in {percent(slow.often)} "
+            f"of the rounds, and {slow.name} was the slowest in {percent(slow.mostly)} of these. "
             f"{_step_times(slow.uneven, 'the slowest rank')}",
         )
     own = slow.uneven[slow.uneven["slowest_rank"] == slow.worker]
-    text = f"{slow.name.capitalize()}, in {percent(slow.often * slow.mostly)} of the rounds"
+    text = f"{slow.name.capitalize()} was late in {percent(slow.often * slow.mostly)} of the rounds"
     if len(run.changes):
         text += f" since step {run.changes['step'][-1]:,.0f}"
     others = [_share(table) for table in _recent_ranks(run) if not is_of(table, slow.worker).all()]
@@ -251,9 +254,10 @@ def _stragglers(run: Run, slow: Straggler | None) -> Finding:
         "its batches. The others wait for it."
     )
     is_harmless = bool(others) and max(others) < _MUCH  # as in rounds by time
-    return Finding("Straggler", f"{text}. {_step_times(own, 'it')}", "" if is_harmless else advice)
+    text += f". {_step_times(own, slow.name)}"
+    return Finding("Straggler", text, "" if is_harmless else advice)
 
 
 def _step_times(table: Table, slowest: str) -> str:
     slow, fast = (scaled(np.median(table[name]), "s") for name in ("slowest_step", "fastest_step"))
-    return f"A local step took {slowest} {slow}, and the fastest {fast}."
+    return f"A local step took {slow} on {slowest}, and {fast} on the fastest."

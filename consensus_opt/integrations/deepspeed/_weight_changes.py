@@ -42,7 +42,7 @@ class LoadedWeights(Loads):
 
     def note(self) -> None:
         if self._weights is None:
-            self._masters = checksums(self._seam.parameters())
+            self._masters = checksums(self._engine.parameters())
         super().note()
 
     def clear(self) -> None:
@@ -54,7 +54,7 @@ class LoadedWeights(Loads):
         if self._weights is None or self._mean_model.in_place is not None:
             return
         changed = self._changed()
-        self._masters_follow |= changed and self._masters == checksums(self._seam.parameters())
+        self._masters_follow |= changed and self._masters == checksums(self._engine.parameters())
         if self._masters_follow:
             self._copy_to_masters()
         if not changed:
@@ -64,7 +64,7 @@ class LoadedWeights(Loads):
 
     def _refresh_masters(self) -> None:
         self._copy_to_masters()
-        self._seam.optimizer.written.note_rebuilt()
+        self._engine.optimizer.written.note_rebuilt()
         if self._weights is None and not self._has_state:  # written without load_state_dict
             self._consensus.reset_memory()
 

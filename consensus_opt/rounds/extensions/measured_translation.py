@@ -2,8 +2,7 @@
 
 It measures whether the optimizer is adaptive (``linearity.py``), and the shortfall
 (``methods/motion.py``). In a blocking step an adaptive optimizer may exceed its peak learning rate.
-SGD needs no rescaling. In a blocking step its learning rate is damped, and the round's outer
-learning rate gives the mean the whole step.
+SGD needs no rescaling.
 """
 
 from __future__ import annotations
@@ -59,8 +58,7 @@ class MeasuredTranslation(Translation):
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         agreed = state.steering.normalizes
         if not (parts.normalizes(context, state) if agreed is None else agreed):
-            rate = 1 / parts.outer_rate(context, state)
-            return None if rate == 1 else Factors(rate, None)
+            return None
         workers = context.transport.size
         peak = state.peak_lr
         if is_compiled:
@@ -76,12 +74,7 @@ class MeasuredTranslation(Translation):
         if parts.normalizes(context, state):
             changes = describe_changes(context, is_measured=True)
             return f"normalizes its updates, {how}, and {changes}"
-        if context.method.topology is not None:
-            return f"is linear in the gradients, {how}, and keeps its settings"
-        return (
-            f"is linear in the gradients, {how}: the mean moves as DDP's model does. A step that "
-            f"waits takes lr x {1 / tuning.OUTER_RATE:.2g} locally, its round the rest"
-        )
+        return f"is linear in the gradients, {how}, and keeps its settings"
 
 
 def blocking_cap(lr: float, peak_lr: float) -> float:

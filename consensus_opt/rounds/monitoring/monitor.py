@@ -167,7 +167,7 @@ def _bits(flight: Flight) -> float | None:
     part = flight.plan.part
     if flight.context.method.steering is None:
         return None
-    return flight.start.steering.allocation.mean if part.bits else part.size / part.total
+    return part.bits * part.size / part.total
 
 
 def _record(flight: Flight, state: State, waited: float, limit: str | None) -> RoundRecord:

@@ -56,5 +56,5 @@ class Waits:
                 f"sends less, and took {found[1] - 1:.0%} more steps in our worst benchmark with "
                 f"{kind} and {prices.measured_as(self._workers)} workers."
             )
-        text = " ".join(texts).removesuffix(".")
-        return text and f"waiting for the link took {waited:.0%} of the time. {text}"
+        text = " ".join(texts)
+        return text and f"Waiting for the link took {waited:.0%} of the time. {text}"

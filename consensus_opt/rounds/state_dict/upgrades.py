@@ -32,6 +32,19 @@ def _from_9(saved: Saved) -> Saved:
     return saved | {"travelling": saved["travelling"] and saved["travelling"] | {"arrived": False}}
 
 
+def _from_14(saved: Saved) -> Saved:
+    """In version 15 a blocking step gives all parts the same bits, and is never damped."""
+    memory = dict(saved["memory"])
+    if "allocation" in memory:
+        _, credit, mean = json.loads(memory.pop("allocation"))
+        del memory["is damped"]
+        if credit:  # with SGD, the level counted quarters of a bit
+            memory["level"] = 1 + memory["level"] / 4
+        memory["bits"] = max(1, int(mean))
+    launched = saved.get("travelling")
+    return saved | {"memory": memory} | ({"travelling": _from_14(launched)} if launched else {})
+
+
 UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     8: _from_8,
     9: _from_9,
@@ -39,6 +52,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     11: dict,  # 12 may hold the checksums by which a streamed method finds writes, and their count
     12: dict,  # 13 may hold what control has measured of the optimizer, and the bits of each part
     13: dict,  # 14 may hold the residuals of quantized gradients
+    14: _from_14,
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

@@ -62,11 +62,8 @@ def send_filler(context: Context, headers: Sequence[Header]) -> None:
     context = replace(context, method=method)
     state = State(BufferStore(), exchanges=int(ahead.exchanges), compressors=compressors)
     write_back = context.write_back(x, None, BufferStore())
-    part = parts.part_of(context, state)._replace(size=int(ahead.parts), steps=1)
-    if ahead.groups >= 0:  # any bits will do that add up to the same size
-        layout = parts.probe(context, state, x, [(0, 0, 0)])
-        each, more = divmod(int(ahead.groups), count := layout.blocks // layout.group or 1)
-        part = part._replace(bits=(each + 1,) * more + (each,) * (count - more))
+    part = parts.part_of(context, state)
+    part = part._replace(size=int(ahead.parts), steps=1, bits=int(ahead.bits))
     flight = Flight(context, state, plan(context, state, x, part), write_back)
     flight.launch()
     flight.wait()

@@ -19,7 +19,6 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering import Reading
 from consensus_opt.rounds.handshake import Agreement
-from consensus_opt.rounds.streaming import energies
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
@@ -39,7 +38,7 @@ _GOSSIP_ROUNDING = 1e-5
 
 
 class Scalars(NamedTuple):
-    """What follows the sketches and the energies in a measurement.
+    """What follows the sketches in a measurement.
 
     Attributes:
         lag: The norm of ``x - r``, for the compressor's reference r.
@@ -67,8 +66,7 @@ class Scalars(NamedTuple):
 
 
 _SKETCHES = _POSITION + _UPDATE
-_SCALARS = _SKETCHES + energies.WIDTH
-WIDTH = _SCALARS + len(Scalars._fields)
+WIDTH = _SKETCHES + len(Scalars._fields)
 """The fp32 values of a measurement; an even number, because they are sent as fp64."""
 
 
@@ -94,7 +92,6 @@ class Meter:
     def __init__(self, x: Buckets, may_fuse: bool) -> None:
         self._x = x
         self.latest: Tensor | None = None  # the sample after an update, for the round that follows
-        self._change: Tensor | None = None  # its change in that update, if the energies are needed
         self.runs: list[tuple[int, int, int]] = []
         weights: list[float] = []
         widths = {i: row.shape[-1] for i, row in enumerate(x.rows) if i not in x.uncounted}
@@ -108,7 +105,6 @@ class Meter:
         padding = -len(weights) % _POSITION
         weights += [0.0] * padding
         signs = np.random.RandomState(0).choice([-1, 1], len(weights))  # NumPy never changes these
-        self._energies = energies.Packer(weights)
         self._weights = start_copy_to_device((signs * weights).astype(np.float32), x.device)
         self._sample = (sample_for if may_fuse else Sample)(x, self.runs, self._weights)
         self.runs.append((0, 0, padding))
@@ -126,12 +122,10 @@ class Meter:
         self._x.load()
         return self._sample.read()
 
-    def update_since(self, sample: Tensor, with_position: bool, by_part: bool) -> Tensor:
+    def update_since(self, sample: Tensor, with_position: bool) -> Tensor:
         """Return the sketch of the change since that sample, optionally after the sample's."""
         self.latest = self.sample()
-        change = self.latest - sample
-        self._change = change if by_part else None
-        update = _fold(_UPDATE, change)
+        update = _fold(_UPDATE, self.latest - sample)
         return torch.cat([_fold(_POSITION, sample), update], -1) if with_position else update
 
     @torch.no_grad()
@@ -140,24 +134,21 @@ class Meter:
     ) -> Callable[[], Tensor]:
         """Start a measurement; return what waits for it, shape ``batch + (WIDTH,)``, on the CPU."""
         sample = self.sample() if self.latest is None else self.latest
-        change = [] if self._change is None or probe.places is None else [self._change]
-        self.latest = self._change = None
+        self.latest = None
         facts = update is not None, normalizes, self._epsilon, probe.blocks, probe.group
         update = self._no_update if update is None else update.to(sample)
         position = [_fold(_POSITION, sample)] if update.shape[-1] == _UPDATE else []
         exact = (self._no_integer if t is None else t for t in (is_written, probe.checksum))
         columns = [each.to(sample.device).expand(self._x.batch) for each in exact]
         integers = torch.stack(columns, -1).to("cpu", non_blocking=True)  # done before the floats
-        measured = torch.cat([*position, update, *self._of(probe, sample), *change], -1)
+        measured = torch.cat([*position, update, *self._of(probe, sample)], -1)
         floats = start_copy_to_host(measured)
 
         def result() -> Tensor:
             found = floats().numpy()
             row = np.empty((*found.shape[:-1], WIDTH), np.float32)
-            row[..., :_SKETCHES] = found[..., :_SKETCHES]
-            row[..., _SKETCHES:_SCALARS] = self._energies.pack(found[..., _SKETCHES + 3 :], probe)
-            scalars = row[..., _SCALARS:]
-            scalars[..., :3] = found[..., _SKETCHES : _SKETCHES + 3]
+            row[..., : _SKETCHES + 3] = found
+            scalars = row[..., _SKETCHES:]
             scalars[..., 3:5] = integers.numpy() % _PRIME
             scalars[..., 5:] = facts
             return torch.from_numpy(row)
@@ -184,7 +175,7 @@ def _fold(size: int, sample: Tensor) -> Tensor:
 def read(agreed: Agreement, method: Method, phase: int) -> Measured:
     """Evaluate the measurements that came with a round's headers, in this phase of the graph."""
     assert agreed.measurements is not None
-    scalars = agreed.measurements[..., _SCALARS:].transpose(3, 0, 1, 2)
+    scalars = agreed.measurements[..., _SKETCHES:].transpose(3, 0, 1, 2)
     every = Scalars(*scalars)
     n = len(agreed.measurements)
     rows = agreed.measurements[:, :, 0]  # the ranks of a node follow its first one
@@ -198,7 +189,6 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
     kind = model_compressor(method.compress)
     block_values, block_bytes = (kind.block_values, kind.block_bytes) if kind else (0, 0)
     blocks = float(first.blocks.sum()) / n
-    shards = zip(first.blocks[0].tolist(), first.group[0].tolist(), strict=True)
     has_update = first.has_update.any(1)
     norm = _norm(positions)
     reading = Reading(
@@ -215,8 +205,6 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
         workers=n,
         is_gossip=mixing is not None,
         updates=by_shard[has_update].sum(1),
-        energies=energies.unpack(rows[..., _SKETCHES:_SCALARS]),
-        part_bytes=messages * block_bytes * energies.blocks(*shards),
     )
     is_split = bool((every.checksum != first.checksum[: n if mixing else 1, :, None]).any())
     if mixing:  # each worker has its own reference, which the neighbours' corrections have to fit

@@ -5,7 +5,6 @@ from __future__ import annotations
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.state import State
-from consensus_opt.rounds.streaming import energies
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
 from consensus_opt.transports.compressors.model import Probe, Runs
@@ -47,15 +46,8 @@ def part_of(context: Context, state: State) -> Part:
         steps=1 if waits else min(parts.delay, parts.number // size),
         is_awaited=waits,
         mean_gain=mean_gain,
-        outer_rate=outer_rate(context, state),
-        bits=state.steering.allocation.bits if waits and not in_flight else (),
+        bits=state.steering.bits if waits and not in_flight else 1,
     )
-
-
-def outer_rate(context: Context, state: State) -> float:
-    """Return the factor by which the next local step is damped, and its round makes up for that."""
-    is_damped = context.method.translate and context.transport.size > 1
-    return state.steering.outer_rate if is_damped and is_awaited(context, state) else 1.0
 
 
 def normalizes(context: Context, state: State) -> bool:
@@ -70,14 +62,6 @@ def probe(context: Context, state: State, x: Buckets, sample: Runs) -> Probe:
     is_gossip = context.method.topology is not None
     compressor = state.model_compressor or kind()
     return compressor.probe(context.transport, x, is_gossip, sample, cycle(context, state))
-
-
-def groups(part: Part, layout: Probe) -> int:
-    """Return ``Header.groups``."""
-    if not part.bits:
-        return -1
-    sizes = energies.blocks((layout.blocks, layout.group), parts=len(part.bits))
-    return int(sizes @ part.bits) // layout.group
 
 
 def strength(state: State, pull: float, push: float) -> float:

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import cache, cached_property, partial
-from itertools import accumulate, compress, groupby
-from typing import Any, NamedTuple
+from itertools import accumulate, compress
+from typing import NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors.model import Runs, part_edges
+from consensus_opt.transports.compressors.model import Runs
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.signs import BLOCK
 from consensus_opt.transports.tensors import start_copy_to_device
@@ -26,24 +25,12 @@ _CPU_CHUNK = 1 << 19
 _GPU_CHUNK = 1 << 23
 
 
-class Section(NamedTuple):
-    """Blocks that lie together in a message.
+class Chunk(NamedTuple):
+    """Successive blocks that lie together in a message.
 
     Attributes:
-        ranges: Their numbers.
         sent: Their rows in the message: those of the first bit, then those of the next.
         bits: The bits per parameter.
-    """
-
-    ranges: Sequence[range]
-    sent: slice
-    bits: int
-
-
-class Chunk(NamedTuple):
-    """A ``Section`` whose ranges are given as indices and views.
-
-    Attributes:
         at: The index of its blocks.
         groups: The index of their groups.
         views: Of the parameters in these blocks, and of the padding between them.
@@ -53,8 +40,8 @@ class Chunk(NamedTuple):
 
     sent: slice
     bits: int
-    at: slice | Tensor
-    groups: slice | Tensor
+    at: slice
+    groups: slice
     views: list[Tensor]
     widths: list[int]
     is_parameter: list[bool]
@@ -87,7 +74,7 @@ class Blocks:
         self.lengths = start_copy_to_device(lengths.numpy(), x.device)
         self._is_on_one_device = all(row.device == x.device for row in x.rows)
         self.is_addressable = is_addressable(x)
-        self._sampled: tuple[Runs, NDArray[Any], Tensor] | None = None
+        self._sampled: tuple[Runs, Tensor] | None = None
         self._last_chunks: tuple[object, list[Chunk]] = None, []
 
     @cached_property
@@ -96,74 +83,52 @@ class Blocks:
         firsts = [(i, range(0, width, BLOCK)) for i, width in enumerate(self.widths)]
         return address_table(self.x, firsts, self.count)
 
-    def places(self, runs: Runs) -> tuple[NDArray[Any], Tensor]:
-        """Return the block of each value in these runs, and on the device its exact place."""
-        if self._sampled is None or self._sampled[0] is not runs:
-            each = [np.arange(length) + self.starts[i] * BLOCK + at for i, at, length in runs]
-            places = np.concatenate(each)
-            self._sampled = runs, places // BLOCK, start_copy_to_device(places, self.x.device)
-        return self._sampled[1:]
-
     def sample(self, values: Tensor, runs: Runs) -> Tensor:
         """Return these runs of a tensor of shape ``batch + (count, BLOCK)``."""
-        return values.flatten(-2).index_select(-1, self.places(runs)[1])
+        if self._sampled is None or self._sampled[0] is not runs:
+            each = [np.arange(length) + self.starts[i] * BLOCK + at for i, at, length in runs]
+            self._sampled = runs, start_copy_to_device(np.concatenate(each), self.x.device)
+        return values.flatten(-2).index_select(-1, self._sampled[1])
 
-    def sections(self, part: Part) -> Iterator[Section]:
-        """Yield the blocks of a message; a range of parts wraps around at the end.
+    def sections(self, part: Part) -> Iterator[tuple[range, slice]]:
+        """Yield blocks of a message, and their rows in it. Its parts wrap around at the end.
 
-        A section fits a CPU's cache; on a GPU it is larger, because launches cost more. For the
-        same reason it gathers scattered parts that get the same bits. With several bits its length
-        decides the order of the rows, and so is the same on all devices.
+        A section fits a CPU's cache; on a GPU it is larger, because launches cost more. With
+        several bits its length decides the order of the rows, and so is the same on all devices.
         """
+        most = (_CPU_CHUNK if part.bits > 1 or self.x.device.type == "cpu" else _GPU_CHUNK) // BLOCK
+        length = max(1, most // (self.group * math.prod(self.x.batch))) * self.group
+        start, stop = (
+            self.count // self.group * edge // part.total * self.group
+            for edge in (part.number, part.number + part.size)
+        )
         done = 0
-        for bits, ranges in self._selected(part):
-            most = (_CPU_CHUNK if bits > 1 or self.x.device.type == "cpu" else _GPU_CHUNK) // BLOCK
-            length = max(1, most // (self.group * math.prod(self.x.batch))) * self.group
-            for each in _packed(ranges, length):
-                sent = slice(done, done + bits * sum(map(len, each)))
-                yield Section(each, sent, bits)
+        for selected in range(start, min(stop, self.count)), range(stop - self.count):
+            for first in range(0, len(selected), length):
+                blocks = selected[first : first + length]
+                sent = slice(done, done + part.bits * len(blocks))
+                yield blocks, sent
                 done = sent.stop
-
-    def _selected(self, part: Part) -> list[tuple[int, list[range]]]:
-        edges = part_edges(self.count, self.group, len(part.bits) or part.total)
-        if not part.bits:
-            end = part.number + part.size
-            before_end = range(edges[part.number], edges[min(end, part.total)])
-            return [(1, [before_end]), (1, [range(edges[max(0, end - part.total)])])]
-        by_bits: dict[int, list[range]] = {}
-        first = 0
-        for bits, matching in groupby(part.bits):
-            end = first + len(list(matching))
-            by_bits.setdefault(bits, []).append(range(edges[first], edges[end]))
-            first = end
-        return [each for each in by_bits.items() if each[0]]
 
     def chunks(self, part: Part) -> list[Chunk]:
         """Return the sections of a message as tensors; the last ones are kept for the next call."""
-        key = part.bits or (part.number, part.total, part.size)
+        key = part.number, part.total, part.size, part.bits
         if self._last_chunks[0] != key:
-            self._last_chunks = key, list(map(self._chunk, self.sections(part)))
+            self._last_chunks = key, [self._chunk(*each, part.bits) for each in self.sections(part)]
         return self._last_chunks[1]
 
-    def _chunk(self, section: Section) -> Chunk:
-        at = self._index(section.ranges, 1)
-        groups = at if self.group == 1 else self._index(section.ranges, self.group)
-        chunk = Chunk(section.sent, section.bits, at, groups, [], [], [])
+    def _chunk(self, blocks: range, sent: slice, bits: int) -> Chunk:
+        at = slice(blocks.start, blocks.stop)
+        groups = slice(blocks.start // self.group, blocks.stop // self.group)
         views, widths, is_parameter, edges = self._padded
-        for blocks in section.ranges:
-            start, stop = blocks.start * BLOCK, blocks.stop * BLOCK
-            held = slice(bisect_right(edges, start) - 1, bisect_left(edges, stop))
-            before = len(chunk.views)
-            chunk.views.extend(views[held])
-            chunk.widths.extend(widths[held])
-            chunk.is_parameter.extend(is_parameter[held])
-            for i in {held.start, held.stop - 1}:  # only these can reach beyond the range
-                first = max(start, edges[i])
-                if (width := min(stop, edges[i + 1]) - first) < widths[i]:
-                    chunk.views[before + i - held.start] = views[i].narrow(
-                        -1, first - edges[i], width
-                    )
-                    chunk.widths[before + i - held.start] = width
+        start, stop = blocks.start * BLOCK, blocks.stop * BLOCK
+        held = slice(bisect_right(edges, start) - 1, bisect_left(edges, stop))
+        chunk = Chunk(sent, bits, at, groups, views[held], widths[held], is_parameter[held])
+        for i in {held.start, held.stop - 1}:  # only these can reach beyond the range
+            first = max(start, edges[i])
+            if (width := min(stop, edges[i + 1]) - first) < widths[i]:
+                chunk.views[i - held.start] = views[i].narrow(-1, first - edges[i], width)
+                chunk.widths[i - held.start] = width
         return chunk
 
     @cached_property
@@ -179,12 +144,6 @@ class Blocks:
         is_parameter = [flag for view, flag in found if view.shape[-1]]
         widths = [view.shape[-1] for view in views]
         return views, widths, is_parameter, list(accumulate(widths, initial=0))
-
-    def _index(self, ranges: Sequence[range], unit: int) -> slice | Tensor:
-        if len(ranges) == 1:
-            return slice(ranges[0].start // unit, ranges[0].stop // unit)
-        numbers = np.concatenate([np.arange(r.start // unit, r.stop // unit) for r in ranges])
-        return start_copy_to_device(numbers, self.x.device)
 
     def read(self, chunk: Chunk) -> Tensor:
         """Return a copy of these blocks in fp32, shape ``batch + (k, BLOCK)``, padded with NaN."""
@@ -229,19 +188,3 @@ def address_table(x: Buckets, places: Iterable[tuple[int, range]], length: int) 
 
 def _padding(x: Buckets, width: int, dtype: torch.dtype) -> Tensor:
     return torch.full((*x.batch, width), math.nan, dtype=dtype, device=x.device)
-
-
-def _packed(ranges: Iterable[range], length: int) -> Iterator[list[range]]:
-    """Cut and gather ranges into lists of ``length`` blocks, and one for the rest."""
-    packed: list[range] = []
-    free = length
-    for rest in ranges:
-        while rest:
-            packed.append(rest[:free])
-            rest = rest[free:]
-            if not (free := free - len(packed[-1])):
-                yield packed
-                packed = []
-                free = length
-    if packed:
-        yield packed

@@ -37,14 +37,12 @@ class FusedOperations(Operations):
         self.rows = self._tiles = 0
         group = blocks.group
         table = []
-        for ranges, sent, bits in blocks.sections(part):
-            row = sent.start // group
-            next_bit = (sent.stop - sent.start) // (group * bits)
-            for each in ranges:
-                length = len(each) // group
-                table.append((self._tiles, each.start // group, length, row, next_bit, bits))
-                self._tiles += -(-length // ROWS)
-                row += length
+        for numbers, sent in blocks.sections(part):
+            length = len(numbers) // group
+            table.append(
+                (self._tiles, numbers.start // group, length, sent.start // group, part.bits)
+            )
+            self._tiles += -(-length // ROWS)
             self.rows = sent.stop
         self._table = start_copy_to_device(np.array(table, np.int64), blocks.x.device)
 

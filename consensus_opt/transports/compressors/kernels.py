@@ -3,9 +3,9 @@
 A program takes ``ROWS`` consecutive groups of a message, and the same member of each. It reads each
 value once, and keeps all that lies between the plain operations in registers.
 
-The kernels of a message begin with a ``table`` of its ``ranges``, each with six numbers: its first
-tile of ``ROWS`` groups; its first group; its length; its first row in the message; the rows from
-one bit to the next; and its bits. Lengths and rows count in groups.
+The kernels of a message begin with a ``table`` of its ``ranges``, each with five numbers: its first
+tile of ``ROWS`` groups; its first group; its length; its first row in the message; and its bits.
+Lengths and rows count in groups.
 
 All have to be compiled with ``enable_fp_fusion=False``: a fused multiply-add rounds only once, and
 so would give another reference than a rank without kernels has.
@@ -47,12 +47,12 @@ def entry_of(table, ranges, tile, WIDTH: tl.constexpr):
 @triton.jit
 def _locate(table, ranges, tile, ROWS: tl.constexpr):
     """Return a tile's groups, their rows, which of them exist, the rows of a bit, and the bits."""
-    entry = entry_of(table, ranges, tile, 6)
+    entry = entry_of(table, ranges, tile, 5)
     offsets = (tile - tl.load(entry)) * ROWS + tl.arange(0, ROWS)
     groups = tl.load(entry + 1) + offsets
-    exists = offsets < tl.load(entry + 2)
+    length = tl.load(entry + 2)
     rows = tl.load(entry + 3) + offsets
-    return groups, rows, exists, tl.load(entry + 4), tl.load(entry + 5).to(tl.int32)
+    return groups, rows, offsets < length, length, tl.load(entry + 4).to(tl.int32)
 
 
 @triton.jit
@@ -274,7 +274,6 @@ def apply_mean(
     received,
     stride,
     advance,
-    outer,
     strength,
     gate,
     ROWS: tl.constexpr,
@@ -288,8 +287,6 @@ def apply_mean(
     change = mean - own
     if group == 1:
         mean += own
-    if outer != 0:
-        change += mean * outer
     at = _values(reference, blocks)
     tl.store(at, tl.load(at, exists[:, None], 0.0) + mean * advance, exists[:, None])
     _add(addresses, lengths, blocks, exists, change * tl.load(gate).to(tl.float32) * strength)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from numpy.typing import NDArray
 from torch import Tensor
 
 from consensus_opt.topology.mixing_matrix import MixingMatrix
@@ -29,7 +27,6 @@ class Probe(NamedTuple):
         reference: Its values in the sample, shape ``batch + (k,)``.
         correction: In gossip, those of ``sum_j W[m, j] (r_j - r_m)`` as this worker has kept it.
         checksum: The checksum of the reference, in int32 and of shape ``batch``.
-        places: The block of each value in the sample.
     """
 
     blocks: int = 0
@@ -37,13 +34,6 @@ class Probe(NamedTuple):
     reference: Tensor | None = None
     correction: Tensor | None = None
     checksum: Tensor | None = None
-    places: NDArray[Any] | None = None
-
-
-@lru_cache(maxsize=64)
-def part_edges(blocks: int, group: int, parts: int) -> tuple[int, ...]:
-    """Return the first block of each of some equal parts, and the end of the last one."""
-    return tuple(blocks // group * part // parts * group for part in range(parts + 1))
 
 
 class ModelCompressor(ABC):

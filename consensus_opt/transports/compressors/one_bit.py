@@ -8,7 +8,7 @@ A message holds ``pull q_m``. In a blocking step r moves by ``pull mean(q)`` too
 then sends exactly what this one has left. What Q drops stays in ``x_m - r`` and is sent later:
 error feedback without a buffer of its own. Two workers swap their messages. Of more, each averages
 every n-th block and sends ``Q(mean + e)`` to all, with a residual e for those blocks. So the bytes
-do not grow with the workers. With an outer rate, x and r both move on by a multiple of r's move.
+do not grow with the workers.
 
 Gossip. Each worker has its own reference, and keeps ``c_m = sum_j W[m, j] (r_j - r_m)``:
 
@@ -61,8 +61,8 @@ class OneBit(ModelCompressor):
 
     def __init__(self, buffers: Sequence[Tensor] = ()) -> None:
         self._state = list(buffers[:3])
-        parts = [
-            Part(int(number), int(total), pull, int(size), int(steps), False, *gains)
+        parts = [  # formats 13 and 14 have a second gain, which is 1 for a part in flight
+            Part(int(number), int(total), pull, int(size), int(steps), False, *gains[:1])
             for number, total, pull, size, steps, _, *gains in map(Tensor.tolist, buffers[3::2])
         ]
         self._saved = list(zip(parts, buffers[4::2], strict=True))
@@ -74,7 +74,6 @@ class OneBit(ModelCompressor):
     def buffers(self) -> list[Tensor]:
         found = list(self._state)
         for part, message in self._saved + [(each.part, each.message) for each in self._earlier]:
-            assert not part.bits  # only blocking steps allocate bits
             found += [torch.tensor(part[:-1], dtype=torch.float64, device="cpu"), message]
         return found
 
@@ -118,7 +117,6 @@ class OneBit(ModelCompressor):
             blocks.sample(reference, sample),
             blocks.sample(correction, sample) if is_gossip else None,
             bits.sum((-2, -1), dtype=torch.int32),
-            blocks.places(sample)[0],
         )
 
     def _make_reference(self, transport: Transport, blocks: Blocks, is_gossip: bool) -> None:

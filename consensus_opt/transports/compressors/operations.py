@@ -18,10 +18,9 @@ from consensus_opt.transports.compressors.signs import clear_padding, decode, en
 
 
 class MeanFactors(NamedTuple):
-    """A mean is applied as ``r += advance mean``, ``x += strength (mean - q + outer mean)``."""
+    """A mean is applied as ``r += advance mean``, ``x += strength (mean - q)``."""
 
     advance: float
-    outer: float
     strength: float
 
 
@@ -43,8 +42,7 @@ class Operations:
 
     def tensors(self) -> list[Tensor]:
         """Return those of its own tensors that ``average`` uses."""
-        indices = [each.groups for each in self._chunks if isinstance(each.groups, Tensor)]
-        return [self.blocks.lengths, *indices]
+        return [self.blocks.lengths]
 
     def pack(self, reference: Tensor, gain: float, message: Tensor) -> None:
         """Write ``Q(x - r)`` to the message."""
@@ -99,9 +97,7 @@ class Operations:
             theirs = decode(by_owner.transpose(-2, -3).flatten(-3, -2), chunk.bits)
             mean = torch.add(theirs, own) if self.blocks.group == 1 else theirs
             change = torch.sub(theirs, own, out=own)
-            if factors.outer:
-                change.add_(mean * factors.outer)
-            _add(reference, chunk.at, mean.mul_(factors.advance))
+            reference[..., chunk.at, :].add_(mean.mul_(factors.advance))
             self.blocks.add(chunk, change if gate is None else change * gate, factors.strength)
             del own, theirs, mean, change  # the next chunk takes their memory, in the cache
 
@@ -124,8 +120,8 @@ class Operations:
             for sender, each in enumerate(weights):
                 weight = own.new_tensor(each)[:, None, None] if len(each) > 1 else each[0]
                 theirs = decode(received[..., sender, chunk.sent, :], chunk.bits)
-                _add(correction, chunk.at, theirs.sub_(own).mul_(weight))
-            _add(reference, chunk.at, own)
+                correction[..., chunk.at, :].add_(theirs.sub_(own).mul_(weight))
+            reference[..., chunk.at, :].add_(own)
             change = correction[..., chunk.at, :]
             self.blocks.add(chunk, change if gate is None else change * gate, strength)
 
@@ -134,10 +130,3 @@ class Operations:
         start = chunk.sent.start // self.blocks.group
         length = (chunk.sent.stop - chunk.sent.start) // (self.blocks.group * chunk.bits)
         return slice(start, start + length * bits)
-
-
-def _add(blocks: Tensor, at: slice | Tensor, values: Tensor) -> None:
-    if isinstance(at, slice):
-        blocks[..., at, :].add_(values)
-    else:
-        blocks[..., at, :] += values

@@ -28,8 +28,7 @@ class Part(NamedTuple):
         steps: The steps until they are applied.
         is_awaited: Whether the step blocks until they are applied.
         mean_gain: The factor on the one-bit message of a shard's mean, in place of ``pull``.
-        outer_rate: The factor of the mean's move; above 1 it makes up for damped local steps.
-        bits: The bits per parameter of some equal parts. It replaces ``number`` and ``total``.
+        bits: The bits per parameter; only a blocking step sends more than one.
     """
 
     number: int = 0
@@ -39,8 +38,7 @@ class Part(NamedTuple):
     steps: int = 1
     is_awaited: bool = False
     mean_gain: float = 1.0
-    outer_rate: float = 1.0
-    bits: tuple[int, ...] = ()
+    bits: int = 1
 
     def of(self, x: Buckets) -> Buckets:
         """Return views of the elements of one part."""

@@ -6,6 +6,7 @@ import os
 import warnings
 from collections.abc import Callable
 from functools import cache, partial
+from itertools import product
 
 import numpy as np
 import torch
@@ -23,7 +24,7 @@ from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
 DEVICE_TYPE = "cuda"
 _SWITCH = "CONSENSUS_OPT_KERNELS"
 _GROUPS = 1, 2
-_PART = Part(bits=(1, 1, 4, 0, 2, 3, 0, 1))
+_PARTS = Part(number=5, total=8, size=7), Part(bits=3)
 
 
 def operations_for(blocks: Blocks, part: Part) -> Operations:
@@ -84,21 +85,21 @@ def check_kernels(
 
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
-    for group in _GROUPS:
-        fused = _results(FusedOperations, FusedSample, device, group)
-        for name, expected in _results(Operations, Sample, device, group).items():
+    for group, part in product(_GROUPS, _PARTS):
+        fused = _results(FusedOperations, FusedSample, device, group, part)
+        for name, expected in _results(Operations, Sample, device, group, part).items():
             if not torch.equal(fused[name], expected):
                 return name
     return ""
 
 
 def _results(
-    kind: type[Operations], sample: type[Sample], device: torch.device, group: int
+    kind: type[Operations], sample: type[Sample], device: torch.device, group: int, part: Part
 ) -> dict[str, Tensor]:
     """Run all operations on a small model. Strengths are powers of two, so x is exact too."""
     random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
     blocks, reference = _model(random, device, group)
-    operations = kind(blocks, _PART)
+    operations = kind(blocks, part)
     message = reference.new_empty(operations.rows, BLOCK_BYTES, dtype=torch.uint8)
     operations.pack(reference, 1.5, message)
     runs = [(i, 2 * BLOCK - 1, 2 * BLOCK + 9) for i in range(len(ADDRESSABLE))]
@@ -116,8 +117,8 @@ def _results(
         operations.average(1, received, state, 1.25, found["mean"], residual)
         operations.keep(residual, state)
     apply = partial(operations.apply_mean, reference, message, received)
-    apply(MeanFactors(1 / 3, 0.67, 0.5), None)
-    apply(MeanFactors(0.9, 0.0, 1.0), torch.tensor(False, device=device))
+    apply(MeanFactors(1 / 3, 0.5), None)
+    apply(MeanFactors(0.9, 1.0), torch.tensor(False, device=device))
     x = torch.cat([row.double() for row in blocks.x.rows]).nan_to_num_(0.5)
     return found | {"reference": reference.view(torch.int32), "state": state, "model": x}
 

@@ -83,9 +83,8 @@ class Transfer(ABC):
 
     def _factors(self, share: float, strength: float) -> MeanFactors:
         """Return the factors for an all-reduce whose result times ``share`` is the mean."""
-        rate = self.part.outer_rate
         advance = share / (1.0 if self.part.is_awaited else self.part.pull)
-        return MeanFactors(advance * rate, rate - 1, strength * share)
+        return MeanFactors(advance, strength * share)
 
     def _padded(self, senders: int, rows: int) -> Tensor:
         """Return space for messages of so many rows, each with more rows that align the next."""

@@ -78,7 +78,7 @@ def bytes_for_a_value() -> dict[str, float]:
     received, residual = torch.stack([message, message]), torch.empty_like(state)
     operations.average(0, received, state, 1.0, message, residual)
     operations.keep(residual, state)
-    operations.apply_mean(reference, message, received[:1], MeanFactors(1, 0, 1), None)
+    operations.apply_mean(reference, message, received[:1], MeanFactors(1, 1), None)
     operations.apply_gossip(reference, message, received, [[0.5]] * 2, state.float(), 1.0, None)
     assert x.tensors[0]._version == 2  # autograd and Horovod's engine learn of both writes
     return {name: moved[name] / values[name] for name in values}

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, optim
 
 from consensus_opt import controlled_streaming, local_sgd, streaming
-from consensus_opt.methods.allocation import Allocation
 from consensus_opt.transports.compressors import signs
 from tests.support.noise import ADAM, SGD, Run
 
@@ -74,8 +73,8 @@ def test_the_rate_rises_by_what_the_mean_falls_short(is_noise: bool, gain: float
 
 
 @pytest.mark.parametrize("n", [2, 4])
-def test_damped_steps_of_sgd_move_the_mean_as_far_as_whole_ones(n: int) -> None:
-    methods = controlled_streaming(tolerance=0.3), local_sgd(999)
+def test_blocking_steps_of_sgd_move_the_mean_as_far_as_local_ones(n: int) -> None:
+    methods = controlled_streaming(tolerance=0.3), local_sgd(99)
     ours, whole = runs = [Run(each, n, SGD) for each in methods]
     start = whole.values().mean(0)
     way = [each.train(60).values().mean(0) - start for each in runs]
@@ -83,11 +82,18 @@ def test_damped_steps_of_sgd_move_the_mean_as_far_as_whole_ones(n: int) -> None:
     assert (way[0] - way[1]).norm() < 0.15 * way[1].norm()
 
 
-def test_the_target_of_sgd_is_the_same_with_and_without_damped_steps() -> None:
-    methods = (controlled_streaming(tolerance=0.3, translate=each) for each in (True, False))
-    damped, whole = (Run(each, 2, SGD).train(8).records[-1] for each in methods)
-    assert damped.is_awaited
-    assert damped.target == pytest.approx(whole.target, rel=0.01)
+def test_with_sgd_the_mean_does_not_lag_in_a_tensor_of_small_updates() -> None:
+    """A classifier has small updates, and an update that arrives late can make its loss spike."""
+
+    def scale(first: Tensor, _: Tensor) -> None:
+        first.grad.mul_(30)
+
+    methods = controlled_streaming(), local_sgd(99)
+    ours, whole = runs = [Run(each, 2, SGD, (4096, 28672)) for each in methods]
+    start = whole.x[1].detach().mean(0)
+    way = [each.train(8, scale).x[1].detach().mean(0) - start for each in runs]
+    assert {(each.is_awaited, each.exchanges) for each in ours.records[1:]} == {(True, 1)}
+    assert (way[0] - way[1]).norm() < 1e-3 * way[1].norm()
 
 
 def settings_in_the_next_update(run: Run) -> dict[str, Any]:
@@ -137,29 +143,11 @@ def test_a_blocking_step_raises_the_learning_rate_only_after_the_warm_up() -> No
     assert taken == pytest.approx([*warm_up, 0.25, 0.17])
 
 
-def test_sgd_gets_its_bits_where_its_updates_are_large() -> None:
-    def scale(small: Tensor, _: Tensor) -> None:
-        small.grad.mul_(30)
-
-    run = Run(controlled_streaming(tolerance=0.15), 2, SGD, (512, 32256)).train(40, scale)
-    last = run.records[-1]
-    assert last.is_awaited
-    assert last.bytes_sent == pytest.approx(2 * last.bits * 128 * 34)
-    small, large = (p.std(0).square().mean().sqrt() for p in run.x)
-    assert small < 0.3 * 30 * large  # an even share would keep their ratio
-
-
-def test_an_allocation_keeps_its_mean_and_its_cap_and_starves_no_part() -> None:
-    energies, sizes = np.geomspace(1, 1e-9, 128), np.ones(128)
-    allocation, sent = Allocation(), []
-    for _ in range(200):
-        allocation = allocation.next(0.5, energies, sizes, cap=70)
-        sent.append(allocation.bits)
-    bits = np.array(sent)
-    assert bits.mean() == pytest.approx(0.5, rel=0.05)
-    assert bits.sum(1).max() <= 70
-    assert bits[:, 0].mean() > 3.5
-    assert bits.mean(0).min() > 0.05
+@pytest.mark.parametrize("inner", [ADAM, SGD])
+def test_a_blocking_step_sends_all_parameters_in_the_bits_that_it_records(inner: Any) -> None:
+    last = Run(controlled_streaming(tolerance=0.15), 2, inner, (512, 32256)).train(40).records[-1]
+    assert last.bits in (2, 3, 4)
+    assert last.bytes_sent == 2 * last.bits * 128 * 34
 
 
 def test_each_further_bit_leaves_less() -> None:

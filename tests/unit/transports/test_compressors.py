@@ -80,7 +80,7 @@ def test_a_compressor_under_control_is_one_class_and_one_row(
 
 def test_a_message_of_several_bits_has_one_layout_on_all_devices() -> None:
     """Workers on a CPU and on a GPU have to read each other's rows."""
-    part = Part(bits=(2, 2, 3, 0))
+    part = Part(bits=3)
     cpu, other = (
         list(Blocks(Buckets([torch.empty(1 << 21, device=device)]), 4).sections(part))
         for device in ("cpu", "meta")

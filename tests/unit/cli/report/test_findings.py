@@ -138,9 +138,9 @@ def test_ddp_is_not_charged_for_a_round_after_the_last_step(tmp_path: Path) -> N
 
 def test_waiting_for_a_straggler_is_not_blamed_on_the_link(tmp_path: Path) -> None:
     two_ranks(tmp_path, (0.4, 0.0), seconds=0.8, slowest_step=0.2, slowest_rank=1)
-    assert "From 0% of the time on rank 1 to 50% on rank 0." in said(tmp_path)
+    assert "from 0% of the time on rank 1 to 50% on rank 0." in said(tmp_path)
     for given in tmp_path, tmp_path / "0.jsonl", tmp_path / "1.jsonl":
-        assert "Rank 1, in 100% of the rounds. A local step took it 200 ms" in said(given)
+        assert "Rank 1 was late in 100% of the rounds. A local step took 200 ms" in said(given)
         assert said(given).count("Change:") == said(given).count("Look at the node of rank 1") == 1
 
 
@@ -160,7 +160,7 @@ def test_a_straggler_for_which_nobody_waits_needs_no_change(tmp_path: Path) -> N
 def test_a_slowest_rank_that_changes_is_no_straggler(tmp_path: Path) -> None:
     records = by_formula(TWENTY, idle=0.2, slowest_step=0.2)
     text = said(write(tmp_path / "0", [replace(r, slowest_rank=r.round % 2) for r in records]))
-    assert "No single one" in text
+    assert "No single rank" in text
     assert NOTHING in text
 
 
@@ -168,7 +168,7 @@ def test_under_gossip_a_straggler_further_away_takes_the_files_of_others(tmp_pat
     ring = {"method": "gossip_sgd", "workers": 6, "idle": 0.4}
     near = write(tmp_path / "0", by_formula(TWENTY, 0, **ring))
     far = write(tmp_path / "2", by_formula(TWENTY, 2, slowest_step=0.2, slowest_rank=3, **ring))
-    assert "None among the neighbours" in said(near)
+    assert "none among the neighbours" in said(near)
     assert "Change: Record and give the files of all ranks." in said(near)
     assert "Look at the node of rank 3" in said(near, far)
     assert "Waiting for exchanges" not in said(near) + said(near, far)
@@ -220,7 +220,7 @@ def test_older_records_say_what_they_lack() -> None:
     text = said(SAMPLES / "0.2.0" / "local_sgd")
     assert "sent 72 kB. Older records lack DDP's bytes" in text  # 12 x 3 / 2 x 4,000 bytes
     assert "no wall time" in text
-    assert "Straggler: Worker 1, in 100% of the rounds." in text
+    assert "Straggler: Worker 1 was late in 100% of the rounds." in text
     assert NOTHING in said(SAMPLES / "0.2.0" / "streaming.jsonl")
     assert "with a target of 0.0001" in said(SAMPLES / "0.1.0" / "consensus_control.jsonl")
 

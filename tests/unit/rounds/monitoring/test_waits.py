@@ -39,7 +39,7 @@ def counted(rounds: int = 100, arguments: Any = (), idle: float = 0.4, **fields:
 )
 def test_much_waiting_gets_a_tolerance_with_its_cost(optimizer: str, cost: str) -> None:
     text = counted().advice(optimizer)
-    assert text.startswith('waiting for the link took 50% of the time. "tolerance": 2 should')
+    assert text.startswith('Waiting for the link took 50% of the time. "tolerance": 2 should')
     assert cost in text
 
 
