@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL:
 .PHONY: run test check lint format bench gpu docs site reference dist engines newest clean help
 
-run: $(STAMPS)/report ## train a small GPT behind a slow link, with DDP and with controlled_streaming() (3 minutes)
+run: $(STAMPS)/report ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
 	@$(IN_ENV) python -m benchmarks.race.demo $(ARGS)
 
 test: $(STAMPS)/test ## lint and every test, with every engine (ARGS="-k ring" for some)

@@ -30,7 +30,6 @@ nav:
       - DPPF: methods/dppf.md
   - Results:
       - Results: results.md
-      - Speed and loss: speed.md
   - Reference:
       - Optimizer, checkpoints and tools: reference/optimizer.md
       - Methods and topologies: reference/methods.md

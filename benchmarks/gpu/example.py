@@ -1,4 +1,4 @@
-"""`examples/imagenet.py` with the recommended method, on images that any crop tells apart.
+"""`examples/imagenet.py` with `controlled_streaming()`, on images that any crop tells apart.
 
 As a program it is one rank of that example, on a GPU that it may share with other ranks.
 """
@@ -54,6 +54,7 @@ def train(engine: str, launcher: str, device: str, ranks: int, timeout: float) -
         write_images(Path(folder), 32 * ranks)
         line = [folder, *SMALL, "--batch-size=16", "--epochs=6", f"--checkpoints={folder}/out"]
         line += [f"--engine={engine}", f"--replica-size={ranks // 2}"]
+        line += ["--method=controlled_streaming"]
         output = (
             launchers.run(launcher, ranks, __name__, line, timeout, environment).checked().output
         )

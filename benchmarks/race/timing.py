@@ -19,7 +19,7 @@ from benchmarks.race.training import step_seconds, train
 
 LINKS = (2, 10)
 """An all-reduce of the fp32 gradients between two nodes takes so many steps."""
-DRAWN = {"task": "gpt", "nodes": 4, "link": 10}
+DRAWN = {"task": "gpt", "nodes": 2, "link": 10}
 """The race whose curves the README shows."""
 LOOKS = 8
 _UNTHROTTLED = 1e9

@@ -119,7 +119,7 @@ def _accuracy_first(found: list[Option], best: Option) -> str:
 
 def _identical(cluster: Cluster) -> str:
     text = (
-        "With this line all nodes stay identical, and your optimizer's settings stay as they are. "
+        "With this method all nodes stay identical, and your optimizer's settings stay as they are. "
         "If the loss ends above the baseline's, try 8 bits."
     )
     if cluster.has_zero:
@@ -143,11 +143,11 @@ def _for_optimizer(optimizer: str | None, kind: str) -> str:
 
 def _loss(best: Option) -> str:
     if best.steps < 1.005:
-        return "In our benchmarks this line cost no loss."
+        return "In our benchmarks this method cost no loss."
     points = f", and {best.points:.1f} points below its accuracy" * (best.points >= 0.05)
     return (
-        f"In the benchmarks of docs/speed.md this line ended up to {best.gap:.3f} above the "
-        f"baseline's loss{points}; train about {best.steps - 1:.0%} more steps to make up for that."
+        f"In our benchmarks this method ended up to {best.gap:.3f} above the baseline's "
+        f"loss{points}, which corresponds to about {best.steps - 1:.0%} more steps."
     )
 
 
@@ -235,15 +235,11 @@ def _setup(cluster: Cluster, best: Option) -> str:
 def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> str:
     notes = []
     if any(option.name == QUANTIZED for option in found):
-        notes += [
-            f"{QUANTIZED} is assumed to need the baseline's steps; docs/methods/quantized.md has "
-            "the losses that were measured."
-        ]
+        notes += [f"{QUANTIZED} is assumed to need the baseline's steps."]
     if any(option.tolerance for option in found):
         notes += [
             "The step counts and bytes of controlled_streaming() come from the worst task in "
-            f"docs/speed.md ({prices.measured_as(cluster.nodes)} workers, small models), which "
-            "also compares other libraries."
+            f"docs/results.md ({prices.measured_as(cluster.nodes)} workers, small models)."
         ]
         if cluster.nodes > max(prices.WORKERS):
             notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]

@@ -1,7 +1,7 @@
 """The time to the baseline's loss on a cluster: steps to that loss, times the seconds of a step.
 
 The baseline is what the user runs today, an all-reduce of gradients in every step. Tests compare
-the steps with those on the simulated GPU (docs/large-models.md) and between CPUs (docs/speed.md).
+the steps with those on the simulated GPU and between CPUs (docs/results.md).
 """
 
 from __future__ import annotations

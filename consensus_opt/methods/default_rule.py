@@ -70,8 +70,9 @@ class DefaultRule(Rule):
         pull = state.motion.between(min(usual_pull, 1.0), usual_pull)
         return Gains(pull, mean_gain=max(1.0, pull))
 
-    def max_bits(self, reading: Reading) -> float:
-        return min(super().max_bits(reading), math.inf if reading.is_gossip else tuning.MAX_BITS)
+    def max_level(self, reading: Reading, parts: int) -> float:
+        allowed = super().max_level(reading, parts)
+        return allowed if reading.is_gossip else min(allowed, 1.0 + tuning.MAX_BITS)
 
 
 def blocking_factor(reading: Reading, state: SteeringState) -> float:

@@ -83,17 +83,12 @@ class Rule(ABC):
 
     def max_level(self, reading: Reading, parts: int) -> float:
         """Return the highest level within ``max_exchanges`` and ``max_bytes``."""
-        overlapped = 1.0
-        if self.max_bytes is not None and self.max_bytes < reading.exchange_bytes:
-            _check_smallest_part(self.max_bytes, reading, parts)
-            overlapped = (self.max_bytes - reading.spare_bytes) / reading.exchange_bytes
-        return overlapped + math.floor(self.max_bits(reading))
-
-    def max_bits(self, reading: Reading) -> float:
-        """Return the most bits per parameter that a blocking step may send."""
         if self.max_bytes is None or not reading.exchange_bytes:
-            return self.max_exchanges
-        return min(self.max_exchanges, self.max_bytes / reading.exchange_bytes)
+            return 1.0 + self.max_exchanges
+        if self.max_bytes < reading.exchange_bytes:
+            _check_smallest_part(self.max_bytes, reading, parts)
+            return (self.max_bytes - reading.spare_bytes) / reading.exchange_bytes
+        return 1.0 + min(self.max_exchanges, math.floor(self.max_bytes / reading.exchange_bytes))
 
 
 @dataclass(frozen=True)

@@ -40,10 +40,10 @@ _DECOUPLING_FLAGS = "decoupled_weight_decay", "decoupled_decay", "weight_decoupl
 
 
 class Factors(NamedTuple):
-    """The factor on one step's learning rate, and the shortfall, which is None for SGD."""
+    """The factor on one step's learning rate, and the shortfall."""
 
     rate: float
-    shortfall: float | None
+    shortfall: float
 
 
 class Translation(Extension):
@@ -129,8 +129,6 @@ def _settings(
 ) -> dict[str, Any]:
     """Return those of a group's settings that are rescaled; tensors stay tensors."""
     found = {} if group.get("lr") is None else {"lr": group["lr"] * factors.rate}
-    if factors.shortfall is None:
-        return found
     if has_second_moment(group):
         beta1, beta2 = group["betas"]
         if isinstance(beta2, Tensor):  # a comparison would cause a host sync

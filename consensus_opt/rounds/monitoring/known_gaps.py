@@ -1,6 +1,6 @@
 """Warns of settings with which ``controlled_streaming()`` ended worse than DDP in the benchmarks.
 
-The figures are in docs/methods/streaming.md. No decision of the method depends on this module.
+The figures are in docs/results.md. No decision of the method depends on this module.
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ def check(context: Context, tolerance: float) -> None:
             f"with {context.engine.spell('replica_size', 'node')} or a number",
         )
     LOG.info(
-        "consensus_opt: this method can end at a lower accuracy than DDP, above all with SGD; see "
-        "docs/methods/streaming.md. If the link allows it, use quantized_gradients()"
+        "consensus_opt: This method can end at a lower accuracy than DDP; see docs/results.md."
     )
 
 
@@ -51,7 +50,7 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
     if context.method.translate and any(g.get("lr") is None for g in optimizer.param_groups):
         yield (
             "no rate",
-            f"{name} has no learning rate to translate, so the workers' mean moves up to "
+            f"{name} has no learning rate to rescale, so the workers' mean moves up to "
             f"{math.sqrt(workers):.2g} times less than DDP's model, and may end worse. Give it a "
             "number as lr (for Adafactor: relative_step=False, lr=0.01)",
         )

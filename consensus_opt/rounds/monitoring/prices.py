@@ -1,4 +1,4 @@
-"""What each ``tolerance`` of ``controlled_streaming()`` sent and cost in the race of docs/speed.md.
+"""What each ``tolerance`` of ``controlled_streaming()`` sent and cost in ``benchmarks.tolerances``.
 
 ``plan``, ``report`` and the summary give their advice from these figures, which a test compares
 with the kept runs. No decision of the method depends on them.
@@ -17,7 +17,7 @@ class Price(NamedTuple):
         steps: The steps to the same loss as DDP, divided by DDP's.
         share: The mean share of the model in a round that ran in the background.
         waits: The share of the steps that waited for their round.
-        bits: The mean bits a value in such a round.
+        bits: The mean bits per parameter in such a round.
         points: The accuracy below DDP's after as many steps, in percentage points; at least 0.
     """
 
@@ -30,7 +30,7 @@ class Price(NamedTuple):
 
     @property
     def load(self) -> float:
-        """The mean bits a value over all steps."""
+        """The mean bits per parameter over all steps."""
         return (1 - self.waits) * self.share + self.waits * self.bits
 
 

@@ -125,7 +125,7 @@ def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -
     assert "Use controlled_streaming():" in said(cluster(10))
     assert "cost no loss" in said(cluster(10))
     assert "Use controlled_streaming(tolerance=2):" in said(cluster(48))
-    assert "0.080 above the baseline's loss; train about 30% more steps" in said(cluster(48))
+    assert "0.080 above the baseline's loss, which corresponds to about 30%" in said(cluster(48))
 
 
 def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
