@@ -10,6 +10,7 @@ from statistics import fmean
 
 from benchmarks.common import report, store
 from benchmarks.common.store import select
+from benchmarks.nodes.pace import SECONDS
 from benchmarks.papers.comparisons import COMPARISONS
 from benchmarks.quality import tables
 from benchmarks.quality.rows import SEEDS
@@ -57,7 +58,8 @@ def _goal_rows() -> Iterator[list[str]]:
         yield [task, "8", "points below DDP", *judged, tables.fraction(pairs)]
     for task in "vit", "gpt":
         step = race.paced_step(Race(store.read(race.KEPT), task, 2))
-        yield [TITLES[task], "2", "step time behind link 10", *_judged([step], STEP_GOAL, 2), ""]
+        measure = f"time of a step that sleeps {SECONDS} s, behind link 10"
+        yield [TITLES[task], "2", measure, *_judged([step], STEP_GOAL, 2), ""]
 
 
 def _judged(values: list[float], goal: float, digits: int) -> list[str]:

@@ -13,7 +13,7 @@ from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.race.contenders import CONTENDERS, DDP, METHODS, PACED
 from benchmarks.race.steps import LENGTHS, SEEDS, Race
-from benchmarks.race.tasks import IMAGES, STEPS, TITLES
+from benchmarks.race.tasks import IMAGES, TITLES
 from benchmarks.race.timing import LINKS
 
 KEPT = Path(__file__).parents[1] / "results" / "race.json"
@@ -35,7 +35,7 @@ def speed_up(race: Race, name: str, link: int, baseline: str = DDP) -> float:
 def paced_step(race: Race) -> float:
     """Return the mean step of streaming behind link 10, divided by a step without a network."""
     run = race.timing(PACED, 10)
-    return run["seconds"] / STEPS / run["step"]
+    return run["mean_step"] / run["step"]
 
 
 def seconds(runs: Sequence[Run]) -> str:

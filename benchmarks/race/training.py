@@ -41,15 +41,19 @@ def train(name: str, task: Task, seed: int, looks: int = 1, progress: Progress =
     """Return the seconds and the result, and a curve of so many points: step, seconds and loss.
 
     The clock runs from before the model is built until all ranks hold the trained model. The copies
-    for the curve are evaluated after that.
+    for the curve are evaluated after that. The mean step leaves out the first broadcast of the
+    model and its last averaging, which a training pays once.
     """
     due = {task.steps * look // looks for look in range(1, looks + 1)}
     copies = []
     dist.barrier()
     start = time.perf_counter()
     training = Training(name, task, seed)
+    dist.barrier()
+    ready = time.perf_counter()
     for step in progress(training.steps()):
         if step == task.steps:
+            mean_step = round((time.perf_counter() - ready) / step, 4)
             training.finish()
             dist.barrier()
         if step in due:
@@ -59,7 +63,7 @@ def train(name: str, task: Task, seed: int, looks: int = 1, progress: Progress =
     for step, seconds, state in copies:
         result = evaluate(task, state)
         curve.append([step, seconds, result["loss"]])
-    return {**result, "seconds": seconds, "curve": curve}
+    return {**result, "seconds": seconds, "mean_step": mean_step, "curve": curve}
 
 
 @torch.no_grad()

@@ -26,6 +26,10 @@ _SCRIPT_CHANGES = {
     "horovod": "Leave out compression=.",
     "mpi": "Remove your own all-reduce of gradients.",
 }
+_COST_WITH_SGD = (
+    f"With SGD, controlled_streaming() ended {prices.POINTS_WITH_SGD} points below the baseline's "
+    "accuracy on a ResNet-18, and a larger model may lose more."
+)
 
 
 def one_node(cluster: Cluster) -> str:
@@ -53,7 +57,7 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     left_out = _left_out(cluster, (optimizer or "adam").lower())
     found = estimates.estimate(cluster, params, step, kind)
     found = [option for option in found if _method(option) not in left_out]
-    best = estimates.choose(found)
+    best = estimates.choose(found, kind)
     seconds = cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
     code = "" if best is found[0] else _FP16.get(_library(cluster), "")
@@ -62,14 +66,14 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     optimizer_note = _for_optimizer(optimizer, kind) * has_streaming
     if best.tolerance is not None:
         code = _code(cluster, best)
-        notes += f"{optimizer_note} {_loss(best)}", _round_trip(cluster, step)
-        notes.append(_setup(cluster, best))
+        notes += f"{optimizer_note} {_loss(best)}", _COST_WITH_SGD * (kind == "SGD")
+        notes += _round_trip(cluster, step), _setup(cluster, best)
     elif best.name == QUANTIZED:
         code = _code(cluster, best)
-        notes += _accuracy_first(found, best), f"{optimizer_note} {_identical(cluster)}".strip()
-        notes.append(_setup(cluster, best))
+        notes.append(_accuracy_first(found, best, kind))
+        notes += f"{optimizer_note} {_identical(cluster)}".strip(), _setup(cluster, best)
     else:
-        notes += _accuracy_first(found, best), optimizer_note
+        notes += _accuracy_first(found, best, kind), optimizer_note
     notes += long_link(cluster, params, step), _source(cluster, params, step, found)
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
@@ -107,10 +111,12 @@ def _verdict(baseline: Option, best: Option) -> str:
     return f"{action}: the same loss in about {best.time / baseline.time:.0%} of the time."
 
 
-def _accuracy_first(found: list[Option], best: Option) -> str:
+def _accuracy_first(found: list[Option], best: Option, kind: str) -> str:
     fastest = min(found, key=lambda option: option.time)
     if fastest.tolerance is None or fastest.time > 0.99 * best.time:
         return ""
+    if kind == "SGD":
+        return f"Accuracy comes first, although {fastest.name} would be faster. {_COST_WITH_SGD}"
     return (
         f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is within "
         "the noise of our measurements."
@@ -119,13 +125,13 @@ def _accuracy_first(found: list[Option], best: Option) -> str:
 
 def _identical(cluster: Cluster) -> str:
     text = (
-        "With this method all nodes stay identical, and your optimizer's settings stay as they are. "
-        "If the loss ends above the baseline's, try 8 bits."
+        "With this method all nodes stay identical, and your optimizer's settings stay as they "
+        "are. If the loss ends above the baseline's, try 8 bits."
     )
     if cluster.has_zero:
-        text += " Under ZeRO the backward pass hides nothing, which the estimate counts."
+        text += " Under ZeRO, the exchange does not overlap with the backward pass."
     elif cluster.engine == "deepspeed":
-        text += " With ZeRO, ask again with --sharded: the exchange is not hidden there."
+        text += " With ZeRO, ask again with --sharded, because the exchange is slower there."
     if cluster.engine == "deepspeed":
         text += " MoE layers and sparse gradients are refused."
     can_offload = cluster.is_sharded or cluster.engine == "deepspeed"
@@ -135,15 +141,15 @@ def _identical(cluster: Cluster) -> str:
 
 def _for_optimizer(optimizer: str | None, kind: str) -> str:
     if optimizer is None:
-        return f"That is for {kind}; name another with --optimizer, such as sgd or muon."
+        return f"The estimates are for {kind}. Name another with --optimizer, such as sgd or muon."
     if optimizer.lower() == kind.lower():
-        return f"That is for {kind}."
-    return f"That is for {kind}, the nearest to {optimizer} that was timed."
+        return f"The estimates are for {kind}."
+    return f"The estimates are for {kind}, the nearest to {optimizer} that we measured."
 
 
 def _loss(best: Option) -> str:
     if best.steps < 1.005:
-        return "In our benchmarks this method cost no loss."
+        return "In our benchmarks this method reached the baseline's loss."
     points = f", and {best.points:.1f} points below its accuracy" * (best.points >= 0.05)
     return (
         f"In our benchmarks this method ended up to {best.gap:.3f} above the baseline's "

@@ -246,12 +246,15 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
     return found
 
 
-def choose(found: list[Option]) -> Option:
+def choose(found: list[Option], kind: str = "Adam") -> Option:
     """Return the simplest option that is nearly as fast as the fastest.
 
-    Accuracy comes first: an option that lets the workers drift apart needs a clear lead. A
-    tolerance below 1 is taken where it lowers the loss and takes no more time than the default.
+    Accuracy comes first: an option that lets the workers drift apart needs a clear lead. With
+    SGD no lead is enough, unless the job cannot use quantized gradients. A tolerance below 1 is
+    taken where it lowers the loss and takes no more time than the default.
     """
+    if kind == "SGD" and any(option.name == QUANTIZED for option in found):
+        found = [option for option in found if option.tolerance is None]
     bound = prices.CLEAR * min(option.time for option in found)
     found = [each for each in found if each.tolerance is None and each.time <= bound] or found
     fastest = min(option.time for option in found)

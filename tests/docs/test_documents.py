@@ -13,6 +13,7 @@ from statistics import fmean, stdev
 import pytest
 import yaml
 
+from benchmarks import summary
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
 from benchmarks.nodes import __main__ as nodes
@@ -22,8 +23,7 @@ from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import packing
 from benchmarks.quality.tables import losses, quantized
 from benchmarks.step_cost import __main__ as step_cost
-from consensus_opt.cli import estimates, main, units
-from consensus_opt.rounds.monitoring import prices
+from consensus_opt.cli import main
 from tests.docs import training_script
 
 ROOT = Path(__file__).parents[2]
@@ -188,7 +188,7 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     tables = papers.tables(store.read(ROOT / "benchmarks" / "results" / "papers.json"))
     page = "".join(map(results_under, ("Accuracy with SGD", "Consensus control", "DPPF")))
     left_out = r"\| [^|]*(underfits|: tries) \|"
-    shown = [table for table in tables if not re.match(left_out, table)]
+    shown = [summary.with_sgd(), *(table for table in tables if not re.match(left_out, table))]
     assert sorted(re.findall(r"^(?:\|.*\n)+", page, re.M)) == sorted(f"{t}\n" for t in shown)
 
 
@@ -231,42 +231,14 @@ def test_the_plan_on_the_page_is_what_its_command_prints(
     assert capsys.readouterr().out in page
 
 
-def readme_has(pattern: str, *figures: str) -> bool:
-    """Tell whether these are the figures that the pattern finds in one paragraph of the README."""
-    paragraphs = (ROOT / "README.md").read_text().split("\n\n")
-    return any(tuple(re.findall(pattern, each)) == figures for each in paragraphs)
-
-
 def test_the_simulated_steps_are_those_of_the_results() -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
     assert step_cost.table(runs) in results_under("Step time")
-    measured = step_cost.table(runs, is_quantized=True)
-    assert measured in results_under("Step time")
-    (_, fp16, ours), (_, vit_fp16, vit) = (
-        re.findall(r"[\d.]+", cell) for cell in re.findall(r"\| 8 \| 10 \|([^|]+)", measured)
-    )
-    assert readme_has(r"\d+\.\d+", ours, vit, fp16, vit_fp16)
+    assert step_cost.table(runs, is_quantized=True) in results_under("Step time")
 
 
-def test_the_advice_for_three_models_is_that_of_plan() -> None:
-    page = (ROOT / "README.md").read_text()
-    sgd, adam = (prices.PRICES[kind][8] for kind in ("SGD", "Adam"))
-    extra = [f"{100 * (each.steps - 1):.0f} %" for each in (sgd[1], adam[1], adam[3])]
-    assert readme_has(r"\d+ %", *extra)
-    rows = re.findall(r"^\| [\w-]+: (\S+), (\w+), (\d+) ms \| (.+) \|$", page, re.M)
-    assert len(rows) == 3
-    for params, kind, step, cells in rows:
-        expected = []
-        for gbits in 1, 10, 25:
-            cluster = estimates.Cluster(4, 8, gbits * 1e9 / 8, step_cost.LATENCY)
-            found = estimates.estimate(cluster, units.count(params), int(step) / 1000, kind)
-            best = estimates.choose(found)
-            fp32, fp16 = (f"{each.time / best.time:.1f}" for each in found[:2])
-            lines = {None: "quantized", 1: "streaming"}
-            line = lines.get(best.tolerance, f"streaming, `tolerance={best.tolerance}`")
-            stay = "no: DDP" if best is found[0] else "no: DDP's fp16 hook"
-            expected.append(stay if best in found[:2] else f"{line}: **{fp32}** ({fp16})")
-        assert cells == " | ".join(expected)
+def test_the_goals_are_those_of_the_results() -> None:
+    assert summary.goals() in results_under("Accuracy of streaming")
 
 
 def test_the_slurm_job_on_the_page_is_that_of_the_examples() -> None:

@@ -102,14 +102,6 @@ STREAMING = {  # with AdamW; a round is in flight whenever these are saved
     "streaming_fp32": co.streaming(3, compress=None),
 }
 FORMS = ("checkpoint", "pickle", "before_wrapping")
-FORMAT_15 = [
-    *product(QUANTIZED, (*FORMS, "state_dict")),
-    *product(
-        ("control_adam", "tolerance", "share_delayed"), ("checkpoint", "pickle", "state_dict")
-    ),
-    ("sharded", "fsdp"),
-]
-"""The cases for a release that writes format 15, which has the state of quantized gradients."""
 RELEASES = {
     "0.1.0": [
         *product((name for name in METHODS if name != "pushed_from_leader"), FORMS),
@@ -126,6 +118,13 @@ RELEASES = {
         ("sharded", "fsdp"),
     ],
     "c76e9a1": [*product(QUANTIZED, (*FORMS, "state_dict"))],  # 0.4.0.dev0
+    "0.4.0": [
+        *product(QUANTIZED, (*FORMS, "state_dict")),
+        *product(
+            ("control_adam", "tolerance", "share_delayed"), ("checkpoint", "pickle", "state_dict")
+        ),
+        ("sharded", "fsdp"),
+    ],
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
 

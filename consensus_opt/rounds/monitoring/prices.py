@@ -61,18 +61,20 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
     },
     "SGD": {
         2: {
-            1: Price(0.048, 1.2, 0.74, 0.42, 0.32, 1.85),
-            0.5: Price(0.040, 1.17, 0.79, 0.8, 0.61, 1.59),
-            3: Price(0.072, 1.32, 0.27, 0.02, 0.49, 2.38),
+            1: Price(0.050, 1.21, 0.79, 0.25, 1.02, 1.73),
+            0.5: Price(0.032, 1.14, 0.84, 0.77, 1.42, 0.95),
+            3: Price(0.081, 1.38, 0.27, 0.02, 1.22, 3.21),
         },
         8: {
-            1: Price(0.032, 1.13, 0.88, 0.89, 0.85, 0.23),
-            0.5: Price(0.014, 1.05, 0.06, 1, 1.54, 0.53),
-            3: Price(0.115, 1.71, 0.76, 0.12, 0.34, 4.77),
+            1: Price(0.009, 1.04, 0.9, 0.84, 1.75, 0.41),
+            0.5: Price(0.003, 1.01, 0.87, 0.98, 2.51, 0),
+            3: Price(0.097, 1.53, 0.79, 0.1, 1.04, 3.69),
         },
     },
 }
 """By kind of optimizer, number of workers and tolerance."""
+POINTS_WITH_SGD = 1.6
+"""The accuracy that the default cost our largest model with SGD, in ``benchmarks.papers``."""
 WORKERS = (2, 8)
 WORTH_IT = 0.9
 """Another setting is advised only if it needs less than this fraction of the time."""

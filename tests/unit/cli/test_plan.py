@@ -6,28 +6,34 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from statistics import fmean
 from textwrap import dedent
 
 import pytest
 import torch
 
+from benchmarks import summary
 from benchmarks.common import store
 from benchmarks.common.shapes import values
 from benchmarks.nodes.pace import SECONDS
+from benchmarks.quality import tables
 from benchmarks.race import report
-from benchmarks.race.contenders import DDP, FP16
+from benchmarks.race.contenders import DDP, FP16, STREAMING
+from benchmarks.race.steps import Race
+from benchmarks.race.tasks import STEPS, TASKS
+from benchmarks.race.timing import LINKS
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.estimates import BYTES, QUANTIZED, Cluster, Option, choose, estimate
+from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option, choose, estimate
 from consensus_opt.rounds.monitoring import prices
 from consensus_opt.rounds.monitoring.prices import Price
 
 PARAMS = 10**8
 RACED = 10**6
-"""About the parameters of the largest model of the race."""
+"""About the parameters of the model that ran under each launcher."""
 ZERO = {"engine": "deepspeed", "is_sharded": True}
 
 
@@ -123,7 +129,7 @@ TRADE = {1: Price(0, 1, 0, 1, 1), 2: Price(0.08, 1.3, 0.25, 0, 0)}
 def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -> None:
     priced(monkeypatch, TRADE)
     assert "Use controlled_streaming():" in said(cluster(10))
-    assert "cost no loss" in said(cluster(10))
+    assert "reached the baseline's loss" in said(cluster(10))
     assert "Use controlled_streaming(tolerance=2):" in said(cluster(48))
     assert "0.080 above the baseline's loss, which corresponds to about 30%" in said(cluster(48))
 
@@ -133,6 +139,16 @@ def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch
     assert "Use controlled_streaming(tolerance=0.5):" in said(cluster(10))
     assert "Use controlled_streaming():" in (slow := said(cluster(48)))
     assert re.search(r"105% \d+% \+0.020 .* 1.5 points below", slow)
+
+
+@pytest.mark.parametrize(
+    ("is_elastic", "method"), [(False, "quantized_gradients"), (True, "controlled_streaming")]
+)
+def test_sgd_streams_only_if_it_must_and_is_told_the_cost(is_elastic: bool, method: str) -> None:
+    shown = said(replace(cluster(12), is_elastic=is_elastic), "sgd")
+    assert f"Use {method}(" in shown
+    gaps = tables.gaps(summary.paired("resnet18", STREAMING), "accuracy")
+    assert f" {-fmean(gaps):.1f} points below" in shown
 
 
 def test_lars_never_streams() -> None:
@@ -244,9 +260,9 @@ def test_each_engine_gets_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(
     ("name", "kind", "note"),
     [
-        ("SGD", "SGD", "That is for SGD."),
-        ("muon", "Muon", "That is for Muon."),
-        ("AdamW", "Adam", "for Adam, the nearest to AdamW that was timed"),
+        ("SGD", "SGD", "are for SGD."),
+        ("muon", "Muon", "are for Muon."),
+        ("AdamW", "Adam", "for Adam, the nearest to AdamW"),
         *(
             (name, "Muon", f"nearest to {name}")
             for name in ("Lion", "lamb", "RMSprop", "adafactor")
@@ -363,29 +379,26 @@ def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]
     assert main(f"{line} --workers 2".split()) == 0, "this form has had a default since 0.1.0"
 
 
-@pytest.mark.parametrize("link", [1, 4, 10, 48])
-def test_estimated_steps_of_the_baselines_take_as_long_as_the_kept_ones(link: int) -> None:
-    runs = store.read(report.KEPT)
-    kept = [Entrant(runs, "vit", 2, name).step_time(link) for name in (DDP, FP16)]
-    estimated = [option.seconds for option in estimate(cluster(link), PARAMS, 1.0)[:2]]
+@pytest.mark.parametrize("nodes", report.NODES)
+@pytest.mark.parametrize("link", LINKS)
+def test_estimated_steps_of_the_baselines_take_as_long_as_the_kept_ones(
+    link: int, nodes: int
+) -> None:
+    race = Race(store.read(report.KEPT), "vit", nodes)
+    timed = [race.timing(name, link) for name in (DDP, FP16)]
+    estimated = [option.seconds for option in estimate(cluster(link, nodes), PARAMS, 1.0)[:2]]
+    kept = [run["seconds"] / STEPS / run["step"] for run in timed]
     assert estimated == pytest.approx(kept, rel=0.15)
 
 
-@pytest.mark.parametrize(("nodes", "link"), RACES)
-@pytest.mark.parametrize("task", OPTIMIZERS)
-def test_our_estimated_steps_are_within_a_fifth_of_the_race(
-    task: str, nodes: int, link: int
-) -> None:
-    """Its models are so small that headers fill much of the link; the rest of it counts here."""
-    where = Cluster(nodes, 1, 4 * RACED / (link * SECONDS), LINKS[link] / 2)
-    for ours in entrants(store.read(report.KEPT), task, nodes, OURS):
-        if ours.variant != {"tolerance": 0.5} or ours.step_time(link):  # timed where it is advised
-            price = ours.price()
-            payload = price.load * BYTES / 4 / ours.share_of_bytes()
-            rest = replace(where, bandwidth=payload * where.bandwidth)
-            found = rest.step(RACED, SECONDS, price) / SECONDS / ours.step_time(link)
-            is_starved = (task, nodes) == ("language_model", 8)  # eight ranks pack on two cores
-            assert (0.5 if is_starved else 0.8) <= found <= 1.2
+@pytest.mark.parametrize("task", TASKS)
+def test_our_estimated_steps_are_within_a_fifth_of_the_race(task: str) -> None:
+    """`plan` takes none of its figures from these trainings, whose passes sleep as on a GPU."""
+    where = Cluster(2, 1, 4 * RACED / (10 * SECONDS), step_cost.LATENCY)
+    found = estimate(where, RACED, SECONDS, "SGD" if task == "resnet" else "Adam")
+    ours = next(each for each in found if each.tolerance == 1)
+    measured = report.paced_step(Race(store.read(report.KEPT), task, 2))
+    assert ours.seconds / SECONDS == pytest.approx(measured, rel=0.2)
 
 
 def test_our_estimated_steps_are_within_a_fifth_of_those_under_each_launcher() -> None:
@@ -411,7 +424,8 @@ def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_adv
 @pytest.mark.parametrize(
     ("changes", "verdict"),
     [
-        ("--bandwidth 1Gbit", "Use controlled_streaming("),
+        ("--bandwidth 1Gbit", "Use quantized_gradients()"),
+        ("--bandwidth 1Gbit --elastic", "Use controlled_streaming("),
         ("--bandwidth 10Gbit", "Use quantized_gradients()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),
         ("--bandwidth 100Gbit", "Stay with DDP: nothing"),
