@@ -27,6 +27,8 @@ LOSS_GOALS = {
 }
 POINT_GOALS = {"resnet20": 0.5, "resnet18": 1.5}
 STEP_GOAL = 1.12
+FURTHER_SEEDS = (6, 7, 8)
+"""The tasks whose results vary most have also run with these."""
 WITH_SGD = ("cnn-sgd", "resnet", "wide-resnet", *POINT_GOALS)
 
 
@@ -34,7 +36,7 @@ def paired(task: str, method: str, workers: int = 8) -> Pairs:
     """Return the kept runs of a task of `quality` or of `papers`, each with DDP's."""
     if task in TASKS:
         runs = store.read(race.KEPT.with_name("quality.json"))
-        return tables.paired(runs, SEEDS, task, workers, method, real=False)
+        return tables.paired(runs, (*SEEDS, *FURTHER_SEEDS), task, workers, method, real=False)
     runs = select(store.read(race.KEPT.with_name("papers.json")), comparison=task)
     runs = [run | {"accuracy": run["test"]} for run in runs]
     own = select(runs, method=method)

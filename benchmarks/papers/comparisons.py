@@ -198,7 +198,7 @@ _RESNET18 = replace(
     batch=64,
     sizes=[(50_000, 5)],
     seeds=(1, 2, 3),
-    fewer_seeds={OURS: 2, POWER_SGD: 1},
+    fewer_seeds={POWER_SGD: 1},
     rank=4,
 )
 

@@ -26,10 +26,6 @@ _SCRIPT_CHANGES = {
     "horovod": "Leave out compression=.",
     "mpi": "Remove your own all-reduce of gradients.",
 }
-_COST_WITH_SGD = (
-    f"With SGD, controlled_streaming() ended {prices.POINTS_WITH_SGD} points below the baseline's "
-    "accuracy on a ResNet-18, and a larger model may lose more."
-)
 
 
 def one_node(cluster: Cluster) -> str:
@@ -66,8 +62,8 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     optimizer_note = _for_optimizer(optimizer, kind) * has_streaming
     if best.tolerance is not None:
         code = _code(cluster, best)
-        notes += f"{optimizer_note} {_loss(best)}", _COST_WITH_SGD * (kind == "SGD")
-        notes += _round_trip(cluster, step), _setup(cluster, best)
+        notes += f"{optimizer_note} {_loss(best)}", _round_trip(cluster, step)
+        notes.append(_setup(cluster, best))
     elif best.name == QUANTIZED:
         code = _code(cluster, best)
         notes.append(_accuracy_first(found, best, kind))
@@ -116,7 +112,11 @@ def _accuracy_first(found: list[Option], best: Option, kind: str) -> str:
     if fastest.tolerance is None or fastest.time > 0.99 * best.time:
         return ""
     if kind == "SGD":
-        return f"Accuracy comes first, although {fastest.name} would be faster. {_COST_WITH_SGD}"
+        points = max(each[1].points for each in prices.PRICES[kind].values())
+        return (
+            "Accuracy comes first: streaming would be faster, but with SGD its default ended up to "
+            f"{points:.1f} points below the baseline's accuracy in our benchmarks."
+        )
     return (
         f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is within "
         "the noise of our measurements."

@@ -73,8 +73,6 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
     },
 }
 """By kind of optimizer, number of workers and tolerance."""
-POINTS_WITH_SGD = 1.6
-"""The accuracy that the default cost our largest model with SGD, in ``benchmarks.papers``."""
 WORKERS = (2, 8)
 WORTH_IT = 0.9
 """Another setting is advised only if it needs less than this fraction of the time."""

@@ -6,19 +6,16 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from statistics import fmean
 from textwrap import dedent
 
 import pytest
 import torch
 
-from benchmarks import summary
 from benchmarks.common import store
 from benchmarks.common.shapes import values
 from benchmarks.nodes.pace import SECONDS
-from benchmarks.quality import tables
 from benchmarks.race import report
-from benchmarks.race.contenders import DDP, FP16, STREAMING
+from benchmarks.race.contenders import DDP, FP16
 from benchmarks.race.steps import Race
 from benchmarks.race.tasks import STEPS, TASKS
 from benchmarks.race.timing import LINKS
@@ -145,10 +142,9 @@ def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch
     ("is_elastic", "method"), [(False, "quantized_gradients"), (True, "controlled_streaming")]
 )
 def test_sgd_streams_only_if_it_must_and_is_told_the_cost(is_elastic: bool, method: str) -> None:
-    shown = said(replace(cluster(12), is_elastic=is_elastic), "sgd")
+    shown = said(replace(cluster(16), is_elastic=is_elastic), "sgd")
     assert f"Use {method}(" in shown
-    gaps = tables.gaps(summary.paired("resnet18", STREAMING), "accuracy")
-    assert f" {-fmean(gaps):.1f} points below" in shown
+    assert f" {prices.PRICES['SGD'][2][1].points:.1f} points below" in shown
 
 
 def test_lars_never_streams() -> None:
