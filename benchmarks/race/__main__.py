@@ -14,6 +14,7 @@ from benchmarks import network
 from benchmarks.common import cifar, store
 from benchmarks.common.measuring import on_ranks
 from benchmarks.race import report, steps, timing
+from benchmarks.race.contenders import CONTENDERS
 from benchmarks.race.tasks import IMAGES, TASKS
 
 _LINE = "{task}, {nodes} nodes, link {link}, {name}: loss {loss} after {seconds} s"
@@ -32,7 +33,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(report.seconds(runs), report.steps(runs), sep="\n\n")
     if options.figure:
         title = _TITLE.format(**timing.DRAWN)
-        if not (drawn := store.select(runs, **timing.DRAWN)):
+        drawn = [run for run in store.select(runs, **timing.DRAWN) if run["name"] in CONTENDERS]
+        if not drawn:
             raise SystemExit(f"{title} is what --figure draws; time it, or leave --figure out")
         report.draw(options.figure, drawn, title)
 

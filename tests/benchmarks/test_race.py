@@ -121,6 +121,11 @@ def test_the_page_has_the_tables_of_the_whole_race(capsys: pytest.CaptureFixture
     assert all(each.timing(DDP, link) for each in races for link in timing.LINKS)
 
 
+def test_the_kept_race_is_drawn(tmp_path: Path) -> None:
+    race.main([f"--json={report.KEPT}", "--kept", f"--figure={tmp_path / 'race.png'}"])
+    assert imread(tmp_path / "race.png").std() > 0.05
+
+
 def test_missing_images_are_named_before_any_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
