@@ -12,6 +12,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -139,8 +140,8 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> dict[tuple[str, int], 
 
     calls: dict[str, dict[str, Any]] = {}
     fused.launch = lambda name, _, given, __: calls.update({name: given | {"ROWS": fused.ROWS}})
-    for group in self_check._GROUPS:
-        self_check._results(fused.FusedOperations, fused.FusedSample, CPU, group)
+    for group, part in product(self_check._GROUPS, self_check._PARTS):
+        self_check._results(fused.FusedOperations, fused.FusedSample, CPU, group, part)
     found = {}
     for name, given in calls.items():
         kernel = getattr(kernels, name)
