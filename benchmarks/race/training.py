@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable
 from copy import deepcopy
@@ -24,9 +25,7 @@ _BLOCK, _BLOCKS = 10, 8
 
 def step_seconds(task: Task) -> float:
     """Return how long a step computes while all ranks compute, after loading what they need."""
-    for name in CONTENDERS:
-        list((training := Training(name, replace(task, steps=2), 0)).steps())
-        training.finish()
+    _warm_up(task)
     marks = []
     for step in Training(ALONE, replace(task, steps=_BLOCK * _BLOCKS), 0).steps():
         if step % _BLOCK == 0:
@@ -35,6 +34,18 @@ def step_seconds(task: Task) -> float:
     seconds = torch.tensor(median(after - before for before, after in pairwise(marks)) / _BLOCK)
     dist.broadcast(seconds, 0)
     return round(seconds.item(), 4)
+
+
+def _warm_up(task: Task) -> None:
+    """Take two steps with each contender, without logging them as trainings."""
+    logging.disable(logging.INFO)
+    try:
+        for name in CONTENDERS:
+            list((training := Training(name, replace(task, steps=2), 0)).steps())
+            training.finish()
+            del training  # an optimizer logs its summary when it is freed
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 def train(name: str, task: Task, seed: int, looks: int = 1, progress: Progress = iter) -> Run:

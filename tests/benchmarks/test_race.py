@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import math
 import os
+import re
 import subprocess
 import sys
+from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -50,7 +53,9 @@ def trained(name: str) -> torch.Tensor:
 
 def train_all(rank: int, figure: Path) -> tuple[dict[str, torch.Tensor], store.Run]:
     demo.TASK = TASK
-    demo.compare(3, figure, throttled=False)
+    with redirect_stderr(io.StringIO()) as log:
+        demo.compare(3, figure, throttled=False)
+    assert re.findall(r"ended at step (\d+)", log.getvalue()) == ([] if rank else ["3", "3"])
     return {name: trained(name) for name in CONTENDERS}, training.train(DDP, TASK, 1, looks=2)
 
 
