@@ -27,7 +27,7 @@ LOSS_GOALS = {
 }
 POINT_GOALS = {"resnet20": 0.5, "resnet18": 1.5}
 STEP_GOAL = 1.12
-FURTHER_SEEDS = (6, 7, 8)
+FURTHER_SEEDS = range(6, 21)
 """The tasks whose results vary most have also run with these."""
 WITH_SGD = ("cnn-sgd", "resnet", "wide-resnet", *POINT_GOALS)
 

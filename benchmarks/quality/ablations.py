@@ -24,6 +24,7 @@ SEEDS = (0, 1, 2)
 """The defaults are chosen on these seeds, and judged on others."""
 Change = Callable[[], AbstractContextManager[Any]]
 _PAIR, _MUON, _NARROW = ("adamw-short", 2), ("muon", 8), ("narrow-resnet18", 8)
+_RMSPROP = "rmsprop-momentum", 8
 _FIRST_PHASE = 0.85
 """The first phase lasts while the learning rate is above this fraction of its peak so far."""
 
@@ -87,8 +88,14 @@ ABLATIONS = {
     "the pull is always 1.5": Ablation(
         _replaced(DefaultRule, "gains", lambda *_: Gains(1.5, 1.5)), [("adafactor", 8)]
     ),
-    **_constant("SHORTFALL_POWER", 1, ("rmsprop-momentum", 8)),
-    **_constant("AWAITED_PEAK", 1, _MUON, ("lamb", 8), ("rmsprop-momentum", 8)),
+    "RMSprop keeps its `alpha`": Ablation(
+        _replaced(measured_translation, "alpha_cap", lambda _: 0.0), [_RMSPROP]
+    ),
+    "`alpha` rises in the first step": Ablation(
+        _replaced(measured_translation, "alpha_cap", lambda _: tuning.MAX_BETA2), [_RMSPROP]
+    ),
+    **_constant("SHORTFALL_POWER", 1, _RMSPROP),
+    **_constant("AWAITED_PEAK", 1, _MUON, ("lamb", 8), _RMSPROP),
     **_constant("AWAITED_PLATEAU", 1.7, ("word2vec", 8)),
     "the warm-up is rescaled too": Ablation(
         _replaced(measured_translation, "blocking_cap", lambda *_: tuning.AWAITED_PEAK),

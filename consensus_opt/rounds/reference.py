@@ -85,7 +85,8 @@ def controlled_streaming(
     ``update(x, at, lr, shortfall)`` steps all workers, as in ``streaming``, at each of the positive
     ``rates``, and divides decoupled weight decay by the shortfall.
 
-    Left out: ``beta2``, a ``max_bytes`` below one exchange, and weights that the script writes.
+    It leaves out the rescaling of Adam's ``beta2`` and of RMSprop's ``alpha``, a ``max_bytes``
+    below one exchange, and weights that the script writes.
     """
     turn = 1  # part 0 left before the first step, when the workers were identical
     in_flight = [(delay - 1, 1, 0 * x)]  # the step in which it is due, its parts, its change of x

@@ -174,14 +174,15 @@ def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
 @pytest.mark.parametrize("name", ablations.ABLATIONS)
 def test_an_ablation_changes_the_training_and_is_undone(name: str) -> None:
     ablation = ablations.ABLATIONS[name]
-    has_sgd = ablation.cells[0][0] in ("narrow-resnet18", "cnn-sgd")
+    rmsprop = partial(optim.RMSprop, alpha=0.9, momentum=0.9)
+    by_task = {"narrow-resnet18": noise.SGD, "rmsprop-momentum": rmsprop}
+    inner = by_task.get(ablation.cells[0][0], noise.ADAM)
 
     def make_uneven(small: torch.Tensor, large: torch.Tensor) -> None:
         large.grad.add_(0.3 * large.grad[0].clone())  # the workers agree in part
         small.grad.mul_(30)
 
     def train() -> torch.Tensor:
-        inner = noise.SGD if has_sgd else noise.ADAM
         run = noise.Run(runs.recipe(ablation.method), 16, inner, (4096, 12288))
         for lr in *(0.002 * step for step in range(1, 21)), 0.04, 0.04, 0.035, *[0.001] * 20:
             run.optimizer.param_groups[0]["lr"] = lr

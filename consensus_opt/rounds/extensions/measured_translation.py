@@ -65,7 +65,8 @@ class MeasuredTranslation(Translation):
             return capped(context, state, math.sqrt(workers), peak, is_compiled)
         if parts.is_awaited(context, state):
             peak *= blocking_cap(context.engine.lr(), peak)
-        return capped(context, state, state.steering.motion.shortfall(workers), peak, is_compiled)
+        found = capped(context, state, state.steering.motion.shortfall(workers), peak, is_compiled)
+        return found._replace(max_alpha=alpha_cap(state.clock))
 
     def describe(self, context: Context, state: State) -> str:
         how = "as measured" if state.normalizes is not None else "to judge by its settings"
@@ -82,6 +83,15 @@ def blocking_cap(lr: float, peak_lr: float) -> float:
     if lr > peak_lr:  # a larger rate would cut the user's warm-up short
         return 1.0
     return tuning.AWAITED_PLATEAU if lr == peak_lr else tuning.AWAITED_PEAK
+
+
+def alpha_cap(step: int) -> float:
+    """Return how far RMSprop's alpha may rise in a step, which is counted from 1.
+
+    RMSprop has no bias correction. If its second moment spanned more steps than have been taken,
+    it would be too small, and the updates would be too large.
+    """
+    return min(tuning.MAX_BETA2, 1 - 1 / step)
 
 
 def _has_trust_ratio(context: Context) -> bool:

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.optim import RMSprop
 
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
@@ -40,10 +41,11 @@ _DECOUPLING_FLAGS = "decoupled_weight_decay", "decoupled_decay", "weight_decoupl
 
 
 class Factors(NamedTuple):
-    """The factor on one step's learning rate, and the shortfall."""
+    """The factor on one step's learning rate, the shortfall, and a cap on RMSprop's alpha."""
 
     rate: float
     shortfall: float
+    max_alpha: float = 0.0
 
 
 class Translation(Extension):
@@ -131,14 +133,19 @@ def _settings(
     found = {} if group.get("lr") is None else {"lr": group["lr"] * factors.rate}
     if has_second_moment(group):
         beta1, beta2 = group["betas"]
-        if isinstance(beta2, Tensor):  # a comparison would cause a host sync
-            beta2 = beta2.pow(1 / workers).clamp(max=tuning.MAX_BETA2).maximum(beta2)
-        else:
-            beta2 = max(beta2, min(beta2 ** (1 / workers), tuning.MAX_BETA2))
-        found["betas"] = beta1, beta2
+        found["betas"] = beta1, _raised(beta2, workers, tuning.MAX_BETA2)
+    if isinstance(optimizer, RMSprop):  # timm's RMSpropTF starts from ones, which it has to forget
+        found["alpha"] = _raised(group["alpha"], workers, factors.max_alpha)
     if _decouples_decay(optimizer, group):
         found["weight_decay"] = group["weight_decay"] / factors.shortfall
     return found
+
+
+def _raised(decay: float | Tensor, workers: int, cap: float) -> float | Tensor:
+    """Return the decay of a moving average that spans ``workers`` times as many steps."""
+    if isinstance(decay, Tensor):  # a comparison would cause a host sync
+        return decay.pow(1 / workers).clamp(max=cap).maximum(decay)
+    return max(decay, min(float(decay ** (1 / workers)), cap))
 
 
 def _decouples_decay(optimizer: Any, group: dict[str, Any]) -> bool:
@@ -161,9 +168,11 @@ def describe_changes(context: Context, is_measured: bool) -> str:
     down_to, up_to = ("as little as ", "up to ") if is_measured else ("", "")
     changes = set()
     for group in optimizer.param_groups:
-        new = _settings(optimizer, group, workers, Factors(1.0, most))
+        new = _settings(optimizer, group, workers, Factors(1.0, most, tuning.MAX_BETA2))
         if "betas" in new and (beta2 := float(new["betas"][1])) != group["betas"][1]:
             changes.add(f"Its beta2 rises from {float(group['betas'][1]):.4g} to {beta2:.4g}. ")
+        if "alpha" in new and (alpha := float(new["alpha"])) != group["alpha"]:
+            changes.add(f"Its alpha rises from {float(group['alpha']):.4g} toward {alpha:.4g}. ")
         if new.get("weight_decay"):
             before, now = float(group["weight_decay"]), float(new["weight_decay"])
             changes.add(f"Its weight decay falls from {before:.4g} to {down_to}{now:.4g}. ")

@@ -116,6 +116,28 @@ def test_a_beta2_that_is_a_tensor_is_rescaled_as_a_number_is(given: float, taken
     torch.testing.assert_close(beta2, torch.tensor(taken))
 
 
+def test_rmsprops_alpha_rises_with_the_steps_taken_and_also_across_a_resume() -> None:
+    inner = partial(optim.RMSprop, lr=0.01, alpha=0.9**4)
+    run, resumed = (Run(controlled_streaming(), 4, inner) for _ in range(2))
+    taken = [settings_in_the_next_update(run)["alpha"] for _ in range(4)]
+    assert taken == pytest.approx([0.9**4, 0.9**4, 2 / 3, 3 / 4])
+    resumed.optimizer.load_state_dict(run.optimizer.state_dict())
+    assert settings_in_the_next_update(resumed)["alpha"] == pytest.approx(4 / 5)
+    assert settings_in_the_next_update(resumed.train(10))["alpha"] == pytest.approx(0.9)
+    assert resumed.optimizer.param_groups[0]["alpha"] == 0.9**4
+
+
+@pytest.mark.parametrize("options", [{"target": 2.2}, {"share": 0.25}, {"translate": False}])
+def test_only_the_default_rule_changes_rmsprops_alpha(options: dict[str, Any]) -> None:
+    run = Run(controlled_streaming(**options), 4, partial(optim.RMSprop, lr=0.01, alpha=0.5))
+    assert settings_in_the_next_update(run.train(8))["alpha"] == 0.5
+
+
+def test_the_alpha_of_another_optimizer_is_kept() -> None:
+    run = Run(controlled_streaming(), 4, lambda x: ADAM([{"params": x, "alpha": 0.5}]))
+    assert settings_in_the_next_update(run.train(8))["alpha"] == 0.5
+
+
 @pytest.mark.filterwarnings("ignore:training goes on without")
 def test_streaming_keeps_a_small_learning_rate_that_control_raised_before_a_resume() -> None:
     inner = partial(ADAM, lr=1e-4)

@@ -23,7 +23,8 @@ ONE_BIT = 600
 """So many bytes hold one exchange of the model in one bit, and not two."""
 ADAM = partial(torch.optim.Adam, foreach=False)
 ADAMW = partial(torch.optim.AdamW, weight_decay=0.1, foreach=False)
-RMSPROP = partial(torch.optim.RMSprop, foreach=False)
+RMSPROP = partial(torch.optim.RMSprop, alpha=0.995, foreach=False)
+"""The reference does not rescale alpha or beta2, and neither does the package from 0.995 on."""
 SGD = partial(torch.optim.SGD, momentum=0.9, foreach=False)
 STEADY = [0.01] * STEPS
 DECAYING = [0.01 * 0.9**step for step in range(STEPS)]
