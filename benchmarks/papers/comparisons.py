@@ -189,7 +189,6 @@ _RESNET20 = Comparison(
     held_out=0,
     goal=("test", 88),
     seeds=(1, 2),
-    fewer_seeds={OURS: 1},
 )
 _RESNET18 = replace(
     _RESNET20,
