@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+
 import pytest
 
 from benchmarks.common.launchers import ROOT
@@ -9,8 +11,12 @@ from benchmarks.memory import __main__ as memory
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 
+M_MMAP_THRESHOLD = -3
+
 
 def measure(rank: int, case: str) -> float:
+    # By default glibc keeps freed tensors, which adds up to 0.4 copies of this model at random.
+    assert ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 128 * 1024)
     memory.ROUNDS = 4  # in this rank's process; the peak comes in the first rounds
     return memory.copies(case, 4 * [(2048, 2048)])
 
