@@ -1,6 +1,9 @@
 """What each rank runs in the tests of Horovod: all tests marked ``@on_ranks`` for this job.
 
 horovodrun --gloo -np 4 python -m tests.engines.horovod.worker horovodrun-gloo
+
+A job calls ``hvd.init()`` only once, so it tests only one way to end. MPI cannot be started twice,
+and outside of elastic jobs, Horovod's rendezvous server sometimes keeps the ranks' old addresses.
 """
 
 from __future__ import annotations
@@ -31,10 +34,9 @@ def main(kind: str) -> None:
     hvd.init()
     tests = TESTS[kind, hvd.size()]
     report(hvd.rank(), {name: run(test) for name, test in tests.items()})
-    if (kind, hvd.size()) == TWO:  # MPI cannot be started twice
+    if (kind, hvd.size()) == TWO:
         end_with_horovods_own_shutdown()
-        hvd.init()
-    if (kind, hvd.size()) == FOUR:
+    elif (kind, hvd.size()) == FOUR:
         hvd.barrier()
     else:
         end_with_our_shutdown()
@@ -109,5 +111,10 @@ def end_on_rank_1(how: str) -> None:
 if __name__ == "__main__":
     if sys.argv[1] in ("exit", "raise"):
         end_on_rank_1(sys.argv[1])
+    elif sys.argv[1] == "shutdown":
+        hvd.init()
+        rank = hvd.rank()
+        end_with_our_shutdown()
+        report(rank, "complete")
     else:
         main(sys.argv[1])
