@@ -44,8 +44,8 @@ from benchmarks.train.launch import Worker, launch
 from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.quantized import _self_check as quantized
 from consensus_opt.transports.compressors.self_check import has_kernels
-from consensus_opt.transports.quantized import self_check as quantized
 
 TIME = 1200.0
 """Seconds for all checks together."""

@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from benchmarks.common.simulated import OneByOne
 from consensus_opt import StackedTransport, local_sgd
 from consensus_opt.optimizer.mean_model.batch_norm import batch_norms
-from consensus_opt.transports.quantized.codec import BLOCK, row_bytes
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient
+from consensus_opt.quantized._codec import BLOCK, row_bytes
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import Gradient
 
 State = dict[str, Any]
 MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]

@@ -25,11 +25,11 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.gradients.buckets import Bucket
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.quantized import _fused as quantized_fused
+from consensus_opt.quantized import _self_check as quantized_check
+from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports import HierarchicalTransport, pipeline
 from consensus_opt.transports.compressors import fused, self_check
-from consensus_opt.transports.quantized import fused as quantized_fused
-from consensus_opt.transports.quantized import self_check as quantized_check
-from consensus_opt.transports.quantized.stages import Stages
 from tests.support.simulated_cluster import join_fake_job
 
 VALUES = 80_000

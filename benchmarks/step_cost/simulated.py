@@ -15,10 +15,10 @@ from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.cli import estimates
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import BUCKET_VALUES
+from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports import HierarchicalTransport
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import BUCKET_VALUES
-from consensus_opt.transports.quantized.stages import Stages
 from tests.support.simulated_cluster import (
     Cluster,
     model_and_optimizer,

@@ -34,7 +34,7 @@ from torch import nn
 from consensus_opt.checkpoint import model_state
 from consensus_opt.checkpoint.files import check_readable, read, write
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.transport import SoloTransport, Transport
 

@@ -20,9 +20,9 @@ from consensus_opt.elastic import transfer
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import STORE
 from consensus_opt.errors import TIMEOUT
-from consensus_opt.rounds.alignment import layouts
+from consensus_opt.rounds._agreement.alignment import layouts
+from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.handshake import describe
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 

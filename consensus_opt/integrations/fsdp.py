@@ -50,10 +50,10 @@ from consensus_opt.integrations.fsdp_gradients import ShardAverager
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import patched
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.engine import ReducingEngine
-from consensus_opt.rounds.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
-from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.tensors import distinct
 

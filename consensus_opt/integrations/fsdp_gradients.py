@@ -14,9 +14,9 @@ from weakref import WeakSet
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from consensus_opt.integrations.gradient_buckets import HookedAverager
+from consensus_opt.quantized._buckets import HookedAverager
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.transports import Transport
-from consensus_opt.transports.quantized.exchange import Exchange
 
 
 class ShardAverager(HookedAverager):

@@ -27,7 +27,7 @@ from consensus_opt.integrations.replicas import Replicas, averaged, metrics
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, require
-from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds._agreement.handshake import Call
 
 with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.plugins import MixedPrecision, Precision

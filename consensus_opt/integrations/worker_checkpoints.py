@@ -23,7 +23,7 @@ from torch import nn
 
 from consensus_opt.checkpoint import model_state, read, worker_name, write
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports import Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks

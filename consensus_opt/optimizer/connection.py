@@ -14,10 +14,10 @@ from consensus_opt.backends.gradients.averager import stop_quantizing
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.optimizer.arguments import check_quantized
 from consensus_opt.optimizer.wrapper import Wrapper
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._self_check import has_kernels
 from consensus_opt.rounds.engine import ReducingEngine
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.self_check import has_kernels
 from consensus_opt.transports.transport import Transport
 
 if TYPE_CHECKING:
@@ -113,7 +113,8 @@ class Connection(Wrapper):
         """Give the exchange the gradients of each backward pass; stacked workers have none."""
         if exchange.ranks == 1 or transport.batch:
             return
-        from consensus_opt.backends import ddp_watch, quantized
+        from consensus_opt.backends import ddp_watch
+        from consensus_opt.quantized import _ddp as quantized
 
         context = self._rounds.context
         for device in {p.device for p in context.engine.parameters() if p.is_cuda}:

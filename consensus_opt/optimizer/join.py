@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 
 from consensus_opt.errors import EndOfDataError
 from consensus_opt.optimizer.mean_model.average import MeanModel
-from consensus_opt.rounds.handshake import Call
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.plan import is_due
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.streaming.parts import is_awaited

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.optimizer.arguments import one_number
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline

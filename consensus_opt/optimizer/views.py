@@ -9,8 +9,8 @@ from weakref import WeakMethod
 
 from torch import nn
 
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.fixed_workers import Result
-from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
 

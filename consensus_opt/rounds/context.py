@@ -13,9 +13,10 @@ from torch import Tensor
 from torch.nn.utils import parametrize
 
 from consensus_opt.methods import Method
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.handshake import describe
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.probes import Searched
@@ -25,7 +26,6 @@ from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
 from consensus_opt.rounds.write_back import AddChange, KeepWrites, Overwrite, WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
-from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.tensors import addresses, distinct, layout
 from consensus_opt.transports.transport import Transport
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.patching import find_caller
-from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 

@@ -17,8 +17,8 @@ from torch.profiler import record_function
 
 from consensus_opt.methods import force
 from consensus_opt.methods.averaging import Leader
+from consensus_opt.rounds._agreement.handshake import Agreement
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.handshake import Agreement
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import meter, parts

@@ -12,10 +12,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from consensus_opt.methods import Method
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.rounds import resets
-from consensus_opt.rounds.agree import Checks
+from consensus_opt.rounds._agreement.agree import Checks
+from consensus_opt.rounds._agreement.check import Check
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.check import Check
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.fixed_workers import FixedWorkers
@@ -27,7 +28,6 @@ from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_l
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.call_counter import CallCounter, call_counter
 from consensus_opt.transports.compressors import check_transport
-from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import SoloTransport, Transport
 

@@ -18,14 +18,14 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.methods import Method
+from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds import statistics
-from consensus_opt.rounds.agree import Checks, Start
+from consensus_opt.rounds._agreement.agree import Checks, Start
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.gradient_steps import GradientSteps
-from consensus_opt.rounds.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory

@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt.quantized._reference import Reference
 from tests.fuzz.cases import Case
 from tests.fuzz.oracle import LOCAL
 from tests.fuzz.run import Run
 from tests.support.problems import same
-from tests.support.quantized_reference import Reference
 
 
 class QuantizedRun(Run):

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from consensus_opt.quantized._reference import Reference
 from tests.support.problems import embedding, flat, loss_of, same
-from tests.support.quantized_reference import Reference
 
 Wrap = Callable[[nn.Module, torch.optim.Optimizer], tuple[nn.Module, Any]]
 """Returns the model to call, and the wrapped optimizer."""

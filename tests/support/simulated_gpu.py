@@ -26,14 +26,14 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, in_kernel_invocation_manager
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from consensus_opt.rounds import check
+from consensus_opt.quantized import _fused as quantized_fused
+from consensus_opt.quantized import _self_check as quantized_check
+from consensus_opt.quantized import _stages as stages
+from consensus_opt.rounds._agreement import check
 from consensus_opt.transports import pipeline
 from consensus_opt.transports.compressors import fused, self_check
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
-from consensus_opt.transports.quantized import fused as quantized_fused
-from consensus_opt.transports.quantized import self_check as quantized_check
-from consensus_opt.transports.quantized import stages
 
 DEVICE = torch.device("cuda", 3)
 LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9

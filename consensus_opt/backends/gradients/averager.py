@@ -24,8 +24,8 @@ from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
 from consensus_opt.patching import patched
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.transports import Transport
-from consensus_opt.transports.quantized.exchange import Exchange
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import checksum
 

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.gradients.edits import version
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import Gradient, bucket_values
 from consensus_opt.transports import Pending, Transport
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient, bucket_values
 
 Layout = tuple[torch.dtype, torch.device, torch.Size]
 
@@ -47,8 +47,8 @@ class Bucket:
     @torch.no_grad()
     def start_quantized(self, exchange: Exchange, names: Mapping[Tensor, str]) -> None:
         """Copy the gradients, and start their quantized exchange."""
-        sizes = [view.numel() * (1 + view.is_complex()) for view in self._views]
-        gradients = [Gradient(names[p], n) for p, n in zip(self.parameters, sizes, strict=True)]
+        pairs = zip(self.parameters, self._views, strict=True)
+        gradients = [Gradient.of(names[p], view) for p, view in pairs]
         self._pending = [exchange.start(self._copy_gradients(), gradients)]
 
     def _copy_gradients(self) -> Tensor:

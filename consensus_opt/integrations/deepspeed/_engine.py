@@ -15,9 +15,9 @@ from consensus_opt.integrations.deepspeed import _gradients
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.integrations.from_json import spell
 from consensus_opt.patching import patched
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.rounds.engine import Engine, ReducingEngine
 from consensus_opt.transports import Transport
-from consensus_opt.transports.quantized.exchange import Exchange
 
 
 class Masters:

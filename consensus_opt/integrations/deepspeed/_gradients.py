@@ -16,10 +16,10 @@ from torch import nn
 
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.integrations.deepspeed import _config as configuration
-from consensus_opt.integrations.gradient_buckets import Bucket, HookedAverager, Named, divide
 from consensus_opt.patching import require
+from consensus_opt.quantized._buckets import Bucket, HookedAverager, Named, divide
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.transports import Transport
-from consensus_opt.transports.quantized.exchange import Exchange
 
 _IN_FLIGHT = 4
 """Each bucket in flight costs memory. This many can overlap encoding, sending and decoding."""

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.optimizer import identical, means
+from consensus_opt.optimizer import means
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, check_buffers
 from consensus_opt.optimizer.mean_model.buffers import (
     common_buffers,
@@ -28,9 +28,10 @@ from consensus_opt.optimizer.mean_model.buffers import (
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
-from consensus_opt.rounds.alignment import layouts
+from consensus_opt.quantized import _identical as identical
+from consensus_opt.rounds._agreement.alignment import layouts
+from consensus_opt.rounds._agreement.handshake import Call, common
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
-from consensus_opt.rounds.handshake import Call, common
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.pipeline import Pipeline, broadcast, transfers

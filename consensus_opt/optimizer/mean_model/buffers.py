@@ -10,8 +10,8 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
+from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.handshake import common
 from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast

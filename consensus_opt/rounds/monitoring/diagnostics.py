@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.force import Force
-from consensus_opt.rounds.handshake import Header, fingerprint
+from consensus_opt.rounds._agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum

@@ -19,10 +19,10 @@ import torch
 from consensus_opt.methods import Method
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering import SteeringState
+from consensus_opt.rounds._agreement.handshake import fingerprint
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.outer_step import kind
-from consensus_opt.rounds.handshake import fingerprint
 from consensus_opt.rounds.state import Changes, Period, State
 from consensus_opt.rounds.state_dict.keys import Keys
 from consensus_opt.rounds.state_dict.upgrades import VERSION, Saved, upgrade

@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from consensus_opt.methods import Method
+from consensus_opt.rounds._agreement.handshake import Header
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.handshake import Header
 from consensus_opt.rounds.plan import plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts

@@ -30,7 +30,8 @@ from consensus_opt import (
     controlled_streaming,
     quantized_gradients,
 )
-from consensus_opt.backends import failure_detection, quantized
+from consensus_opt.backends import failure_detection
+from consensus_opt.quantized import _ddp as quantized
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import embedding, flat, loss_of, same

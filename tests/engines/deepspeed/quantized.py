@@ -16,14 +16,14 @@ from deepspeed.moe.layer import MoE
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from consensus_opt.integrations import gradient_buckets
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
+from consensus_opt.quantized import _buckets as gradient_buckets
+from consensus_opt.quantized._reference import Reference
 from tests.engines.deepspeed.jobs import OFFLOAD
 from tests.engines.deepspeed.rank import config, loss_of, overflow, sgd, train, weights
 from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import embedding, flat, gradient, mlp
-from tests.support.quantized_reference import Reference
 
 CHECKS = Checks()
 PAIRS = {"method": "quantized_gradients", "replica_size": 2}

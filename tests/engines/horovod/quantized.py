@@ -17,10 +17,10 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.backends.gradients.averager import averager_of
+from consensus_opt.quantized._reference import Reference
 from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, hvd, on_ranks, wrap
 from tests.support import quantized as checks
 from tests.support.problems import flat, loss_of, same
-from tests.support.quantized_reference import Reference
 
 
 def quantizing(model: Any, inner: Any, **options: Any) -> Any:

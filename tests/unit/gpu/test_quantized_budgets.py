@@ -7,7 +7,7 @@ import torch
 
 from benchmarks.common.shapes import resnet50
 from consensus_opt.backends.gradients.buckets import fill
-from consensus_opt.transports.quantized.exchange import Exchange
+from consensus_opt.quantized._exchange import Exchange
 from tests.support.harness import run_ranks
 from tests.support.simulated_cluster import Cluster, Steps, model_and_optimizer, train
 from tests.support.simulated_gpu import SimulatedGPU

@@ -14,11 +14,12 @@ import pytest
 import torch
 from torch import Tensor
 
+from consensus_opt.quantized import _fused as fused
+from consensus_opt.quantized import _self_check as self_check
+from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
+from consensus_opt.quantized._fused import FusedCodec
+from consensus_opt.quantized._self_check import codec_for
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
-from consensus_opt.transports.quantized import fused, self_check
-from consensus_opt.transports.quantized.codec import BLOCK, Codec, row_bytes
-from consensus_opt.transports.quantized.fused import FusedCodec
-from consensus_opt.transports.quantized.self_check import codec_for
 from tests.support.harness import run_ranks
 from tests.support.simulated_gpu import DEVICE, SimulatedGPU
 from tests.unit.gpu.test_kernels import CPU, TRITON, needs_triton, use_triton
@@ -119,7 +120,7 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     fused.ROWS = 512  # the interpreter's time goes with the number of programs
     for bits, (dtype, senders) in product((4, 8), zip(ADDRESSABLE, (3, 2, 2), strict=True)):
         compare(bits, [(0, SIZE)], dtype, senders)
-    from consensus_opt.transports.quantized import _kernels as kernels
+    from consensus_opt.quantized import _kernels as kernels
 
     kernels.ROUNDER = 0.0  # as if a compiler had simplified the rounding away
     assert self_check._difference(CPU) == "message"
@@ -138,7 +139,7 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
     from triton.backends.compiler import GPUTarget
     from triton.runtime.jit import create_function_from_signature
 
-    from consensus_opt.transports.quantized import _kernels as kernels
+    from consensus_opt.quantized import _kernels as kernels
 
     target, variants = GPUTarget("cuda", 80, 32), set[tuple[str, int, Any]]()
     backend = triton.compiler.make_backend(target)

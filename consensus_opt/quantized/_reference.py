@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from consensus_opt.transports.quantized.codec import BLOCK
+from consensus_opt.quantized._codec import BLOCK
 
 
 def quantize(values: Tensor, residual: Tensor, bits: int) -> Tensor:

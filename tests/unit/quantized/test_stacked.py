@@ -21,12 +21,12 @@ from consensus_opt import (
 )
 from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.integrations.from_json import method_from_json
-from consensus_opt.integrations.gradient_buckets import divide
-from consensus_opt.transports.quantized.layout import Gradient, _runs
-from consensus_opt.transports.quantized.residuals import Residuals
+from consensus_opt.quantized._buckets import divide
+from consensus_opt.quantized._layout import Gradient, _runs
+from consensus_opt.quantized._reference import Reference
+from consensus_opt.quantized._residuals import Residuals
 from consensus_opt.transports.transport import SoloTransport
 from tests.support.problems import flat, mlp, train
-from tests.support.quantized_reference import Reference
 
 SIZE = 64 * 40 + 5
 CPU = torch.device("cpu")

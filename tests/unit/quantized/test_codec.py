@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from consensus_opt.transports.quantized import codec as module
-from consensus_opt.transports.quantized.codec import BLOCK, Codec, row_bytes
+from consensus_opt.quantized import _codec as module
+from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
 
 CPU = torch.device("cpu")
 DTYPES = torch.float32, torch.bfloat16, torch.float16, torch.float64

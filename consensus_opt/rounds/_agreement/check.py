@@ -18,8 +18,7 @@ from torch import Tensor
 
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds import finite
-from consensus_opt.rounds.context import Context, Participants
-from consensus_opt.rounds.handshake import (
+from consensus_opt.rounds._agreement.handshake import (
     CALLS,
     FILE_CALLS,
     Agreement,
@@ -31,6 +30,7 @@ from consensus_opt.rounds.handshake import (
     fingerprint,
     first_difference,
 )
+from consensus_opt.rounds.context import Context, Participants
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.streaming.meter import WIDTH, Meter

@@ -11,19 +11,36 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
-from consensus_opt.transports.quantized.codec import BLOCK
-from consensus_opt.transports.quantized.self_check import codec_for
+from consensus_opt.quantized._codec import BLOCK
+from consensus_opt.quantized._self_check import codec_for
 
 BUCKET_VALUES = 25 << 18
 """The most values in a bucket of several gradients. As under DDP, they take 25 MB in fp32."""
 
 
 class Gradient(NamedTuple):
-    """A gradient in a bucket: a name that all ranks know it by, and its number of values."""
+    """A gradient in a bucket.
+
+    Attributes:
+        name: All ranks know it by this name.
+        size: Its number of real values.
+        columns: The length of a matrix's rows, as they lie in the bucket; 0 for a vector.
+    """
 
     name: str
     size: int
+    columns: int = 0
+
+    @classmethod
+    def of(cls, name: str, like: Tensor) -> Gradient:
+        """Describe a gradient that lies in its bucket with the shape and strides of ``like``."""
+        reals, columns = 1 + like.is_complex(), 0
+        if like.dim() > 1 and like.numel():
+            outermost = max(range(like.dim()), key=like.stride)
+            columns = like.numel() // like.shape[outermost]
+        return cls(name, reals * like.numel(), reals * columns)
 
 
 class Place(NamedTuple):
@@ -95,7 +112,7 @@ def _runs(
 ) -> Iterator[tuple[int, int]]:
     """Yield the start and length of the values that a rank sends to an owner, by gradient."""
     offset = 0
-    for name, size in gradients:
+    for name, size, _ in gradients:
         turn = zlib.crc32(name.encode())  # so that small gradients do not all go to one rank
         shard = _part(range(_blocks(size)), rank + turn, ranks)
         blocks = _part(shard, owner + turn // ranks, owners)

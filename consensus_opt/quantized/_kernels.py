@@ -15,6 +15,7 @@ import inspect
 import triton
 import triton.language as tl
 
+from consensus_opt.quantized import _codec as codec
 from consensus_opt.transports.compressors.kernels import (
     FP16,
     FP32,
@@ -23,7 +24,6 @@ from consensus_opt.transports.compressors.kernels import (
     narrowed,
     widened,
 )
-from consensus_opt.transports.quantized import codec
 
 BLOCK = tl.constexpr(codec.BLOCK)
 MIN_SCALE = tl.constexpr(codec.MIN_SCALE)

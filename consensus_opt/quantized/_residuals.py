@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.transports.quantized.codec import BLOCK
+from consensus_opt.quantized._codec import BLOCK
 
 
 class _Buffer:

@@ -20,9 +20,9 @@ from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.replicas import ReplicaTransport
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import Gradient, in_buckets
 from consensus_opt.transports import Pending, Transport
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient, in_buckets
 
 _CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
 """DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
@@ -96,9 +96,7 @@ class _Hook:
         if flat.is_sparse:
             future = allreduce_hook(ddp.process_group, bucket)
         else:
-            parameters = bucket.parameters()
-            reals = flat.numel() // max(1, sum(p.numel() for p in parameters))  # 2 if complex
-            gradients = [Gradient(self.names[id(p)], reals * p.numel()) for p in parameters]
+            gradients = [Gradient.of(self.names[id(p)], p) for p in bucket.parameters()]
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
             most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
             chunks = [self.exchange.start(*each) for each in _chunks(flat, gradients, most)]

@@ -8,8 +8,8 @@ from dataclasses import replace
 from torch import Tensor
 
 from consensus_opt.errors import RankMismatchError
+from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.handshake import common
 from consensus_opt.rounds.monitoring.diagnostics import sample
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers

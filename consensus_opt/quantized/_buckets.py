@@ -16,14 +16,14 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_backward
 from consensus_opt.patching import WeakHook
-from consensus_opt.transports import Transport
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import (
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import (
     BUCKET_VALUES,
     Gradient,
     bucket_values,
     in_buckets,
 )
+from consensus_opt.transports import Transport
 from consensus_opt.transports.tensors import local
 
 Named: TypeAlias = Mapping[str, Tensor]
@@ -43,7 +43,8 @@ class Bucket:
 
     @torch.no_grad()
     def __init__(self, exchange: Exchange, gradients: Named) -> None:
-        self._gradients = [Gradient(name, each.numel()) for name, each in gradients.items()]
+        gradients = {name: each.contiguous() for name, each in gradients.items()}
+        self._gradients = [Gradient.of(name, each) for name, each in gradients.items()]
         self._flat = torch.cat([each.reshape(-1) for each in gradients.values()])
         self._pending = exchange.start(self._flat, self._gradients)
 
@@ -51,8 +52,8 @@ class Bucket:
     def finish(self, gradients: Named) -> None:
         """Wait for the mean, and write it to those of its gradients that are given."""
         self._pending.wait()
-        means = torch.split(self._flat, [size for _, size in self._gradients])
-        for (name, _), mean in zip(self._gradients, means, strict=True):
+        means = torch.split(self._flat, [each.size for each in self._gradients])
+        for (name, *_), mean in zip(self._gradients, means, strict=True):
             if name in gradients:
                 gradients[name].copy_(mean.view_as(gradients[name]))
 

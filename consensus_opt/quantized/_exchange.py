@@ -18,11 +18,11 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from consensus_opt.quantized._codec import row_bytes
+from consensus_opt.quantized._layout import Gradient, Layout, Place
+from consensus_opt.quantized._residuals import Residuals
+from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports.point_to_point import PointToPoint
-from consensus_opt.transports.quantized.codec import row_bytes
-from consensus_opt.transports.quantized.layout import Gradient, Layout, Place
-from consensus_opt.transports.quantized.residuals import Residuals
-from consensus_opt.transports.quantized.stages import Stages
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
 

@@ -14,12 +14,19 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.steering import SteeringState
-from consensus_opt.rounds import alignment
-from consensus_opt.rounds.check import Check, neighbourhood
+from consensus_opt.rounds._agreement import alignment
+from consensus_opt.rounds._agreement.check import Check, neighbourhood
+from consensus_opt.rounds._agreement.handshake import (
+    CALLS,
+    FILE_CALLS,
+    Agreement,
+    Call,
+    agreement,
+    describe,
+)
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.handshake import CALLS, FILE_CALLS, Agreement, Call, agreement, describe
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.resets import without_shared_state
 from consensus_opt.rounds.state import Period, State

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt.quantized._codec import BLOCK, Codec, mean_factors
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.fused import OPTIONS
-from consensus_opt.transports.quantized.codec import BLOCK, Codec, mean_factors
 from consensus_opt.transports.tensors import start_copy_to_device
 
 ROWS = 16

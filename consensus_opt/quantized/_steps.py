@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt.quantized._codec import BLOCK, row_bytes
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import Gradient
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
-from consensus_opt.transports.quantized.codec import BLOCK, row_bytes
-from consensus_opt.transports.quantized.exchange import Exchange
-from consensus_opt.transports.quantized.layout import Gradient
 
 _ERROR_INTERVAL = 16
 """The quantization error costs two more passes over the gradients, so few steps measure it."""
@@ -38,7 +38,7 @@ class GradientSteps:
                 parameter.grad = dense = gradient.to_dense().resolve_conj().contiguous()
                 reals = torch.view_as_real(dense) if dense.is_complex() else dense
                 rows = reals.view(len(reals), reals[0].numel())
-                self._exchange.start(rows, [Gradient(name, rows.shape[1])]).wait()
+                self._exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
 
     def record(self, context: Context, clock: int) -> RoundRecord:
         """Return the record of the step that has ended."""

@@ -13,8 +13,8 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path
 
+from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.handshake import common
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import can_be_averaged, distinct, layout

@@ -10,10 +10,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt.quantized._codec import BLOCK, MAX_SCALES, Codec, row_bytes
+from consensus_opt.quantized._fused import FusedCodec
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
-from consensus_opt.transports.quantized.codec import BLOCK, MAX_SCALES, Codec, row_bytes
-from consensus_opt.transports.quantized.fused import FusedCodec
 
 _RUNS = (19 * BLOCK + 3, 7), (0, 18 * BLOCK + 9)
 

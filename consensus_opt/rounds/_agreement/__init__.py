@@ -1,0 +1,1 @@
+"""Checks that the ranks make the same collective call, with the same method and parameters."""
