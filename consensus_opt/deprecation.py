@@ -70,6 +70,7 @@ MOVED = {
     "rounds.kept": "rounds.buffers",
     "rounds.measured": "rounds.statistics",
     "rounds.meter": "rounds.streaming.meter",
+    "rounds.monitoring.waits": "rounds.monitoring.prices",
     "rounds.pace": "rounds.step_timer",
     "rounds.places": "rounds.state_dict.keys",
     "rounds.saved": "rounds.state_dict.format",

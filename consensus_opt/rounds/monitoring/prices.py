@@ -1,7 +1,7 @@
 """What each ``tolerance`` of ``controlled_streaming()`` sent and cost in ``benchmarks.tolerances``.
 
-``plan``, ``report`` and the summary give their advice from these figures, which a test compares
-with the kept runs. No decision of the method depends on them.
+``plan`` and ``report`` give their advice from these figures, which a test compares with the kept
+runs. No decision of the method depends on them.
 """
 
 from __future__ import annotations

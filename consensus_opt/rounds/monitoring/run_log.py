@@ -16,7 +16,6 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import gradient_sample
 from consensus_opt.rounds.monitoring.own_saves import ADVICE
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
-from consensus_opt.rounds.monitoring.waits import Waits
 from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
 
@@ -62,8 +61,7 @@ class RunLog:
         self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
         self._advice = self._optimizer = ""
         self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
-        self._waits = Waits()
-        self._has_advised = self._quantizes = False
+        self._quantizes = False
 
     def start(self, context: Context, state: State) -> None:
         """Print the start line, once."""
@@ -161,7 +159,6 @@ class RunLog:
             gradient_bytes=self._count_gradients(context.diagnostics.are_averaged),
         )
         self._recorded_at = self._last_step
-        self._waits.add(record, context)
         return record
 
     def figures(self) -> dict[str, float]:
@@ -195,11 +192,10 @@ class RunLog:
         return is_exact and not self._mixes_first
 
     def note_mean_model(self) -> None:
-        """Remember an evaluation. A long run gets its advice here, while it can still use it."""
+        """Remember an evaluation, and log the summary so far."""
         RunLog._mean_formed_at = time.monotonic()
         if self._steps:
             self._print(logging.DEBUG, f"Training is at step {self._clock}. {self._summary()}")
-            self._advise()
 
     def finish(self) -> None:
         """Print the final summary; warn if there was no round, no push or no mean model."""
@@ -208,17 +204,10 @@ class RunLog:
         self._finished_at = self._steps
         ending = f"Training with {self._optimizer} ended at step {self._clock}."
         self._print(logging.INFO, f"{ending} {self._summary()}")
-        self._advise()
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         if self._workers > 1 and not has_crashed:
             for text in self._final_warnings():
                 self._print(logging.WARNING, text)
-
-    def _advise(self) -> None:
-        """Say once which setting would be faster, if there is one."""
-        if not self._has_advised and (text := self._waits.advice(self._optimizer)):
-            self._has_advised = True
-            self._print(logging.INFO, text)
 
     def _summary(self) -> str:
         found = self.figures()
