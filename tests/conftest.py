@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import preload
+from tests.support import preload, thoroughness
 
 ENGINES = {
     "mpi": ("mpi4py", "mpirun"),
@@ -43,6 +43,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    thoroughness.seed_property_tests()
     missing = missing_engines()
     if missing and os.environ.get("CI"):
         raise pytest.UsageError(
@@ -68,6 +69,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = {item for item in items if missing & {mark.name for mark in item.iter_markers()}}
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures of any scope
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    thoroughness.seed_generators()
+    tests = (getattr(item, name, None) for name in ("obj", "cls"))
+    if not thoroughness.LONG and any(map(thoroughness.is_unseeded, tests)):
+        pytest.fail("this property test is not seeded; write @examples(n) in place of its settings")
 
 
 def pytest_collection_finish() -> None:

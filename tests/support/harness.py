@@ -18,6 +18,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from tests.support.thoroughness import seed_generators
+
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(
     # What most ranks import: once here, instead of half of the time that each of them takes.
@@ -128,6 +130,7 @@ def _child(
     faulthandler.enable()  # a rank that dies in a native library says where
     gc.freeze()  # or a garbage collection copies all memory that is shared with the forkserver
     torch.set_num_threads(1)
+    seed_generators()
     try:
         if n > 1:
             os.environ.update(RANK=str(rank), WORLD_SIZE=str(n), LOCAL_RANK=str(rank))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hypothesis.strategies as st
 import torch
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import Phase, given, settings
 from torch import Tensor, nn
 from torch.profiler import ProfilerActivity, profile
 
@@ -13,7 +13,7 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.topology import topology
 from tests.support.harness import run_ranks
 from tests.support.problems import random_rows, same
-from tests.support.thoroughness import LONG
+from tests.support.thoroughness import examples
 
 RANKS = 4
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
@@ -52,12 +52,7 @@ def exchange_in_chunks(rank: int, cases: list[Case]) -> list[tuple[Tensor, Tenso
     return results
 
 
-@settings(
-    max_examples=10 if LONG else 2,
-    deadline=None,
-    phases=[Phase.generate],  # to shrink would start processes hundreds of times
-    suppress_health_check=[HealthCheck.too_slow],
-)
+@settings(examples(2, 10), phases=[Phase.generate])  # shrinking would start hundreds of jobs
 @given(st.lists(CASES, min_size=25, max_size=40))
 def test_chunks_of_any_size_give_the_bits_of_the_stacked_workers(cases: list[Case]) -> None:
     ranks = run_ranks(RANKS, exchange_in_chunks, cases)

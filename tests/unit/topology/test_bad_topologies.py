@@ -8,7 +8,7 @@ from collections.abc import Callable
 import networkx as nx
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus_opt.topology import (
@@ -20,6 +20,7 @@ from consensus_opt.topology import (
     Torus,
     topology,
 )
+from tests.support.thoroughness import examples
 from tests.support.topologies import A_GRAPH, A_MATRIX, peers
 
 
@@ -128,7 +129,7 @@ def test_one_worker_may_come_as_a_graph_or_matrix() -> None:
 
 
 @given(n=st.integers(2, 12), seed=st.integers(0, 10_000))
-@settings(max_examples=50, deadline=None)
+@examples(50)
 def test_a_connected_graph_mixes_and_a_disconnected_one_is_refused(n: int, seed: int) -> None:
     graph = nx.gnp_random_graph(n, 0.35, seed=seed)
     if nx.is_connected(graph):

@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus_opt.topology import (
@@ -20,6 +20,7 @@ from consensus_opt.topology import (
     Torus,
 )
 from consensus_opt.topology.base_graph import base_graph
+from tests.support.thoroughness import examples
 from tests.support.topologies import A_GRAPH, SIZES, left_over, matrices, peers
 
 # Graphs
@@ -133,7 +134,7 @@ def test_base_graph_of_three_written_out() -> None:
 
 
 @given(n=st.integers(1, 150), k=st.integers(1, 8))
-@settings(max_examples=60, deadline=None)
+@examples(60)
 def test_base_graph_links_each_pair_once_and_never_idles_all_ranks(n: int, k: int) -> None:
     phases = base_graph(n, k)
     for links in phases:

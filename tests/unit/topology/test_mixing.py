@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus_opt.topology import (
@@ -19,6 +19,7 @@ from consensus_opt.topology import (
     Topology,
     Torus,
 )
+from tests.support.thoroughness import examples
 from tests.support.topologies import A_MATRIX, EVERY_CASE, SIZES, left_over, matrices, peers
 
 # Mixing matrices
@@ -181,7 +182,7 @@ def test_lambda_2_agrees_with_its_definition(topology: Topology, n: int) -> None
 
 
 @given(data=st.data())
-@settings(max_examples=50, deadline=None)
+@examples(50)
 def test_an_exchange_keeps_the_mean_and_leaves_at_most_1_minus_p(data: st.DataObject) -> None:
     """Xi'^2 <= (1 - p) Xi^2."""
     topology, n = data.draw(st.sampled_from(EVERY_CASE))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import reduce
+
 import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 from numpy.polynomial import Chebyshev
 from torch import nn
@@ -22,6 +24,7 @@ from consensus_opt.methods.averaging import Gossip
 from consensus_opt.topology import topology
 from consensus_opt.topology.polynomial_gossip import polynomial_exchanges
 from tests.support.problems import random_rows, stacked
+from tests.support.thoroughness import examples
 
 Vector = npt.NDArray[np.float64]
 SIZES = {
@@ -46,11 +49,26 @@ def product(matrices: tuple[MixingMatrix, ...]) -> Vector:
     return total
 
 
-def factors_of(total: Vector, mixing: MixingMatrix) -> Vector:
+def rounding_of(matrices: tuple[MixingMatrix, ...]) -> float:
+    """Bound the rounding error of their product, to first order.
+
+    A matrix product rounds by at most ``n eps`` times the norms of its factors, and the later
+    exchanges multiply that error by their own norm.
+    """
+    n, weights = matrices[0].n, [matrix.weights for matrix in matrices]
+
+    def norm(factors: list[Vector]) -> float:
+        return float(np.linalg.norm(reduce(np.matmul, factors, np.eye(n))))
+
+    gains = (norm(weights[:j]) * norm([w]) * norm(weights[j + 1 :]) for j, w in enumerate(weights))
+    return n * np.finfo(np.float64).eps * sum(gains)
+
+
+def factors_of(total: Vector, mixing: MixingMatrix, rounding: float = 1e-9) -> Vector:
     """What is left of each mode of W."""
     vectors = np.linalg.eigh(mixing.weights)[1][:, :-1]
     left = vectors.T @ total @ vectors
-    np.testing.assert_allclose(left, np.diag(np.diag(left)), rtol=0, atol=1e-9)
+    np.testing.assert_allclose(left, np.diag(np.diag(left)), rtol=0, atol=rounding)
     return np.diag(left)
 
 
@@ -188,16 +206,18 @@ def in_fp32(matrices: tuple[MixingMatrix, ...], rows: Vector) -> Vector:
     return mixed.astype(np.float64)
 
 
-@settings(max_examples=40, deadline=None)
+@examples(40)
 @given(st.integers(3, 14), st.integers(1, 12), st.integers(0, 10**6), st.floats(0.1, 0.9))
+@example(n=11, exchanges=10, seed=820874, density=0.1)  # its rounding errors reach 1.8e-9
 def test_random_symmetric_matrices_are_mixed_no_worse_than_by_plain_gossip(
     n: int, exchanges: int, seed: int, density: float
 ) -> None:
     mixing = random_mixing(n, seed, density)
-    total = product(polynomial_exchanges(mixing, exchanges))
-    np.testing.assert_allclose(total.sum(0), 1, rtol=0, atol=1e-8)
-    reached = stationary_distance(factors_of(total, mixing))
-    assert reached <= stationary_distance(modes_of(mixing) ** exchanges) * (1 + 1e-6) + 1e-7
+    matrices = polynomial_exchanges(mixing, exchanges)
+    total, rounding = product(matrices), rounding_of(matrices)
+    np.testing.assert_allclose(total.sum(0), 1, rtol=0, atol=rounding)
+    reached = stationary_distance(factors_of(total, mixing, rounding))
+    assert reached <= stationary_distance(modes_of(mixing) ** exchanges) * (1 + 1e-6) + rounding
 
 
 def random_mixing(n: int, seed: int, density: float) -> MixingMatrix:

@@ -12,7 +12,7 @@ import hypothesis.strategies as st
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from torch import Tensor, nn
 
 from consensus_opt import (
@@ -27,6 +27,7 @@ from consensus_opt.methods.schedules import Constant
 from consensus_opt.topology import topology
 from consensus_opt.transports.buckets import Buckets
 from tests.support.problems import same
+from tests.support.thoroughness import examples
 
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64]
 TOLERANCE = {torch.float16: 2e-3, torch.bfloat16: 2e-2, torch.float64: 1e-12}
@@ -95,7 +96,7 @@ def tensors_of(kinds: list[Kind], n: int) -> list[Tensor]:
     return [kind.make(n, seed) for seed, kind in enumerate(kinds)]
 
 
-@settings(max_examples=150, deadline=None)
+@examples(150)
 @given(MODELS, st.integers(1, 100))
 def test_each_element_is_in_a_bucket_exactly_once(kinds: list[Kind], bucket_bytes: int) -> None:
     tensors = [tensor[0] for tensor in tensors_of(kinds, 1)]
@@ -149,7 +150,7 @@ def mixing_rule(rule: str, n: int) -> tuple[Method, np.ndarray[Any, Any]]:
     return gossip_sgd(rule), topology(rule).mixing(n, 0).weights
 
 
-@settings(max_examples=100, deadline=None)
+@examples(100)
 @given(MODELS, st.integers(1, 6), st.sampled_from(RULES), st.booleans())
 def test_R088_R123_R124_R127_each_element_is_mixed_once_with_its_weights_and_its_mean_is_kept(
     kinds: list[Kind], n: int, rule: str, tied: bool
@@ -182,7 +183,7 @@ def test_R088_R123_R124_R127_each_element_is_mixed_once_with_its_weights_and_its
     assert not frozen.requires_grad
 
 
-@settings(max_examples=50, deadline=None)
+@examples(50)
 @given(models([torch.float32, torch.float64, torch.complex64]), st.integers(2, 5))
 def test_the_push_is_along_the_whole_vector_of_all_tensors(kinds: list[Kind], n: int) -> None:
     tensors = tensors_of(kinds, n)
