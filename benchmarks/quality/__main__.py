@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from benchmarks import network
 from benchmarks.common import cifar, store
-from benchmarks.quality import ablations, packing, real, rows, tables
+from benchmarks.quality import ablations, real, rows, tables
 from benchmarks.quality.runs import DDP, recipe, train
 from benchmarks.quality.tasks import TASKS
 from consensus_opt import Method
@@ -21,7 +21,8 @@ _LINE = "{task}, {workers} workers, {method}, seed {seed}: loss {loss}"
 def main(arguments: Sequence[str] | None = None) -> None:
     """Make the runs that are missing, then print the tables."""
     options = parse(arguments)
-    wanted, runs = rows.chosen(options.tasks, options.workers, options.methods), _packing(options)
+    wanted = rows.chosen(options.tasks, options.workers, options.methods)
+    runs = store.read(options.json)
     calls = rows.missing(runs, wanted, options.seeds)
     if options.ablations:
         ablated = [row for row in rows.ABLATED_ROWS if row.task in options.tasks]
@@ -32,19 +33,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.losses(runs, options.seeds), end="\n\n")
     print(tables.quantized(runs, options.seeds), end="\n\n")
-    print(tables.ablated(runs), end="\n\n")
-    print(packing.table(runs))
-
-
-def _packing(options: argparse.Namespace) -> list[store.Run]:
-    timed = {run["workers"] for run in store.select(store.read(options.json), task="packing")}
-    calls = [(n,) for n in packing.WORKERS if options.packing and n not in timed]
-    return store.extend(options, packing.measure, calls, "{method}: {ms} ms")
+    print(tables.ablated(runs))
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the options; a wrong one ends the program with what is allowed."""
-    parser, choices = store.command_line("quality", __doc__), [*TASKS, "packing"]
+    parser, choices = store.command_line("quality", __doc__), list(TASKS)
     add, count = parser.add_argument, store.positive_int
     add("--tasks", nargs="+", choices=choices, default=choices, metavar="TASK", help="what runs")
     add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")
@@ -53,8 +47,6 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--ablations", action="store_true", help="run those of the default rule instead")
     add("--real", action="store_true", help="run on real ranks too, in namespaces; needs root")
     options = store.parse(parser, arguments)
-    options.packing = "packing" in options.tasks
-    options.tasks = [task for task in options.tasks if task in TASKS]
     if not options.kept and (reason := next(obstacles(options), None)):
         parser.error(reason)
     return options

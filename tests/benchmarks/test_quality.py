@@ -22,7 +22,7 @@ from benchmarks.common import cifar, store
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.store import Run
 from benchmarks.quality import __main__ as quality
-from benchmarks.quality import ablations, data, models, packing, rows, runs, tables
+from benchmarks.quality import ablations, data, models, rows, runs, tables
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.rows import Row
 from benchmarks.quality.runs import DDP, LINE
@@ -250,8 +250,3 @@ def test_a_wrong_option_says_what_to_write(
     with pytest.raises(SystemExit):
         quality.parse(arguments)
     assert message in capsys.readouterr().err
-
-
-@pytest.mark.filterwarnings("ignore:.*bitwise identical")  # the peers echo
-def test_packing_is_timed_for_each_method() -> None:
-    assert [each["method"] for each in packing.measure(2, [(64, 64)])] == [*packing.METHODS]

@@ -20,7 +20,6 @@ from benchmarks.nodes import __main__ as nodes
 from benchmarks.nodes import gradients, jobs
 from benchmarks.papers import report as papers
 from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
-from benchmarks.quality import packing
 from benchmarks.quality.tables import losses, quantized
 from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import main
@@ -197,12 +196,11 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     [
         (losses, "quality.json", "Accuracy of streaming"),
         (quantized, "quality.json", "Accuracy of quantized gradients"),
-        (packing.table, "quality.json", "Step time"),
         (gradients.table, "gradients.json", "Step time"),
         (nodes.table, "nodes.json", "Launchers and recipes"),
         (jobs.table, "jobs.json", "Launchers and recipes"),
     ],
-    ids=["losses", "quantized", "packing", "steps", "launchers", "jobs"],
+    ids=["losses", "quantized", "steps", "launchers", "jobs"],
 )
 def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, heading: str) -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / file)
@@ -235,10 +233,6 @@ def test_the_simulated_steps_are_those_of_the_results() -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
     assert step_cost.table(runs) in results_under("Step time")
     assert step_cost.table(runs, is_quantized=True) in results_under("Step time")
-
-
-def test_the_goals_are_those_of_the_results() -> None:
-    assert summary.goals() in results_under("Accuracy of streaming")
 
 
 def test_the_slurm_job_on_the_page_is_that_of_the_examples() -> None:

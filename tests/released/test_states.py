@@ -13,9 +13,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.quality.released_rule import released_rule
 from consensus_opt import ConsensusOptimizer, RoundRecord, checkpoint, gossip_sgd
 from tests.released import states
+from tests.released.released_rule import released_rule
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.problems import same

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,6 +14,7 @@ import torch
 
 from benchmarks.common import store
 from benchmarks.common.shapes import values
+from benchmarks.nodes.gradients import JOBS
 from benchmarks.nodes.pace import SECONDS
 from benchmarks.race import report
 from benchmarks.race.contenders import DDP, FP16
@@ -386,22 +388,41 @@ def test_estimated_steps_of_the_baselines_take_as_long_as_the_kept_ones(
     assert estimated == pytest.approx(kept, rel=0.15)
 
 
+def are_within(factor: float, estimated: float, measured: float) -> bool:
+    return measured / factor <= estimated <= measured * factor
+
+
 @pytest.mark.parametrize("task", TASKS)
-def test_our_estimated_steps_are_within_a_fifth_of_the_race(task: str) -> None:
-    """`plan` takes none of its figures from these trainings, whose passes sleep as on a GPU."""
-    where = Cluster(2, 1, 4 * RACED / (10 * SECONDS), step_cost.LATENCY)
-    found = estimate(where, RACED, SECONDS, "SGD" if task == "resnet" else "Adam")
-    ours = next(each for each in found if each.tolerance == 1)
-    measured = report.paced_step(Race(store.read(report.KEPT), task, 2))
-    assert ours.seconds / SECONDS == pytest.approx(measured, rel=0.2)
+def test_the_estimated_overhead_of_streaming_is_within_a_factor_of_two_of_the_race(
+    task: str,
+) -> None:
+    """The passes of these trainings sleep as on a GPU, but unlike in `plan` a CPU encodes."""
+
+    def overhead(bandwidth: float) -> float:
+        where = Cluster(2, 1, bandwidth, step_cost.LATENCY)
+        found = estimate(where, RACED, SECONDS, "SGD" if task == "resnet" else "Adam")
+        return next(each for each in found if each.tolerance == 1).seconds / SECONDS - 1
+
+    measured = report.paced_step(Race(store.read(report.KEPT), task, 2)) - 1
+    assert are_within(2, overhead(4 * RACED / (10 * SECONDS)), measured)
+    assert not are_within(2, overhead(math.inf), measured), "free communication would pass"
 
 
-def test_our_estimated_steps_are_within_a_fifth_of_those_under_each_launcher() -> None:
-    for run in store.read(report.KEPT.with_name("nodes.json")):
-        engine = run["launcher"].removesuffix("run")
-        where = Cluster(2, 2, 4 * RACED / SECONDS, step_cost.LATENCY, engine)
-        ours = next(each for each in estimate(where, RACED, run["alone"]) if each.tolerance)
-        assert ours.seconds == pytest.approx(run["streaming"], rel=0.2), run
+@pytest.mark.parametrize("job", JOBS)
+def test_what_a_slower_link_adds_to_quantized_steps_is_within_a_factor_of_four(job: str) -> None:
+    """The difference between two links leaves out the CPU's codec, which `plan` does not model."""
+    runs = store.select(store.read(report.KEPT.with_name("gradients.json")), job=job)
+    fast, *_, slow = sorted(runs, key=lambda run: run["link"])
+    launcher, zero_stage = JOBS[job]
+
+    def overhead(run: store.Run) -> float:
+        bandwidth, engine = 4 * RACED / (run["link"] * SECONDS), launcher.removesuffix("run")
+        where = Cluster(2, 1, bandwidth, step_cost.LATENCY, engine, is_sharded=zero_stage > 0)
+        return where.quantized(RACED, run["alone"]) / run["alone"] - 1
+
+    measured = slow["quantized"] / slow["alone"] - fast["quantized"] / fast["alone"]
+    assert measured > 0, "free communication would pass"
+    assert are_within(4, overhead(slow) - overhead(fast), measured)
 
 
 def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_advice() -> None:

@@ -1,8 +1,8 @@
 """The default rule of release 0.3.0, with all the constants that today's rule does without.
 
-It is their joint ablation. Under it, `tests/released` also holds that release's saved states to
-that release's numbers. It lacks that release's blocking steps with SGD, which were damped and gave
-the parts of the model different numbers of bits.
+Under it, that release's saved states continue to that release's numbers. `benchmarks.quality` also
+runs it as the joint ablation of those constants. It lacks that release's blocking steps with SGD,
+which were damped and gave the parts of the model different numbers of bits.
 """
 
 from __future__ import annotations
