@@ -23,7 +23,8 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, Pending
 from consensus_opt.transports.transport import Then
-from tests.support.simulated_gpu import DEVICE, Event, SimulatedGPU, Stream
+from tests.support.simulated_gpu import DEVICE, SimulatedGPU
+from tests.support.simulated_streams import Stream
 
 NVLINK, PCIE, NETWORK = 100e9, 7.2e9, 2.5e9 / 8
 """Bytes/s of a GPU inside a node, and of a whole node to the others."""
@@ -62,6 +63,7 @@ class Cluster:
         for name in "all_reduce", "broadcast", *filter(partial(hasattr, dist), gathers):
             setattr(dist, name, partial(self._collective, name, getattr(dist, name)))
         vars(dist)["batch_isend_irecv"] = partial(self._batch, dist.batch_isend_irecv)
+        vars(dist)["all_to_all"] = self._all_to_all
 
     def transports(self) -> tuple[TorchTransport, TorchTransport]:
         """Return the transports inside a node and across, as ``replica_size=8`` creates them."""
@@ -80,13 +82,21 @@ class Cluster:
         self._communicators[transport._group] = Stream(self.gpu), speed, latency
 
     def nccl(self, stream: Stream, seconds: float, reads: Any = (), writes: Any = ()) -> Any:
-        """Queue a kernel of NCCL, and return its ``Work``."""
+        """Queue a kernel of NCCL, and return its ``Work``.
+
+        As in torch, the work holds its tensors only until ``wait()``, which blocks no host.
+        """
         gpu = self.gpu
         stream.wait_stream(gpu.current_stream(DEVICE))
         stream.time = self._last_start = max(stream.time, gpu.host.time, self._last_start)
         gpu.run(seconds, reads, writes, stream)
-        end: Event = stream.record_event()
-        return SimpleNamespace(wait=lambda: gpu.current_stream(DEVICE).wait_event(end))
+        end, held = stream.record_event(), [*reads, *writes]
+
+        def wait() -> None:
+            gpu.current_stream(DEVICE).wait_event(end)
+            held.clear()
+
+        return SimpleNamespace(wait=wait)
 
     def _call(
         self, group: Any, size: float, hops: int, reads: list[Tensor], writes: list[Tensor]
@@ -117,7 +127,18 @@ class Cluster:
                 target.copy_(source) if is_echoed else target.zero_()
             return list(real(operations))
         assert self._has_nccl, "gloo sends no GPU tensors"
-        return [self._call(operations[0].group, sum(t.nbytes for t in sent), 1, sent, received)]
+        group = operations[0].group
+        for tensor in *sent, *received:  # torch does so for these calls, and for no collective
+            tensor.record_stream(self._communicators[group][0])
+        return [self._call(group, sum(t.nbytes for t in sent), 1, sent, received)]
+
+    def _all_to_all(self, received: Any, sent: Any, group: Any, async_op: bool) -> Any:
+        assert self._has_nccl, "gloo has no all-to-all of lists"
+        assert async_op
+        assert len(received) == len(sent) == group.size()
+        assert all(each.is_cuda and each.is_contiguous() for each in (*received, *sent))
+        sent, received = ([t for t in each if t.numel()] for each in (sent, received))
+        return self._call(group, sum(t.nbytes for t in sent), 1, sent, received)
 
 
 def time_host_messages(
@@ -181,10 +202,12 @@ def _occupy(busy: list[tuple[float, float]], ready: float, seconds: float) -> fl
     return now + seconds
 
 
-def model_and_optimizer(gpu: SimulatedGPU, shapes: Shapes, kind: Any = torch.optim.AdamW) -> Any:
+def model_and_optimizer(
+    gpu: SimulatedGPU, shapes: Shapes, kind: Any = torch.optim.AdamW, dtype: Any = None
+) -> Any:
     """Return parameters on the GPU, and an optimizer whose update is one kernel."""
     warnings.filterwarnings("ignore", "(?s).*(same|identical) parameters")  # all values are equal
-    model = nn.ParameterList(torch.empty(shape, device=DEVICE) for shape in shapes)
+    model = nn.ParameterList(torch.empty(shape, dtype=dtype, device=DEVICE) for shape in shapes)
     optimizer = kind(model.parameters(), lr=0.01)
     optimizer.step = lambda: gpu.run(0.0, writes=model)
     return model, optimizer

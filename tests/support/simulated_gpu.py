@@ -2,7 +2,8 @@
 
 The package's CUDA branches run at full model size, with torch's own device checks. Tensors have no
 values. Each stream and host thread has a simulated time, and a vector clock that finds data races.
-The caching allocator and the sharing of a GPU between kernels are not simulated.
+Races include those over a freed block, and a CUDA graph can be captured. The sharing of a GPU
+between kernels is not simulated.
 
 ``SimulatedGPU()`` patches torch for good: create it only in a child process.
 """
@@ -34,8 +35,18 @@ from consensus_opt.transports import pipeline
 from consensus_opt.transports.compressors import fused, self_check
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
+from tests.support.simulated_allocator import Allocation, Allocator
+from tests.support.simulated_streams import DEVICE as DEVICE
+from tests.support.simulated_streams import (
+    CaptureError,
+    Event,
+    Graph,
+    Host,
+    Stream,
+    Timeline,
+    check_capture,
+)
 
-DEVICE = torch.device("cuda", 3)
 LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9
 """Host time of a launch; bytes/s of a kernel, and of a copy between the host and the GPU."""
 KERNELS = {
@@ -53,65 +64,11 @@ _ON_LISTS = _ATEN.cat.default, _ATEN.stack.default
 _PACKAGE = str(Path(pipeline.__file__).parents[1])
 
 
-class Timeline:
-    """A simulated time, and how many operations of each timeline are known to be complete."""
-
-    def __init__(self) -> None:
-        self.time, self.known = 0.0, Counter[Timeline]()
-
-    def follow(self, other: Timeline) -> None:
-        self.time, self.known = max(self.time, other.time), self.known | other.known
-
-
-class Host(Timeline):
-    """A host thread. As in CUDA, it begins on GPU 0 and on the default stream."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__()
-        self.name, self.device_index = name, 0
-        self.streams: dict[int, Stream] = {}
-        self.downloads = Counter[Timeline]()
-
-
-class Stream(Timeline):
-    """``torch.cuda.Stream``."""
-
-    def __init__(self, gpu: SimulatedGPU, device: Any = DEVICE, **_: Any) -> None:
-        super().__init__()
-        self._gpu, self.device = gpu, device
-
-    def wait_stream(self, other: Timeline) -> None:
-        self.follow(other)
-
-    def wait_event(self, event: Timeline) -> None:
-        self.follow(event)
-
-    def record_event(self, event: Event | None = None) -> Event:
-        return (event or Event(self._gpu)).record(self)
-
-    def synchronize(self) -> None:
-        self._gpu.wait_for(self)
-
-
-class Event(Stream):
-    """``torch.cuda.Event``."""
-
-    def record(self, stream: Stream | None = None) -> Event:
-        self.follow(stream or self._gpu.current_stream())
-        self.follow(self._gpu.host)
-        return self
-
-    def query(self) -> bool:
-        return self.time <= self._gpu.host.time
-
-    def elapsed_time(self, end: Event) -> float:
-        return 1000 * (end.time - self.time)
-
-
 class _Storage:
     """Its address; and the number of each stream's last kernel that has used it, or a span."""
 
     _addresses = count(1 << 36, 1 << 36)
+    made: Allocation | None = None
 
     def __init__(self) -> None:
         self.address = next(self._addresses)
@@ -124,7 +81,9 @@ class SimulatedGPU:
 
     Attributes:
         log: Counts by thread ("training" or "round"), kind of event, and line of the package.
-        races: Lines of the package that touch memory in no defined order with another stream.
+        races: Lines of the package that touch memory in no defined order with another stream,
+            or whose memory is freed too early.
+        graph: The graph that is being captured.
         selected: The GPUs that any thread has selected, and so has a CUDA context on.
         has_kernels: What the self-check of the fused kernels is taken to have found.
         finds_races: Whether to search for them, which takes time.
@@ -140,6 +99,8 @@ class SimulatedGPU:
         self.host, self.compute_stream = Host("training"), Stream(self)
         self.has_kernels = self.finds_races = True
         self.python_seconds = 0.0
+        self.graph: Graph | None = None
+        self.allocator, self._queued = Allocator(self), set[Stream]()
         self.results: dict[Any, list[Any]] = {}  # their layouts, by operation and its arguments'
         self._threads: list[Callable[[], Any]] = []
         self._fakes = FakeTensorMode(allow_non_fake_inputs=True)
@@ -158,12 +119,14 @@ class SimulatedGPU:
             "current_stream": self.current_stream,
             "set_stream": self.set_stream,
             "set_device": self.set_device,
+            "is_initialized": lambda: True,
+            "is_current_stream_capturing": lambda: self.current_stream().graph is not None,
             "_get_device_index": lambda *_: self.host.device_index,
             "_lazy_init": lambda: None,
         }
         vars(torch.cuda).update(replaced)
         fake: Any = FakeTensor
-        fake.record_stream = lambda *_: None
+        fake.record_stream = _record_stream
         fake.data_ptr = lambda tensor: _memory(tensor)[0].address + _memory(tensor)[1].start
         Tensor.numpy = lambda tensor, real=Tensor.numpy: real(self.read_on_host(tensor))
         vars(self_check)["has_kernels"] = lambda _: self.has_kernels
@@ -198,8 +161,15 @@ class SimulatedGPU:
 
     def wait_for(self, timeline: Timeline) -> None:
         """Block the host."""
+        check_capture(self, "a host wait", timeline)
         self.count("host wait")
         self.host.follow(timeline)
+        self.allocator.complete.follow(timeline)
+
+    def synchronize(self) -> None:
+        """Wait for all streams."""
+        for stream in self._queued:
+            self.wait_for(stream)
 
     def run(
         self,
@@ -212,13 +182,17 @@ class SimulatedGPU:
         stream = stream or self.current_stream(DEVICE)
         if stream is self.compute_stream and self.host.name == "round":
             self.count("use of the compute stream")
+        if self.graph and (self.host is self.graph.host) != (stream.graph is not None):
+            raise CaptureError("a replay would repeat other kernels than this thread has queued")
         self.host.time += LAUNCH_SECONDS
         stream.follow(self.host)
+        self.allocator.reuse(stream)
+        self._queued.add(stream)
         stream.time += seconds
         stream.known[stream] += 1
         for tensors, is_write in (reads, False), (writes, True):
             for tensor in _fakes(tensors) if self.finds_races else ():
-                self._access(stream, tensor, is_write)
+                self.access(stream, *_memory(tensor), is_write)
 
     def launch(self, size: float, reads: Iterable[Any], writes: Iterable[Any]) -> None:
         """Queue a kernel that moves so many bytes."""
@@ -242,8 +216,16 @@ class SimulatedGPU:
         size = sum(sizes.values()) + sizes.get("residual", 0)
         self.launch(size, given.values(), map(given.get, written))
 
-    def _access(self, stream: Stream, tensor: Tensor, is_write: bool) -> None:
-        storage, span = _memory(tensor)
+    def allocate(self, results: Iterable[Any]) -> None:
+        """Give a block to each of these tensors that is new."""
+        for tensor in _fakes(results) if self.finds_races else ():
+            if (storage := _memory(tensor)[0]).made is None:
+                self.allocator.allocate(storage, _line())
+
+    def access(self, stream: Stream, storage: _Storage, span: range, is_write: bool) -> None:
+        """Note that the stream's last kernel uses these bytes, and look for a race."""
+        if stream.graph:
+            stream.graph.note(storage, span, is_write)
         for other, latest in storage.latest.items():
             if (known := stream.known[other]) >= latest:
                 continue
@@ -285,6 +267,8 @@ class SimulatedGPU:
 
         So only one runs at a time, and finds the next step queued on the compute stream.
         """
+        if self.graph and self.graph.host is self.host:
+            raise CaptureError("no replay would repeat the work that a capture gives to a thread")
         host, outcome, work = Host("round"), [], [self.python_seconds]
         host.follow(self.host)
         thread = thread or Timeline()
@@ -302,14 +286,18 @@ class SimulatedGPU:
             self.host = caller
 
         def result() -> Any:
-            while self._threads and threading.current_thread() is threading.main_thread():
-                self._threads.pop(0)()
+            self.run_threads()
             self.host.follow(host)
             self.pause(work.pop() if work else 0.0)
             return outcome[0].result()
 
         self._threads.append(run)
         return SimpleNamespace(result=result)
+
+    def run_threads(self) -> None:
+        """Let the threads that have been started run to their ends."""
+        while self._threads and threading.current_thread() is threading.main_thread():
+            self._threads.pop(0)()
 
 
 class _Dispatch(TorchDispatchMode):
@@ -341,6 +329,7 @@ class _Dispatch(TorchDispatchMode):
         if not inputs and (device is None or device.type != "cuda"):
             return self._on_host(op, args, kwargs, leaves)
         result = self._on_device(op, args, kwargs, leaves)
+        gpu.allocate(_leaves([result]))
         if "empty" not in op.__name__ and op.namespace == "aten":
             pairs = zip(op._schema.arguments, args, strict=False)
             written = [value for a, value in pairs if a.alias_info and a.alias_info.is_write]
@@ -380,6 +369,7 @@ class _Dispatch(TorchDispatchMode):
         is_pinned = kwargs.pop("pin_memory", False)
         result = op(*args, **kwargs)
         if is_pinned:
+            check_capture(self._gpu, "pinning memory")
             vars(result.untyped_storage())["pinned"] = True
         return result
 
@@ -388,11 +378,17 @@ class _Dispatch(TorchDispatchMode):
         if device.type == "cuda":
             with self._gpu._fakes:
                 target = torch.empty(tensor.shape, **options)
+            self._gpu.allocate([target])
         else:  # torch pins the result of a non-blocking copy
             options["pin_memory"] = non_blocking
             target = self._on_host(torch.empty, [tensor.shape], options, [])
         self._gpu.copy(tensor, target, bool(non_blocking))
         return target
+
+
+def _record_stream(tensor: Tensor, stream: Stream) -> None:
+    if (made := _memory(tensor)[0].made) is not None:
+        made.recorded.add(stream)
 
 
 def _invent_values(tensor: Tensor) -> None:

@@ -37,7 +37,8 @@ from tests.support.simulated_cluster import (
     time_host_messages,
     train,
 )
-from tests.support.simulated_gpu import DEVICE, SimulatedGPU, Stream
+from tests.support.simulated_gpu import DEVICE, SimulatedGPU
+from tests.support.simulated_streams import Stream
 
 STEP = 0.4
 SMALL: Shapes = [(96, 64), (96,), (33, 7)]
