@@ -117,6 +117,8 @@ class BackendTransport(PointToPoint):
 
         def store() -> None:
             out.copy_(scaled)
+            if scaled.is_cuda:  # a side stream may wait, while the one that allocated it goes on
+                scaled.record_stream(torch.cuda.current_stream(scaled.device))
 
         return Then(self.start_sum(scaled), store)
 

@@ -5,8 +5,11 @@ Times are simulated, and so exact. A round of ``streaming()`` for GPT-2 takes 39
 
 from __future__ import annotations
 
+import gc
 import math
+from collections.abc import Sequence
 from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
@@ -64,6 +67,13 @@ METHODS: dict[str, tuple[Method, int]] = {
     "bf16, delay": (gossip_sgd("ring", 2, compress="bf16", delay=2), 1),
 }
 """The host waits that a round may have; one is the check for NaN."""
+STREAMED = {
+    "streamed": streaming(),
+    "streamed in one bit": controlled_streaming(share=0.25),
+    "blocking in one bit": controlled_streaming(share=2),
+    "overlap": local_sgd(2, overlap=True),
+    "delay": local_sgd(2, delay=2),
+}
 
 
 class Job(Cluster):
@@ -72,9 +82,10 @@ class Job(Cluster):
     def __init__(self, nodes: int = 2, backend: str = "like_nccl") -> None:
         super().__init__(SimulatedGPU(), nodes, backend, 2.9e9 / 8)
         self.theirs, self.parameters = Stream(self.gpu), list[Any]()
+        self.dtype = torch.float32
 
     def wrap(self, shapes: Shapes, method: Method, kind: Any = None, **options: Any) -> Any:
-        model, inner = model_and_optimizer(self.gpu, shapes, kind or torch.optim.AdamW)
+        model, inner = model_and_optimizer(self.gpu, shapes, kind or torch.optim.AdamW, self.dtype)
         self.parameters = [*model]
         options = {"broadcast": False, "total_steps": 100} | options
         options["transport"] = options.get("transport") or self.by_node()
@@ -124,6 +135,25 @@ class Job(Cluster):
             found[f"sharded on {across.size} nodes, {name}"] = steps
         return found
 
+    def in_each_dtype(self, dtypes: Sequence[torch.dtype]) -> dict[str, Steps]:
+        """Train small models, and free each optimizer while its last round is in flight."""
+        found, methods = {}, {name: method for name, (method, _) in METHODS.items()} | STREAMED
+        for self.dtype, (name, method) in product(dtypes, methods.items()):
+            optimizer = self.wrap(SMALL, method, partial(torch.optim.SGD, momentum=0.9))
+            for parameter in self.parameters:
+                parameter.grad = torch.empty_like(parameter)
+            steps = train(self.gpu, self.ddp, [optimizer])
+            self.ddp()
+            optimizer.step()
+            size = optimizer.transport.size
+            del optimizer
+            gc.collect()
+            self.gpu.run_threads()
+            self.ddp()
+            steps.races |= self.gpu.races
+            found[f"{name} in {self.dtype} on {size} nodes"] = steps
+        return found
+
 
 def two_nodes(_: int) -> dict[str, Steps]:
     job = Job()
@@ -157,7 +187,7 @@ def two_nodes(_: int) -> dict[str, Steps]:
     found["frozen base"] = train(gpu, job.ddp, [optimizer], warm_up=4, steps=31)
     optimizer = job.wrap(resnet50(), controlled_streaming(share=2))
     found["two exchanges"] = train(gpu, job.ddp, [optimizer], warm_up=2, steps=1)
-    return found | job.far() | job.sharded()
+    return found | job.far() | job.sharded() | job.in_each_dtype([torch.float16])
 
 
 def four_nodes(_: int) -> dict[str, Steps]:
@@ -176,7 +206,8 @@ def four_nodes(_: int) -> dict[str, Steps]:
         for parameter in job.parameters:
             parameter.grad = torch.empty_like(parameter)
         found[name] = train(job.gpu, job.ddp, [optimizer], warm_up=6)
-    return found
+    job.gpu.has_kernels = True
+    return found | job.in_each_dtype([torch.float32, torch.bfloat16])
 
 
 def eight_nodes(_: int) -> dict[str, Steps]:
@@ -184,7 +215,8 @@ def eight_nodes(_: int) -> dict[str, Steps]:
 
 
 def over_gloo(_: int) -> dict[str, Steps]:
-    return {"gloo": Job(backend="like_gloo").stream(resnet50())}
+    job = Job(backend="like_gloo")
+    return {"gloo": job.stream(resnet50())}
 
 
 def with_faults(_: int) -> dict[str, Any]:
