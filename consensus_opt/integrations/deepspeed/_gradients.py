@@ -72,6 +72,9 @@ def average_shard(engine: Any, exchange: Exchange) -> None:
         started.append(Bucket(exchange, {name: gradients[name] for name in names}))
     for bucket in started:
         bucket.finish(gradients)
+    if (stream := getattr(engine.optimizer, "reduce_and_partition_stream", None)) is not None:
+        current = torch.get_device_module(stream.device).current_stream(stream.device)
+        stream.wait_stream(current)  # stage 3 looks for an overflow on that stream
 
 
 def _of_shard(engine: Any) -> Named:
