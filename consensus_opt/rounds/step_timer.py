@@ -14,6 +14,8 @@ import torch
 class StepTimer:
     """On a GPU it uses events, which are read a round later, so that the host does not wait.
 
+    An event is dropped when it has been read, so only those that the GPU has yet to reach are kept.
+
     Attributes:
         given: The seconds that a loop by time has measured itself; None outside of such a loop.
         of_workers: Seconds per step of each worker, from the last headers.
@@ -23,9 +25,9 @@ class StepTimer:
         self.given: float | None = None
         self.of_workers: dict[int, float] = {}
         self._started: tuple[Any, int, torch.device] | None = None
-        self._intervals: deque[tuple[Any, Any, int]] = deque(maxlen=4)
-        self._waits: deque[tuple[Any, Any]] = deque(maxlen=16)
-        self._seconds = 0.0
+        self._intervals: deque[tuple[Any, Any, int]] = deque()
+        self._waits: deque[tuple[Any, Any]] = deque()
+        self._seconds = self._waited = 0.0
 
     @property
     def seconds(self) -> float:
@@ -56,15 +58,19 @@ class StepTimer:
         begun = _now(device)
         yield
         if device.type == "cuda":
+            self._read_waits()
             self._waits.append((begun, _now(device)))
 
     def take_device_wait(self) -> float:
         """Return the seconds of those waits that have ended since the last call."""
-        seconds = 0.0
+        self._read_waits()
+        seconds, self._waited = self._waited, 0.0
+        return seconds
+
+    def _read_waits(self) -> None:
         while self._waits and self._waits[0][1].query():
             begun, ended = self._waits.popleft()
-            seconds += begun.elapsed_time(ended) / 1000
-        return seconds
+            self._waited += begun.elapsed_time(ended) / 1000
 
 
 def _now(device: torch.device) -> Any:
