@@ -128,6 +128,16 @@ class TorchTransport(BackendTransport):
             peers = [None] * len(works)
         return Then(Works(self, list(zip(works, peers, strict=True))), host.copy_back)
 
+    def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
+        """With NCCL, make one call. gloo has only two collectives in flight, but any messages."""
+        if not sends[0].is_cuda or self._needs_host(sends[0]):
+            return super().start_all_to_all(sends, receives)
+        inputs, outputs = list(sends), list(receives)
+        inputs[self.rank] = outputs[self.rank] = sends[0][:0]
+        with self.naming():
+            work = dist.all_to_all(outputs, inputs, group=self._group, async_op=True)
+        return Works(self, [(work, None)])
+
     def _needs_host(self, tensor: Tensor) -> bool:
         """Only the training thread calls NCCL; the messages of another thread go over gloo."""
         return tensor.is_cuda and (not self.waits_on_device or is_in_background())

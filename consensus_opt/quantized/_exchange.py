@@ -184,10 +184,10 @@ class _Bucket:
         residual = self._residual(0, self._layout.rows)
         self._layout.codec.encode(self.flat, residual, self._own, self._sums)
         if self._workers == 2:
-            return _post(across, [self._own] * 2, self._received.unbind())
+            return across.start_all_to_all([self._own] * 2, self._received.unbind())
         slices = torch.split(self._own, self._slices)
         self._received[self._worker].copy_(slices[self._worker])
-        return _post(across, slices, self._received.unbind())
+        return across.start_all_to_all(slices, self._received.unbind())
 
     def receive(self, across: PointToPoint, sent: Pending) -> Pending:
         """Average this node's slice, and start to exchange the means."""
@@ -196,7 +196,7 @@ class _Bucket:
         if self._workers > 2:
             means = torch.split(self._result[0], self._slices)
             self._average(self._layout.rows[self._worker], means[self._worker])
-            posted = _post(across, [means[self._worker]] * self._workers, means)
+            posted = across.start_all_to_all([means[self._worker]] * self._workers, means)
         return Then(posted, self._decode_alone)
 
     def _decode_alone(self) -> None:
@@ -226,12 +226,3 @@ class _Bucket:
             self._average(rows, self._result[0])
         codec.decode(self._result, self.flat[0])
         self.flat[1:] = self.flat[0]
-
-
-def _post(across: PointToPoint, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
-    """Send ``sends[m]`` to each other node m, and receive ``receives[m]`` from it."""
-    peers = [m for m in range(across.size) if m != across.rank]
-    return across.post(
-        [(m, sends[m].view(-1)) for m in peers if len(sends[m])],
-        [(m, receives[m].view(-1)) for m in peers if len(receives[m])],
-    )

@@ -48,6 +48,14 @@ class PointToPoint(Transport):
         Messages between the same two ranks arrive in the order in which they were posted.
         """
 
+    def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
+        """Send ``sends[m]`` to each other rank m, and receive ``receives[m]``; collective."""
+        peers = [m for m in range(self.size) if m != self.rank]
+        return self.post(
+            [(m, sends[m].view(-1)) for m in peers if sends[m].numel()],
+            [(m, receives[m].view(-1)) for m in peers if receives[m].numel()],
+        )
+
     def duplicate(self) -> PointToPoint:
         """Return a transport over the same ranks with messages of its own; collective."""
         raise NotImplementedError(f"{self!r} has no duplicate(), which quantized gradients need")

@@ -117,5 +117,6 @@ def all_to_all(transport: Transport, message: Tensor, received: Tensor) -> Pendi
         received.copy_(message.transpose(0, 1))
         return Done()
     received[transport.rank] = message[transport.rank]
-    others = [peer for peer in range(transport.size) if peer != transport.rank]
-    return post(transport, [(m, message[m]) for m in others], [(m, received[m]) for m in others])
+    assert isinstance(transport, PointToPoint)  # see check_transport
+    transport.bytes_sent += (transport.size - 1) * message.shape[-1]
+    return transport.start_all_to_all(message.unbind(), received.unbind())
