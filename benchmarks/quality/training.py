@@ -157,10 +157,10 @@ class Stacked(Single):
         for each in rows if self.as_ddp else ():
             each[:] = each.mean(0)
         if self.exchange:
-            sizes = [each.shape[1] for each in rows]
             bucket = torch.cat(rows, 1)
-            self.exchange.start(bucket, list(map(Gradient, self.parameters, sizes))).wait()
-            torch._foreach_copy_(rows, bucket.split(sizes, 1))
+            layout = [Gradient.of(name, p[0]) for name, p in self.parameters.items()]
+            self.exchange.start(bucket, layout).wait()
+            torch._foreach_copy_(rows, bucket.split([each.size for each in layout], 1))
         if self.training.clip:
             norms = torch.stack([each.norm(dim=1) for each in rows]).norm(dim=0)
             scales = (self.training.clip / norms).clamp(max=1)[:, None]

@@ -73,6 +73,8 @@ class Method:
             of one worker, for the duration of each update.
         gradient_bits: Keep the workers identical, by averaging their gradients in 4 or 8 bits.
             There are no rounds then, so all other fields keep their defaults.
+        column_scales: False turns off the scale that 4 bits give each column of a matrix. Only
+            that is stored, and otherwise None, so that ``replace`` can change the bits.
     """
 
     timing: Timing = Every(1)
@@ -88,6 +90,7 @@ class Method:
     parts: Parts | None = None
     translate: bool = False
     gradient_bits: int | None = None
+    column_scales: bool | None = None
 
     @property
     def takes_plain_mean(self) -> bool:
@@ -221,6 +224,27 @@ class Method:
         self._check_background()
         self._check_parts()
         self._check_gradient_bits()
+        self._check_column_scales()
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        """A method that was pickled before there were column scales keeps its numbers."""
+        vars(self).update({"column_scales": False} if state.get("gradient_bits") == 4 else {})
+        vars(self).update(state)
+
+    def _check_column_scales(self) -> None:
+        given, bits = self.column_scales, self.gradient_bits
+        if given not in (None, True, False):
+            raise TypeError(
+                f"column_scales is {given!r}; it must be True or False; write "
+                "quantized_gradients(column_scales=False)"
+            )
+        if given and bits != 4:
+            raise ValueError(
+                f"column_scales is {given!r}, which only gradients in 4 bits take, and bits is "
+                f"{bits}; leave it out, or write quantized_gradients(bits=4)"
+            )
+        is_off = bits == 4 and given is not None and not given
+        object.__setattr__(self, "column_scales", False if is_off else None)
 
     def _check_gradient_bits(self) -> None:
         if (bits := self.gradient_bits) is None:
@@ -230,7 +254,7 @@ class Method:
                 f"bits is {bits!r}; it must be 4 or 8; write quantized_gradients(bits=4)"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
-        others = (each.name for each in fields(self) if each.name != "gradient_bits")
+        others = (f.name for f in fields(self) if f.name not in ("gradient_bits", "column_scales"))
         if given := [name for name in others if getattr(self, name) != getattr(Method, name)]:
             raise ValueError(
                 f"{given[0]} is {getattr(self, given[0])!r}, which describes rounds, and with "

@@ -96,7 +96,7 @@ def controlled_streaming(
     return replace(method, control=control, parts=replace(method.parts, delay=delay))
 
 
-def quantized_gradients(bits: int = 4) -> Method:
+def quantized_gradients(bits: int = 4, *, column_scales: bool | None = None) -> Method:
     """Keep the workers identical, as DDP does, and send gradients between nodes in 4 or 8 bits.
 
     A node averages its gradients in full precision. During the backward pass each of its ranks
@@ -106,10 +106,13 @@ def quantized_gradients(bits: int = 4) -> Method:
 
     Args:
         bits: 4 sends 1/7.5 of DDP's bytes in fp32, and 8 sends 1/3.9.
+        column_scales: Scale each column of a matrix by a power of two, so that the gradients of
+            small inputs survive beside those of large ones. It is on by default for 4 bits, and
+            False gives the numbers of release 0.4.0. 8 bits do not take it.
     """
     if bits is None:
         raise TypeError("bits is None; it must be 4 or 8; write quantized_gradients(bits=4)")
-    return Method(gradient_bits=bits)
+    return Method(gradient_bits=bits, column_scales=column_scales)
 
 
 def streaming(

@@ -2,36 +2,58 @@
 
 With ``L = 7`` for 4 bits and ``L = 127`` for 8, a block ``g`` with the residual ``e`` is sent as::
 
-    scale = max |g| / L, rounded up to bf16
-    v     = g / scale + clamp(e / scale, -1, 1)
+    scale = max |g 2^shift| / L, rounded up to bf16
+    step  = scale / 2^shift
+    kept  = clamp(e / step, -K, K)
+    fed   = clamp(kept, -1, 1)
+    v     = g / step + fed
     code  = clamp(round(v), -L, L)
-    e     = (v - code) scale
+    e     = ((v - code) + (kept - fed)) step
 
-So the residual (error feedback) moves a value by at most one level, however large the gradient was
-that left it: a spike which the script has clipped, or one with another loss scale. Where ``g`` is
-0, the code is 0 and ``e`` stays. A block with inf or NaN has the scale NaN, and keeps all of ``e``.
+Each value has the shift of its column (see ``_columns.py``), and K is ``KEPT_LEVELS``. Without
+column scales the shift is 0, and K is 1. So the residual (error feedback) moves a value by at most
+one level in a step, and by K in all, however large the gradient was that left it: a spike which the
+script has clipped, or one with another loss scale. Where ``g / step`` is 0, the code is 0 and ``e``
+stays. A block with inf or NaN has the scale NaN, and keeps all of ``e``. A subnormal ``g``, ``e``
+or quotient counts as 0, since some GPU kernels divide that way.
 
-A row of a message holds the codes in two's complement, the first in the lowest bits, and then the
-scale. A code times a scale is exact in fp32, so every device decodes to the same bits, with or
-without fused multiply-adds.
+A message has rows of ``row_bytes(bits)``, run after run. A block's row holds its codes in two's
+complement, the first in the lowest bits, and then the scale. With column scales, a run's blocks
+follow its ``header_rows``. In place of codes these hold unsigned shifts: the j-th is that of column
+``(start - origin + j) % columns``, up to the end of the last row. In place of a scale each holds
+the gradient's top, as an int16. A code times a step is exact in fp32, so every device decodes to
+the same bits, with or without fused multiply-adds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import hardshrink
 
-BLOCK = 64
-"""Number of values that share one scale."""
-MIN_SCALE = 2.0**-116
+from consensus_opt.quantized._columns import BLOCK as BLOCK
+from consensus_opt.quantized._columns import (
+    KEPT_LEVELS,
+    MAX_SHIFT,
+    Run,
+    merged,
+    repeated,
+    shifts_of,
+)
+
+MIN_STEP = 2.0**-116
 """Even 1/1024 of it is a normal number, so a mean does not depend on whether a CPU flushes."""
+MAX_SUBNORMAL = 2.0**-126 - 2.0**-149
 MAX_SCALES = {4: 145 * 2.0**118, 8: 2.0**121}
 """By bits, the largest scale whose levels are all finite in bf16."""
 _CPU_ROWS, _GPU_ROWS = 1 << 11, 1 << 16
 """The blocks of a chunk: a CPU keeps them in its cache, and a GPU needs few launches."""
+_Header = tuple[Tensor, Tensor]
+"""The shifts and the top of each header row."""
 
 
 def row_bytes(bits: int) -> int:
@@ -45,16 +67,28 @@ def mean_factors(count: int) -> tuple[float, float]:
     return 1 / power, power / count
 
 
+class _Place(NamedTuple):
+    """A part of a run: where it lies in ``flat`` and in a chunk, and its run's shifts."""
+
+    in_flat: slice
+    in_blocks: slice
+    shifts: slice
+    offset: int
+
+
 class _Chunk(NamedTuple):
-    """Consecutive rows of a message, and where each run lies in ``flat`` and in these blocks."""
+    """Consecutive blocks of a message."""
 
     rows: slice
-    places: list[tuple[slice, slice]]
+    places: list[_Place]
 
     def view(self, flat: Tensor) -> Tensor | None:
         """Return the blocks without a copy, if they are whole and follow each other."""
-        (in_flat, in_blocks), *others = self.places
-        return None if others or in_blocks.stop % BLOCK else flat[in_flat].view(-1, BLOCK)
+        start = self.places[0].in_flat.start
+        for in_flat, in_blocks, *_ in self.places:
+            if in_blocks.stop % BLOCK or in_flat.start != start + in_blocks.start:
+                return None
+        return flat[start : in_flat.stop].view(-1, BLOCK)
 
     def read(self, flat: Tensor) -> Tensor:
         if (blocks := self.view(flat)) is None:
@@ -69,27 +103,55 @@ class _Chunk(NamedTuple):
         else:
             view.copy_(blocks)
 
+    def spread(self, factors: Tensor | None) -> Tensor | None:
+        """Return each value's ``2^-shift``, given those of the headers in the last dimension."""
+        if factors is None:
+            return None
+        parts, senders = [], factors.shape[:-1]
+        for _, in_blocks, shifts, offset in self.places:
+            count = in_blocks.stop - in_blocks.start + -in_blocks.stop % BLOCK
+            if shifts.start == shifts.stop:
+                parts.append(factors.new_ones(*senders, count))
+            else:
+                parts.append(repeated(factors[..., shifts], offset, count))
+        return (torch.cat(parts, -1) if len(parts) > 1 else parts[0]).unflatten(-1, (-1, BLOCK))
+
     def _runs(self, flat: Tensor, values: Tensor) -> tuple[list[Tensor], list[Tensor]]:
-        return [flat[at] for at, _ in self.places], [values[at] for _, at in self.places]
+        in_flat = [flat[each.in_flat] for each in self.places]
+        return in_flat, [values[each.in_blocks] for each in self.places]
 
 
 class Codec:
     """Encodes and decodes some runs of a flat tensor; the host never waits for a GPU.
 
-    A residual is fp32 of shape ``(rows, BLOCK)``, and a message is uint8 of shape ``(rows,
+    A residual is fp32 of shape ``(blocks, BLOCK)``, and a message is uint8 of shape ``(rows,
     row_bytes(bits))``. Both are contiguous, and a message begins at an even address.
 
     Args:
         bits: 4 or 8 for each value.
-        runs: The start and length of disjoint runs, in the order of the message. Each is cut into
-            blocks from its start, and zeros fill its last block.
+        runs: Disjoint runs in the order of the message, each with the fields of a ``Run``. Each is
+            cut into blocks from its start.
         device: Where the tensors are.
+        column_scales: Whether to shift the columns, which takes 4 bits. Otherwise a message has no
+            headers, and the columns serve only to measure the error.
     """
 
-    def __init__(self, bits: int, runs: Sequence[tuple[int, int]], device: torch.device) -> None:
+    def __init__(
+        self,
+        bits: int,
+        runs: Sequence[tuple[int, ...]],
+        device: torch.device,
+        column_scales: bool = False,
+    ) -> None:
         self.bits = bits
-        self.rows = sum(-(-length // BLOCK) for _, length in runs)
-        self._chunks = list(_chunks(runs, _CPU_ROWS if device.type == "cpu" else _GPU_ROWS))
+        self.runs = [Run(*run) for run in runs if run[1]]
+        self.column_scales = column_scales
+        self.min_scale = MIN_STEP * 2 ** (MAX_SHIFT * column_scales)
+        self.kept_levels = KEPT_LEVELS if column_scales else 1
+        self.blocks = sum(run.blocks for run in self.runs)
+        self._sizes = [count for run in self.runs for count in (run.header_rows, run.blocks)]
+        self.rows = sum(self._sizes) if column_scales else self.blocks
+        self._chunks = list(_chunks(self.runs, _CPU_ROWS if device.type == "cpu" else _GPU_ROWS))
 
     @torch.no_grad()
     def encode(
@@ -98,36 +160,101 @@ class Codec:
         """Write the runs of ``flat`` to ``message``, and update the residual.
 
         The two values of ``sums`` grow by the squared norms of the rounding error and of the
-        gradient, over the finite blocks.
+        gradient, over the finite blocks. Both are taken after the shifts, whether those are used or
+        not, so that all columns count alike. A value's error counts at most as much as the value.
         """
+        needs_shifts = (self.column_scales or sums is not None) and any(self._sizes[::2])
+        header = shifts_of(flat, self.runs) if needs_shifts else None
+        factors, blocks = _factors(header), self._room_for_blocks(message)
         for chunk in self._chunks:
-            values = _in_fp32(chunk.read(flat))
-            _encode(values, self.bits, residual[chunk.rows], message[chunk.rows], sums)
+            values, rows = _in_fp32(chunk.read(flat)), chunk.rows
+            self._encode(values, chunk.spread(factors), residual[rows], blocks[rows], sums)
+        self._join(header, blocks, message)
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
-        """Encode the mean of the messages that are stacked in ``received``."""
-        for rows, _ in self._chunks:
-            _encode(_mean(received[:, rows], self.bits), self.bits, residual[rows], message[rows])
+        """Encode the mean of the messages that are stacked in ``received``, with merged shifts."""
+        headers, sent = self._split(received)
+        header = merged(*headers) if headers else None
+        theirs, ours, blocks = _factors(headers), _factors(header), self._room_for_blocks(message)
+        for chunk in self._chunks:
+            mean = _mean(sent[:, chunk.rows], self.bits, chunk.spread(theirs))
+            self._encode(mean, chunk.spread(ours), residual[chunk.rows], blocks[chunk.rows])
+        self._join(header, blocks, message)
 
     @torch.no_grad()
     def decode(self, received: Tensor, flat: Tensor) -> None:
         """Write the mean of the messages that are stacked in ``received`` to the runs."""
+        headers, sent = self._split(received)
+        factors = _factors(headers)
         for chunk in self._chunks:
             in_place = chunk.view(flat) if flat.dtype == torch.float32 else None
-            mean = _mean(received[:, chunk.rows], self.bits, in_place)
+            mean = _mean(sent[:, chunk.rows], self.bits, chunk.spread(factors), in_place)
             if flat.dtype == torch.float16:  # a scale was rounded up
                 mean.clamp_(torch.finfo(flat.dtype).min, torch.finfo(flat.dtype).max)
             if in_place is None:
                 chunk.write(mean, flat)
 
+    def _room_for_blocks(self, message: Tensor) -> Tensor:
+        return message if self.rows == self.blocks else torch.empty_like(message[: self.blocks])
 
-def _chunks(runs: Sequence[tuple[int, int]], most: int) -> Iterator[_Chunk]:
+    def _join(self, header: _Header | None, blocks: Tensor, message: Tensor) -> None:
+        """Write each run's header and blocks, unless the blocks are the message."""
+        if header is not None and blocks is not message:
+            shifts, tops = header
+            _pack(shifts, tops, 4, rows := torch.empty_like(message[self.blocks :]))
+            headers = torch.split(rows, self._sizes[::2])
+            runs = torch.split(blocks, self._sizes[1::2])
+            torch.cat([*chain(*zip(headers, runs, strict=True))], out=message)
+
+    def _split(self, received: Tensor) -> tuple[_Header | None, Tensor]:
+        """Return the headers of some messages, and their blocks."""
+        if self.rows == self.blocks:
+            return None, received
+        parts = torch.split(received, self._sizes, 1)
+        rows = torch.cat(parts[::2], 1)
+        shifts, tops = _unpack(rows[..., :-2], 4).int() & 0xF, rows[..., -2:].view(torch.int16)
+        return (shifts, tops.int()), torch.cat(parts[1::2], 1)
+
+    def _encode(
+        self,
+        values: Tensor,
+        factors: Tensor | None,
+        residual: Tensor,
+        blocks: Tensor,
+        sums: Tensor | None = None,
+    ) -> None:
+        levels, shifted = 2 ** (self.bits - 1) - 1, factors if self.column_scales else None
+        values = _flushed(values) if shifted is None else _flushed(values).div_(shifted)
+        largest = values.abs().amax(1, keepdim=True)
+        scale = largest.div(torch.full_like(largest, levels))  # a GPU would multiply by 1 / levels
+        scale.nan_to_num_(0.0).clamp_(self.min_scale, MAX_SCALES[self.bits])
+        scale.view(torch.int32).add_(0xFFFF).bitwise_and_(-0x10000)
+        sent_scale = torch.where(largest < torch.inf, scale, torch.nan)
+        step = scale if shifted is None else scale * shifted
+        own = _flushed(values.div_(sent_scale).nan_to_num_(0.0))
+        is_sent = torch.ne(own, 0, out=values)  # masks of floats are much faster
+        kept = _flushed(_flushed(residual).div_(step))
+        fed = kept.clamp_(-self.kept_levels, self.kept_levels).mul_(is_sent).clamp(-1, 1)
+        kept.sub_(fed)
+        wanted = fed.add_(own)
+        codes = wanted.round().clamp_(-levels, levels)
+        error = wanted.sub_(codes)
+        if sums is not None:
+            _measure(error, own, scale, factors if shifted is None else None, sums)
+        residual.addcmul_(residual, is_sent, value=-1).add_(error.add_(kept).mul_(step))
+        _pack(codes, sent_scale.view(torch.int32) >> 16, self.bits, blocks)
+
+
+def _chunks(runs: Sequence[Run], most: int) -> Iterator[_Chunk]:
     """Cut the runs into chunks of ``most`` blocks, and a smaller last one."""
-    first, filled, places = 0, 0, list[tuple[slice, slice]]()
-    for start, stop in _joined(runs):
+    first, filled, header, places = 0, 0, 0, list[_Place]()
+    for run in runs:
+        start, stop, shifts = run.start, run.start + run.length, slice(header, header + run.width)
+        header += run.header_rows * BLOCK
         while start < stop:
             size = min(stop - start, (most - filled) * BLOCK)
-            places.append((slice(start, start + size), slice(at := filled * BLOCK, at + size)))
+            in_blocks = slice(filled * BLOCK, filled * BLOCK + size)
+            places.append(_Place(slice(start, start + size), in_blocks, shifts, start - run.start))
             start, filled = start + size, filled - (-size // BLOCK)
             if filled == most:
                 yield _Chunk(slice(first, first + most), places)
@@ -136,13 +263,9 @@ def _chunks(runs: Sequence[tuple[int, int]], most: int) -> Iterator[_Chunk]:
         yield _Chunk(slice(first, first + filled), places)
 
 
-def _joined(runs: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return the starts and stops. A run that directly follows whole blocks is joined to them."""
-    joined: list[tuple[int, int]] = []
-    for start, length in runs:
-        follows = joined and joined[-1][1] == start and (start - joined[-1][0]) % BLOCK == 0
-        joined.append((joined.pop()[0] if follows else start, start + length))
-    return joined
+def _factors(header: _Header | None) -> Tensor | None:
+    """Return ``2^-shift`` for all rows of a header, one after the other."""
+    return None if header is None else (127 - header[0] << 23).view(torch.float32).flatten(-2)
 
 
 def _in_fp32(values: Tensor) -> Tensor:
@@ -152,58 +275,46 @@ def _in_fp32(values: Tensor) -> Tensor:
     return values.float()
 
 
-def _encode(
-    values: Tensor, bits: int, residual: Tensor, message: Tensor, sums: Tensor | None = None
+def _flushed(values: Tensor) -> Tensor:
+    return hardshrink(values, MAX_SUBNORMAL)
+
+
+def _measure(
+    error: Tensor, own: Tensor, scale: Tensor, factors: Tensor | None, sums: Tensor
 ) -> None:
-    levels = 2 ** (bits - 1) - 1
-    wanted = values.abs()
-    largest = wanted.amax(1, keepdim=True)
-    scale = largest.div(torch.full_like(largest, levels))  # a GPU would multiply by 1 / levels
-    scale.nan_to_num_(0.0).clamp_(MIN_SCALE, MAX_SCALES[bits])
-    scale.view(torch.int32).add_(0xFFFF).bitwise_and_(-0x10000)
-    sent_scale = torch.where(largest < torch.inf, scale, torch.nan)
-    torch.div(values, sent_scale, out=wanted).nan_to_num_(0.0)
-    if sums is not None:
-        sums[1].add_(_squared_norm(wanted, scale, sums.dtype))
-    is_sent = torch.ne(wanted, 0, out=torch.empty_like(wanted))  # masks of floats are much faster
-    codes = torch.div(residual, scale).clamp_(-1, 1)
-    wanted.addcmul_(codes, is_sent)
-    torch.round(wanted, out=codes).clamp_(-levels, levels)
-    error = wanted.sub_(codes)
-    if sums is not None:
-        sums[0].add_(_squared_norm(error, scale, sums.dtype))
-    residual.addcmul_(residual, is_sent, value=-1).add_(error.mul_(scale))
-    _pack(codes, bits, message[:, :-2].view(torch.int8))
-    message[:, -2:].view(torch.int16).copy_(sent_scale.view(torch.int32) >> 16)
+    """Add the squared norms of an error and of values in levels; ``factors`` are still to apply."""
+    for total, levels in (sums[0], torch.minimum(error.abs(), own.abs())), (sums[1], own):
+        shifted = levels if factors is None else levels / factors
+        norms = torch.linalg.vector_norm(shifted, dim=1, keepdim=True).to(sums.dtype).mul_(scale)
+        total.add_(torch.sum(norms.square_()))
 
 
-def _squared_norm(levels: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
-    norms = torch.linalg.vector_norm(levels, dim=1, keepdim=True).to(dtype).mul_(scale)
-    return torch.sum(norms.square_())
-
-
-def _mean(received: Tensor, bits: int, out: Tensor | None = None) -> Tensor:
-    """Decode messages, and add them in their order."""
-    before, after = mean_factors(len(received))
-    scales = received[..., -2:].view(torch.bfloat16).float().mul_(before)
-    codes = received[..., :-2].view(torch.int8)
-    first = _unpack(codes[0], bits)
-    total = torch.mul(first, scales[0], out=first if out is None else out)
-    for sender in range(1, len(received)):
-        total.addcmul_(_unpack(codes[sender], bits), scales[sender])
+def _mean(sent: Tensor, bits: int, factors: Tensor | None, out: Tensor | None = None) -> Tensor:
+    """Decode the blocks of some messages, and add them in their order."""
+    before, after = mean_factors(len(sent))
+    scales = sent[..., -2:].view(torch.bfloat16).float().mul_(before)
+    for sender, rows in enumerate(sent):
+        codes = _unpack(rows[:, :-2], bits)
+        if factors is not None:
+            codes.mul_(factors[sender])
+        if sender == 0:
+            total = torch.mul(codes, scales[0], out=codes if out is None else out)
+        else:
+            total.addcmul_(codes, scales[sender])
     return total if after == 1 else total.mul_(after)
 
 
-def _pack(codes: Tensor, bits: int, out: Tensor) -> None:
+def _pack(codes: Tensor, last_words: Tensor, bits: int, rows: Tensor) -> None:
     if bits == 4:
         pairs = codes.to(torch.int8).view(torch.int16).bitwise_and_(0x0F0F)
         codes = pairs.bitwise_or_(pairs >> 4)
-    out.copy_(codes)
+    rows[:, :-2].view(torch.int8).copy_(codes)
+    rows[:, -2:].view(torch.int16).copy_(last_words)
 
 
 def _unpack(codes: Tensor, bits: int) -> Tensor:
     if bits == 4:
-        pairs = codes.view(torch.uint8).to(torch.int16)
+        pairs = codes.to(torch.int16)
         pairs.bitwise_or_(pairs << 4).bitwise_and_(0x0F0F).bitwise_xor_(0x0808)
         codes = pairs.view(torch.int8).sub_(8)
-    return codes.float()
+    return codes.view(torch.int8).float()

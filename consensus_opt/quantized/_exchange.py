@@ -34,6 +34,7 @@ class Exchange:
     """Averages buckets of gradients; all ranks start and wait for the same ones, in one order.
 
     Attributes:
+        column_scales: Whether each column of a matrix has a scale, which only 4 bits offer.
         bytes_sent: Payload that this process has sent to other nodes.
         plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
         is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
@@ -43,8 +44,9 @@ class Exchange:
         timing: Returns a context manager that times how long a device waits.
     """
 
-    def __init__(self, bits: int) -> None:
+    def __init__(self, bits: int, column_scales: bool = True) -> None:
         self.bits = bits
+        self.column_scales = column_scales and bits == 4
         self.bytes_sent = self.plain_bytes = self.count = 0
         self.is_under_ddp = False
         self.wait_seconds = 0.0
@@ -105,7 +107,7 @@ class Exchange:
     def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
         layout = self._layouts.get(gradients[0].name)
         if layout is None or (layout.gradients, layout.device) != (gradients, device):
-            layout = Layout(gradients, self.bits, self._place, device)
+            layout = Layout(gradients, self.bits, self.column_scales, self._place, device)
             self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
         return layout
 
@@ -160,7 +162,7 @@ class _Bucket:
         self._worker = place.worker or 0
         self._residuals = residuals
         self._sums = sums
-        self._slices = [sum(rows) for rows in layout.rows]
+        self._slices = layout.slices
         rows, owned, width = layout.codec.rows, layout.of_slice.rows, row_bytes(layout.codec.bits)
         self._received = self._messages(workers, owned)
         self._result = self._received if workers == 2 else self._messages(1, rows)

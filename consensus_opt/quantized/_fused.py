@@ -1,4 +1,7 @@
-"""The quantizer of gradients in fused kernels: one launch to encode, to average or to decode."""
+"""The quantizer of gradients in fused kernels: one launch to encode, to average or to decode.
+
+Before encoding, two more launches find the exponents of the columns.
+"""
 
 from __future__ import annotations
 
@@ -26,19 +29,29 @@ class FusedCodec(Codec):
     ``sums``, which are added in no fixed order. They take two more launches unless they are fp64.
     """
 
-    def __init__(self, bits: int, runs: Sequence[tuple[int, int]], device: torch.device) -> None:
-        super().__init__(bits, runs, device)
+    def __init__(
+        self,
+        bits: int,
+        runs: Sequence[tuple[int, ...]],
+        device: torch.device,
+        column_scales: bool = False,
+    ) -> None:
+        super().__init__(bits, runs, device, column_scales)
         self._device = device
-        self._tiles = self._stop = row = 0
-        entries = []
-        for start, length in runs:
-            if length:
-                entries.append((self._tiles, row, start, length))
-                self._tiles += -(-length // (ROWS * BLOCK))
-                self._stop = max(self._stop, start + length)
-                row += -(-length // BLOCK)
-        self._entries = np.array(entries, np.int64)
-        self._tables: dict[object, Tensor] = {}
+        self._runs, self._gradients = _Table(device), _Table(device)
+        self._stop = self._exponents = block = row = 0
+        tops: dict[int, int] = {}
+        for run in self.runs:
+            start, length, columns, origin, size = run
+            if columns and origin not in tops:
+                tops[origin], self._exponents = self._exponents, self._exponents + 1 + columns
+                tiles = -(-columns // BLOCK) * -(-size // (columns * ROWS))
+                self._gradients.add(tiles, origin, size, columns, tops[origin])
+            codes = row + column_scales * run.header_rows
+            of_columns = columns, (start - origin) % max(columns, 1), tops.get(origin, 0)
+            self._runs.add(-(-run.blocks // ROWS), start, length, block, row, codes, *of_columns)
+            self._stop = max(self._stop, start + length, origin + size)
+            block, row = block + run.blocks, codes + run.blocks
         self._no_sums = torch.empty(0, dtype=torch.float64, device=device)
 
     def encode(
@@ -47,9 +60,13 @@ class FusedCodec(Codec):
         if not self._can_address(flat):
             super().encode(flat, residual, message, sums)
         elif sums is None or (sums.dtype == torch.float64 and sums.is_contiguous()):
+            count = self._exponents if self.column_scales or sums is not None else 0
+            inputs = _gradients(flat) | {"exponents": flat.new_zeros(count, dtype=torch.int32)}
+            if count:
+                self._gradients.launch("find_exponents", inputs)
             sums = self._no_sums if sums is None else sums
             outputs = {"residual": residual, "message": message, "sums": sums}
-            self._launch("encode", **_gradients(flat), **outputs, count=len(sums))
+            self._launch("encode", **inputs, **outputs, count=len(sums))
         else:  # in fp32, the share of one tile would be lost in a large sum
             self.encode(flat, residual, message, own := sums.new_zeros(2, dtype=torch.float64))
             sums.add_(own)
@@ -68,16 +85,34 @@ class FusedCodec(Codec):
         return flat.dtype in ADDRESSABLE and flat.stride() == (1,) and len(flat) >= self._stop
 
     def _launch(self, name: str, **arguments: Any) -> None:
-        if self.rows:
-            layout = {"table": self._table(), "runs": len(self._entries), "BITS": self.bits}
-            launch(name, self._tiles, layout | arguments)
+        self._runs.launch(name, arguments | {"shifted": int(self.column_scales), "BITS": self.bits})
 
-    def _table(self) -> Tensor:
+
+class _Table:
+    """What the programs of a kernel work on; each entry begins with its first tile."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.entries: list[tuple[int, ...]] = []
+        self._tiles = 0
+        self._device = device
+        self._copies: dict[object, Tensor] = {}
+
+    def add(self, tiles: int, *fields: int) -> None:
+        self.entries.append((self._tiles, *fields))
+        self._tiles += tiles
+
+    def launch(self, name: str, arguments: dict[str, Any]) -> None:
+        if self._tiles:
+            table = {"table": self._copy(), "runs": len(self.entries)}
+            launch(name, self._tiles, table | arguments)
+
+    def _copy(self) -> Tensor:
         """Each stream has its own copy, so none reads one that is unwritten or has been freed."""
         stream = torch.get_device_module(self._device).current_stream(self._device)
-        if stream not in self._tables:
-            self._tables[stream] = start_copy_to_device(self._entries, self._device)
-        return self._tables[stream]
+        if stream not in self._copies:
+            entries = np.array(self.entries, np.int64)
+            self._copies[stream] = start_copy_to_device(entries, self._device)
+        return self._copies[stream]
 
 
 def launch(name: str, programs: int, arguments: dict[str, Any]) -> None:

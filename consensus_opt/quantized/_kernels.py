@@ -1,10 +1,8 @@
-"""Triton kernels that give the bits of ``codec.py``; ``fused.py`` launches them.
+"""Triton kernels that give the bits of ``_codec.py``; ``_fused.py`` launches them.
 
-The module is private, because it cannot be imported without Triton.
-
-A program takes a tile of ``ROWS`` consecutive blocks of one run. The ``table`` has four numbers
-for each of the ``runs``: its first tile, its first row in a message, its start and its length.
-They are int64, and so is every offset that follows from them.
+A program takes a tile of ``ROWS`` consecutive blocks of one run. The ``table`` has ``FIELDS``
+numbers for each of the ``runs``. They are int64, and so is every offset that follows from them.
+``shifted`` is 1 if the messages have column scales.
 """
 
 # Triton reads annotations as the types of a kernel's arguments, so there are no others.
@@ -16,6 +14,7 @@ import triton
 import triton.language as tl
 
 from consensus_opt.quantized import _codec as codec
+from consensus_opt.quantized import _columns
 from consensus_opt.transports.compressors.kernels import (
     FP16,
     FP32,
@@ -26,8 +25,14 @@ from consensus_opt.transports.compressors.kernels import (
 )
 
 BLOCK = tl.constexpr(codec.BLOCK)
-MIN_SCALE = tl.constexpr(codec.MIN_SCALE)
+MAX_SHIFT, MAX_EXPONENT = tl.constexpr(_columns.MAX_SHIFT), tl.constexpr(_columns.MAX_EXPONENT)
+MIN_STEP, KEPT_LEVELS = tl.constexpr(codec.MIN_STEP), tl.constexpr(float(_columns.KEPT_LEVELS))
 MAX_SCALE_4, MAX_SCALE_8 = tl.constexpr(codec.MAX_SCALES[4]), tl.constexpr(codec.MAX_SCALES[8])
+START, LENGTH, RESIDUAL, HEADER, CODES, COLUMNS, COLUMN, TOP = map(tl.constexpr, range(1, 9))
+FIELDS = tl.constexpr(9)
+"""After a run's first tile come its start and length; its first row in the residual; the rows of a
+message at which its header and its codes begin; its gradient's columns and its own first column;
+and the place of its gradient's top among the exponents."""
 MAX_FP16 = tl.constexpr(65504.0)
 ROUNDER = tl.constexpr(1.5 * 2**23)
 """In fp32, a sum with it is rounded to an integer, with ties to even."""
@@ -40,47 +45,104 @@ def _kernel(function):
 
 
 @triton.jit
-def _locate(table, runs, ROWS: tl.constexpr):
-    """Return this tile's rows and which exist, and its values' places in ``flat`` and which do."""
-    entry = entry_of(table, runs, tl.program_id(0), 4)
+def _blocks(entry, ROWS: tl.constexpr):
+    """Return the numbers of this tile's blocks in their run, and which exist."""
     blocks = (tl.program_id(0) - tl.load(entry)) * ROWS + tl.arange(0, ROWS)[:, None]
-    in_run = blocks * BLOCK + tl.arange(0, BLOCK)[None, :]
-    row, start, length = tl.load(entry + 1), tl.load(entry + 2), tl.load(entry + 3)
-    return row + blocks, blocks * BLOCK < length, start + in_run, in_run < length
+    return blocks, blocks * BLOCK < tl.load(entry + LENGTH)
 
 
 @triton.jit
-def _mean(received, senders, stride, before, after, rows, exists, BITS: tl.constexpr):
-    """Decode these rows of the messages, and add them in their order."""
+def _in_flat(entry, ROWS: tl.constexpr):
+    """Return the places of this tile's values in ``flat``, and which of them the run holds."""
+    blocks, _ = _blocks(entry, ROWS)
+    in_run = blocks * BLOCK + tl.arange(0, BLOCK)[None, :]
+    return tl.load(entry + START) + in_run, in_run < tl.load(entry + LENGTH)
+
+
+@triton.jit
+def _columns_of(entry, first, ROWS: tl.constexpr):
+    """Return each value's column, if the run begins in ``first``; int32 divides much faster."""
+    count = tl.maximum(tl.load(entry + COLUMNS), 1)
+    first = (first + (tl.program_id(0) - tl.load(entry)) * (ROWS * BLOCK)) % count
+    in_tile = tl.arange(0, ROWS)[:, None] * BLOCK + tl.arange(0, BLOCK)[None, :]
+    return (first.to(tl.int32) + in_tile) % count.to(tl.int32)
+
+
+@triton.jit
+def _read(flat, kind, at, held):
+    full = tl.load(flat.to(tl.pointer_type(tl.float32)) + at, held & (kind == FP32), 0.0)
+    return widened(kind, full, tl.load(flat + at, held & (kind != FP32), 0))
+
+
+@triton.jit
+def _power(exponent):
+    return ((127 + exponent) << 23).to(tl.float32, bitcast=True)
+
+
+@triton.jit
+def _flushed(values):
+    """Triton before 3.5 flushes in ``div_rn``, so nothing may depend on subnormal numbers there."""
+    return tl.where(values.to(tl.int32, bitcast=True) & 0x7F800000 == 0, 0.0, values)
+
+
+@triton.jit
+def _mean(
+    received, senders, stride, before, after, entry, shifted, BITS: tl.constexpr, ROWS: tl.constexpr
+):
+    """Decode this tile of the messages, and add them in order; also merge shifts and tops."""
     WORDS: tl.constexpr = BLOCK * BITS // 16
     first_bit = tl.arange(0, BLOCK)[None, :] * BITS
-    total = tl.zeros((rows.shape[0], BLOCK), tl.float32)
+    blocks, exists = _blocks(entry, ROWS)
+    column = _columns_of(entry, 0, ROWS)
+    has_header = (shifted != 0) & (tl.load(entry + COLUMNS) != 0)
+    total = tl.zeros((ROWS, BLOCK), tl.float32)
+    exponents, largest_top = column * 0, senders * 0
     for _ in range(senders):
-        at = received.to(tl.pointer_type(tl.int16)) + rows * (WORDS + 1)
+        message = received.to(tl.pointer_type(tl.int16))
+        header = message + tl.load(entry + HEADER) * (WORDS + 1)
+        at = header + column // BLOCK * (WORDS + 1) + column % BLOCK // 4
+        shifts = tl.load(at, exists & has_header, 0).to(tl.int32) >> (column % 4 * 4) & 0xF
+        top = tl.load(header + WORDS, has_header, 0).to(tl.int32)
+        exponents = tl.maximum(exponents, top - shifts)
+        largest_top = tl.maximum(largest_top, top)
+        at = message + (tl.load(entry + CODES) + blocks) * (WORDS + 1)
         words = tl.load(at + first_bit // 16, exists, 0).to(tl.int32)
         codes = (words << (32 - BITS - first_bit % 16)) >> (32 - BITS)  # this extends the sign
-        total += codes.to(tl.float32) * (from_bf16_bits(tl.load(at + WORDS, exists, 0)) * before)
+        scale = from_bf16_bits(tl.load(at + WORDS, exists, 0)) * before
+        total += codes.to(tl.float32) * _power(-shifts) * scale
         received += stride
-    return total * after
+    return total * after, largest_top - exponents, largest_top
 
 
 @triton.jit
-def _encode(values, residual, message, rows, exists, BITS: tl.constexpr):
-    """Write these rows and their residual; return the error and values in levels, and the scale."""
+def _encode(
+    values, shifts, top, residual, message, entry, shifted, BITS: tl.constexpr, ROWS: tl.constexpr
+):
+    """Write this tile and its residual; return the error and values in levels, and scales."""
     LEVELS: tl.constexpr = 2.0 ** (BITS - 1) - 1
+    blocks, exists = _blocks(entry, ROWS)
+    values = _flushed(values) * _power(shifts)
     largest = tl.max(values.to(tl.int32, bitcast=True) & 0x7FFFFFFF, 1)[:, None]  # NaN wins here
     is_finite = largest < 0x7F800000
     scale = tl.div_rn(tl.where(is_finite, largest, 0).to(tl.float32, bitcast=True), LEVELS)
-    scale = _clamp(scale, MIN_SCALE, MAX_SCALE_4 if BITS == 4 else MAX_SCALE_8)
+    least = tl.where(shifted != 0, MIN_STEP * 2**MAX_SHIFT, MIN_STEP)
+    scale = _clamp(scale, least, MAX_SCALE_4 if BITS == 4 else MAX_SCALE_8)
     scale_bits = (scale.to(tl.int32, bitcast=True) + 0xFFFF) >> 16
     scale = from_bf16_bits(scale_bits)
-    levels = tl.div_rn(tl.where(is_finite, values, 0.0), scale)
-    at = residual + rows * BLOCK + tl.arange(0, BLOCK)[None, :]
+    step = scale * _power(-shifts)
+    levels = _flushed(tl.div_rn(tl.where(is_finite, values, 0.0), scale))
+    at = residual + (tl.load(entry + RESIDUAL) + blocks) * BLOCK + tl.arange(0, BLOCK)[None, :]
     left = tl.load(at, exists, 0.0)
-    wanted = tl.where(levels != 0, levels + _clamp(tl.div_rn(left, scale), -1.0, 1.0), 0.0)
+    most = tl.where(shifted != 0, KEPT_LEVELS, 1.0)
+    kept = _clamp(_flushed(tl.div_rn(_flushed(left), step)), -most, most)
+    kept = tl.where(levels != 0, kept, 0.0)
+    fed = _clamp(kept, -1.0, 1.0)
+    wanted = levels + fed
     codes = (_clamp(wanted, -LEVELS, LEVELS) + ROUNDER) - ROUNDER
     error = wanted - codes
-    tl.store(at, tl.where(levels != 0, 0.0, left) + error * scale, exists)
+    tl.store(at, tl.where(levels != 0, 0.0, left) + (error + (kept - fed)) * step, exists)
+    header, rows = tl.load(entry + HEADER) + blocks, tl.load(entry + CODES) + blocks
+    _pack(shifts, top, message, header, header < tl.load(entry + CODES), BITS)
     _pack(codes, tl.where(is_finite, scale_bits, 0x7FC0), message, rows, exists, BITS)
     return error, levels, scale
 
@@ -91,13 +153,13 @@ def _clamp(values, low, high):
 
 
 @triton.jit
-def _pack(codes, scale_bits, message, rows, exists, BITS: tl.constexpr):
+def _pack(codes, last_word, message, rows, exists, BITS: tl.constexpr):
     WORDS: tl.constexpr = BLOCK * BITS // 16
     fields = (codes.to(tl.int32) & (2**BITS - 1)) << (tl.arange(0, BLOCK)[None, :] * BITS % 16)
     words = tl.sum(tl.reshape(fields, (rows.shape[0], WORDS, 16 // BITS)), 2)
     at = message.to(tl.pointer_type(tl.int16)) + rows * (WORDS + 1)
     tl.store(at + tl.arange(0, WORDS)[None, :], words.to(tl.int16), exists)
-    tl.store(at + WORDS, scale_bits.to(tl.int16), exists)
+    tl.store(at + WORDS, last_word.to(tl.int16), exists)
 
 
 @triton.jit
@@ -108,23 +170,61 @@ def _add_squared_norm(total, levels, scale):
 
 
 @_kernel
+def find_exponents(table, runs, flat, kind, exponents, ROWS: tl.constexpr):
+    """Raise each gradient's top, and its columns' exponents after it, by a tile of its rows.
+
+    This table has five numbers for each gradient: its first tile, its origin, size and columns, and
+    the place of its top in ``exponents``.
+    """
+    entry = entry_of(table, runs, tl.program_id(0), 5)
+    tile, columns = tl.program_id(0) - tl.load(entry), tl.load(entry + 3)
+    across = (columns + BLOCK - 1) // BLOCK
+    column = tile % across * BLOCK + tl.arange(0, BLOCK)
+    at = (tile // across * ROWS + tl.arange(0, ROWS)[:, None]) * columns + column[None, :]
+    held = (column[None, :] < columns) & (at < tl.load(entry + 2))
+    bits = _read(flat, kind, tl.load(entry + 1) + at, held).to(tl.int32, bitcast=True)
+    found = tl.minimum(tl.max(bits >> 23 & 0xFF, 0), MAX_EXPONENT)
+    top = exponents + tl.load(entry + 4)
+    tl.atomic_max(top, tl.max(found, 0), sem="relaxed")
+    tl.atomic_max(top + 1 + column, found, column < columns, sem="relaxed")
+
+
+@_kernel
 def encode(
-    table, runs, flat, kind, residual, message, sums, count, BITS: tl.constexpr, ROWS: tl.constexpr
+    table,
+    runs,
+    shifted,
+    flat,
+    kind,
+    exponents,
+    residual,
+    message,
+    sums,
+    count,
+    BITS: tl.constexpr,
+    ROWS: tl.constexpr,
 ):
     """Encode the runs. ``flat`` is viewed as int16, and ``sums`` has ``count`` values: 0 or 2."""
-    rows, exists, at, held = _locate(table, runs, ROWS)
-    full = tl.load(flat.to(tl.pointer_type(tl.float32)) + at, held & (kind == FP32), 0.0)
-    values = widened(kind, full, tl.load(flat + at, held & (kind != FP32), 0))
-    error, levels, scale = _encode(values, residual, message, rows, exists, BITS)
+    entry = entry_of(table, runs, tl.program_id(0), FIELDS)
+    at, held = _in_flat(entry, ROWS)
+    has_shifts = (shifted + count != 0) & (tl.load(entry + COLUMNS) != 0)
+    exponents += tl.load(entry + TOP)
+    top = tl.load(exponents, has_shifts, 0)
+    column = _columns_of(entry, tl.load(entry + COLUMN), ROWS)
+    shifts = tl.minimum(top - tl.load(exponents + 1 + column, has_shifts, 0), MAX_SHIFT)
+    values, used = _read(flat, kind, at, held), shifts * shifted
+    error, levels, scale = _encode(values, used, top, residual, message, entry, shifted, BITS, ROWS)
     if count != 0:
-        _add_squared_norm(sums, error, scale)
-        _add_squared_norm(sums + 1, levels, scale)
+        weights = _power(shifts - used)
+        _add_squared_norm(sums, tl.minimum(tl.abs(error), tl.abs(levels)) * weights, scale)
+        _add_squared_norm(sums + 1, levels * weights, scale)
 
 
 @_kernel
 def average(
     table,
     runs,
+    shifted,
     received,
     senders,
     stride: tl.int64,
@@ -136,15 +236,16 @@ def average(
     ROWS: tl.constexpr,
 ):
     """Encode the mean of messages that are ``stride`` bytes apart."""
-    rows, exists, _, _ = _locate(table, runs, ROWS)
-    mean = _mean(received, senders, stride, before, after, rows, exists, BITS)
-    _encode(mean, residual, message, rows, exists, BITS)
+    entry = entry_of(table, runs, tl.program_id(0), FIELDS)
+    mean, shifts, top = _mean(received, senders, stride, before, after, entry, shifted, BITS, ROWS)
+    _encode(mean, shifts, top, residual, message, entry, shifted, BITS, ROWS)
 
 
 @_kernel
 def decode(
     table,
     runs,
+    shifted,
     received,
     senders,
     stride: tl.int64,
@@ -156,8 +257,9 @@ def decode(
     ROWS: tl.constexpr,
 ):
     """Write that mean to the runs."""
-    rows, exists, at, held = _locate(table, runs, ROWS)
-    mean = _mean(received, senders, stride, before, after, rows, exists, BITS)
+    entry = entry_of(table, runs, tl.program_id(0), FIELDS)
+    at, held = _in_flat(entry, ROWS)
+    mean, _, _ = _mean(received, senders, stride, before, after, entry, shifted, BITS, ROWS)
     mean = tl.where((kind == FP16) & (mean == mean), _clamp(mean, -MAX_FP16, MAX_FP16), mean)
     tl.store(flat.to(tl.pointer_type(tl.float32)) + at, mean, held & (kind == FP32))
     tl.store(flat + at, narrowed(kind, mean), held & (kind != FP32))

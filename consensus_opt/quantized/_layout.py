@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._codec import BLOCK
+from consensus_opt.quantized._columns import BLOCK, Run
 from consensus_opt.quantized._self_check import codec_for
 
 BUCKET_VALUES = 25 << 18
 """The most values in a bucket of several gradients. As under DDP, they take 25 MB in fp32."""
+_ONE_ROW = 4096
+"""A vector or narrow matrix up to this size counts as one row, which costs at most 2 kB more."""
 
 
 class Gradient(NamedTuple):
@@ -26,7 +29,7 @@ class Gradient(NamedTuple):
     Attributes:
         name: All ranks know it by this name.
         size: Its number of real values.
-        columns: The length of a matrix's rows, as they lie in the bucket; 0 for a vector.
+        columns: The length of a matrix's rows, as they lie in the bucket; 0 for no column scales.
     """
 
     name: str
@@ -35,12 +38,18 @@ class Gradient(NamedTuple):
 
     @classmethod
     def of(cls, name: str, like: Tensor) -> Gradient:
-        """Describe a gradient that lies in its bucket with the shape and strides of ``like``."""
-        reals, columns = 1 + like.is_complex(), 0
-        if like.dim() > 1 and like.numel():
-            outermost = max(range(like.dim()), key=like.stride)
-            columns = like.numel() // like.shape[outermost]
-        return cls(name, reals * like.numel(), reals * columns)
+        """Describe a gradient that lies in its bucket with the shape and strides of ``like``.
+
+        In a narrow matrix a block spans several rows, which may differ in size as columns do. As
+        one row it has a scale for each value, but twice the bytes.
+        """
+        reals, size = 1 + like.is_complex(), like.numel()
+        lengths = [(like.stride(dim), n) for dim, n in enumerate(like.shape) if n > 1]
+        columns = size // max(lengths)[1] if len(lengths) > 1 else 0
+        is_row = like.dim() > 1 and like.shape[-1] == size
+        if is_row or (columns < BLOCK and size <= _ONE_ROW):
+            columns = size
+        return cls(name, reals * size, reals * columns)
 
 
 class Place(NamedTuple):
@@ -60,10 +69,16 @@ class Layout:
         codec: The codec for this rank's shard.
         of_slice: The codec for the slice of that shard which this node averages.
         rows: The number of blocks in each run of this rank's shard, by owner.
+        slices: The number of rows in this rank's message to each owner.
     """
 
     def __init__(
-        self, gradients: tuple[Gradient, ...], bits: int, place: Place, device: torch.device
+        self,
+        gradients: tuple[Gradient, ...],
+        bits: int,
+        column_scales: bool,
+        place: Place,
+        device: torch.device,
     ) -> None:
         self.gradients = gradients
         self.device = device
@@ -72,16 +87,15 @@ class Layout:
             [list(_runs(gradients, rank, place.ranks, owner, owners)) for owner in range(owners)]
             for rank in range(place.ranks)
         ]
-        self.codecs = [
-            codec_for(bits, [run for runs in shard for run in runs if run[1]], device)
-            for shard in shards
+        self.codecs = [codec_for(bits, [*chain(*each)], device, column_scales) for each in shards]
+        self.codec = self.of_slice = self.codecs[place.rank]
+        own = shards[place.rank]
+        self.rows = [[run.blocks for run in runs] for runs in own]
+        self.slices = [
+            sum(run.blocks + column_scales * run.header_rows for run in runs) for runs in own
         ]
-        self.codec = self.codecs[place.rank]
-        self.rows = [[_blocks(length) for _, length in runs] for runs in shards[place.rank]]
-        self.of_slice = self.codec
         if owners > 1:
-            values = BLOCK * sum(self.rows[place.worker or 0])
-            self.of_slice = codec_for(bits, [(0, values)], device)
+            self.of_slice = codec_for(bits, own[place.worker or 0], device, column_scales)
 
 
 def bucket_values(total: int) -> int:
@@ -109,22 +123,18 @@ def in_buckets(gradients: Iterable[Gradient], most: int) -> Iterator[list[Gradie
 
 def _runs(
     gradients: tuple[Gradient, ...], rank: int, ranks: int, owner: int, owners: int
-) -> Iterator[tuple[int, int]]:
-    """Yield the start and length of the values that a rank sends to an owner, by gradient."""
+) -> Iterator[Run]:
+    """Yield the values that a rank sends to an owner, by gradient."""
     offset = 0
-    for name, size, _ in gradients:
+    for name, size, columns in gradients:
         turn = zlib.crc32(name.encode())  # so that small gradients do not all go to one rank
-        shard = _part(range(_blocks(size)), rank + turn, ranks)
+        shard = _part(range(-(-size // BLOCK)), rank + turn, ranks)
         blocks = _part(shard, owner + turn // ranks, owners)
         start, stop = (min(size, block * BLOCK) for block in (blocks.start, blocks.stop))
-        yield offset + start, stop - start
+        yield Run(offset + start, stop - start, min(columns, size), offset, size)
         offset += size
 
 
 def _part(blocks: range, number: int, count: int) -> range:
     number %= count
     return blocks[len(blocks) * number // count : len(blocks) * (number + 1) // count]
-
-
-def _blocks(values: int) -> int:
-    return -(-values // BLOCK)

@@ -8,38 +8,69 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from consensus_opt.quantized._codec import BLOCK
+from consensus_opt.quantized._columns import BLOCK, KEPT_LEVELS, MAX_SHIFT
+from consensus_opt.quantized._layout import Gradient
 
 
-def quantize(values: Tensor, residual: Tensor, bits: int) -> Tensor:
-    """Return finite values as their receivers decode them, and update the residual in place."""
+def column_factors(values: Tensor, columns: int) -> Tensor:
+    """Return for each value the power of two that lifts its column to the largest one."""
+    largest = pad(values.abs(), (0, -len(values) % columns)).view(-1, columns).amax(0)
+    exponents = largest.clamp(min=2.0**-127).frexp().exponent
+    shifts = (exponents.max() - exponents).clamp(max=MAX_SHIFT)
+    return (1 << shifts)[torch.arange(len(values)) % columns]
+
+
+def quantize(values: Tensor, residual: Tensor, bits: int, most: int = 1) -> Tensor:
+    """Return finite values as their receivers decode them, and update the residual in place.
+
+    It keeps at most ``most`` levels of the residual, and one of them is added to the values.
+    """
     levels = 2 ** (bits - 1) - 1
     blocks, dropped = values.view(-1, BLOCK), residual.view(-1, BLOCK)
     exact = blocks.abs().amax(1, keepdim=True) / torch.tensor([[float(levels)]])
     nearest = exact.bfloat16()
     above = nearest.nextafter(torch.full_like(nearest, torch.inf))
     scale = torch.where(nearest < exact, above, nearest).float()
-    wanted = blocks / scale + (dropped / scale).clamp(-1, 1)
+    kept = (dropped / scale).clamp(-most, most)
+    fed = kept.clamp(-1, 1)
+    wanted = blocks / scale + fed
     codes = wanted.round().clamp(-levels, levels)
-    dropped.copy_(torch.where(blocks == 0, dropped, (wanted - codes) * scale))
+    dropped.copy_(torch.where(blocks == 0, dropped, (wanted - codes + (kept - fed)) * scale))
     return torch.where(blocks == 0, 0.0, codes * scale).flatten()
 
 
 class Reference:
-    """The mean of one gradient over ``nodes`` nodes, step after step."""
+    """The mean of one gradient over ``nodes`` nodes, step after step.
 
-    def __init__(self, size: int, nodes: int, bits: int) -> None:
+    ``columns`` is the length of the gradient's rows, or 0 for a large vector. None stands for a
+    method without column scales.
+    """
+
+    def __init__(self, size: int, nodes: int, bits: int, columns: int | None = None) -> None:
         self._bits = bits
+        self._columns = columns
+        self._most = 1 if columns is None else KEPT_LEVELS
         self._padding = -size % BLOCK
         *self._residuals, self._of_mean = torch.zeros(nodes + 1, size + self._padding)
 
+    @classmethod
+    def of(cls, like: Tensor, nodes: int, bits: int = 4) -> Reference:
+        """Return the reference of ``quantized_gradients(bits)`` for a contiguous parameter."""
+        _, size, columns = Gradient.of("", like)
+        return cls(size, nodes, bits, columns if bits == 4 else None)
+
     def mean(self, gradients: Sequence[Tensor]) -> Tensor:
         """Return what all ranks hold, given each node's own mean gradient."""
-        sent = [
-            quantize(pad(gradient.flatten(), (0, self._padding)), residual, self._bits)
-            for gradient, residual in zip(gradients, self._residuals, strict=True)
-        ]
+        own = pad(torch.stack([each.flatten() for each in gradients]), (0, self._padding))
+        sent = [self._send(g, e, g) for g, e in zip(own, self._residuals, strict=True)]
         mean = sum(sent[1:], sent[0]) * (1 / len(sent))
         if len(sent) > 2:  # the owner of each slice sends its mean on
-            mean = quantize(mean, self._of_mean, self._bits)
+            mean = self._send(mean, self._of_mean, own.abs().amax(0))
         return mean[: gradients[0].numel()].view_as(gradients[0])
+
+    def _send(self, values: Tensor, residual: Tensor, sizes: Tensor) -> Tensor:
+        """Quantize with the column scales that suit ``sizes``."""
+        factors = column_factors(sizes, self._columns) if self._columns else 1
+        sent = quantize(values * factors, residual.mul_(factors), self._bits, self._most)
+        residual.div_(factors)
+        return sent / factors

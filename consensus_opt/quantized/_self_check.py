@@ -10,18 +10,27 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._codec import BLOCK, MAX_SCALES, Codec, row_bytes
+from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
+from consensus_opt.quantized._columns import Run
 from consensus_opt.quantized._fused import FusedCodec
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
 
-_RUNS = (19 * BLOCK + 3, 7), (0, 18 * BLOCK + 9)
+_RUNS = (
+    Run(19 * BLOCK + 3, 7),
+    Run(8 * BLOCK + 5, 10 * BLOCK + 9, columns=70, origin=7 * BLOCK, size=12 * BLOCK),
+    Run(0, 7 * BLOCK, columns=6 * BLOCK, origin=0, size=7 * BLOCK),
+)
+_FORMATS = (4, True), (4, False), (8, False)
+"""The bits, and whether there are column scales."""
 
 
-def codec_for(bits: int, runs: Sequence[tuple[int, int]], device: torch.device) -> Codec:
+def codec_for(
+    bits: int, runs: Sequence[tuple[int, ...]], device: torch.device, column_scales: bool = False
+) -> Codec:
     """Return the fastest codec that works on this device; only its first call waits for a GPU."""
     is_fused = device.type == DEVICE_TYPE and has_kernels(device)
-    return (FusedCodec if is_fused else Codec)(bits, runs, device)
+    return (FusedCodec if is_fused else Codec)(bits, runs, device, column_scales)
 
 
 @cache
@@ -32,9 +41,9 @@ def has_kernels(device: torch.device) -> bool:
 
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
-    for bits, dtype in product(MAX_SCALES, ADDRESSABLE):
-        fused, fused_sums = _results(FusedCodec(bits, _RUNS, device), dtype, device)
-        plain, plain_sums = _results(Codec(bits, _RUNS, device), dtype, device)
+    for (bits, shifted), dtype in product(_FORMATS, ADDRESSABLE):
+        fused, fused_sums = _results(FusedCodec(bits, _RUNS, device, shifted), dtype, device)
+        plain, plain_sums = _results(Codec(bits, _RUNS, device, shifted), dtype, device)
         for name, expected in plain.items():
             if not torch.equal(fused[name].view(torch.uint8), expected.view(torch.uint8)):
                 return name
@@ -48,7 +57,7 @@ def _results(
 ) -> tuple[dict[str, Tensor], Tensor]:
     """Encode three gradients, average them and decode. Return what is exact, and the sums."""
     random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
-    residual = noise(random, device, codec.rows, BLOCK).mul_(0.1)
+    residual = noise(random, device, codec.blocks, BLOCK).mul_(0.1)
     sums = residual.new_zeros(2, dtype=torch.float64)
     messages = residual.new_zeros(4, codec.rows + 1, row_bytes(codec.bits), dtype=torch.uint8)
     received, mean = messages[:3, 1:], messages[3, 1:]
@@ -69,4 +78,5 @@ def _gradient(random: np.random.RandomState, dtype: torch.dtype, device: torch.d
     blocks[2, 0], blocks[3, 1] = torch.inf, torch.nan
     blocks[4, 2], blocks[5, 3] = limits.max, limits.min
     blocks[6] *= limits.tiny
+    flat[7 * BLOCK :: 7] *= 2.0**-5
     return flat

@@ -60,7 +60,8 @@ class Keeper:
         solo = SoloTransport()
         self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
         if method.gradient_bits:
-            self.configure(exchange=(exchange := Exchange(method.gradient_bits)))
+            exchange = Exchange(method.gradient_bits, method.column_scales is not False)
+            self.configure(exchange=exchange)
             exchange.timing = self.context.timer.waiting
         self.state = State(BufferStore())
         self.workers = FixedWorkers()

@@ -43,7 +43,7 @@ def assert_quantized(ranks: list[Any], replica_size: int) -> None:
     """All ranks trained with the same weights, which follow the reference's gradients."""
     weight = ranks[0]["weights"][0].clone().requires_grad_()
     optimizer = torch.optim.SGD([weight], LR, MOMENTUM)
-    reference = Reference(weight.numel(), len(ranks) // replica_size, bits=4)
+    reference = Reference.of(weight, len(ranks) // replica_size)
     for step in range(STEPS):
         batches = range(step * ACCUMULATE, (step + 1) * ACCUMULATE)
         torch.testing.assert_close(ranks[0]["weights"][batches[0]], weight)

@@ -56,6 +56,6 @@ class QuantizedRun(Run):
 
     def _mean(self, index: int, gradient: Tensor) -> Tensor:
         reals = torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient
-        new = Reference(reals[0].numel(), self.n, self.method.gradient_bits)
+        new = Reference.of(gradient[0].contiguous(), self.n, self.method.gradient_bits)
         mean = self.references.setdefault(index, new).mean(reals.float().unbind())
         return torch.view_as_complex(mean.contiguous()) if gradient.is_complex() else mean

@@ -36,7 +36,7 @@ def step(called: nn.Module, optimizer: Any, rank: int, number: int) -> None:
 def follows_the_reference(wrap: Wrap, rank: int, nodes: int, ranks: int, bits: int = 4) -> Any:
     """Each rank has the reference's gradients when ``backward()`` returns; ``ranks`` is 1 or 2."""
     model, called, optimizer = start(wrap)
-    references = [Reference(p.numel(), nodes, bits) for p in model.parameters()]
+    references = [Reference.of(p, nodes, bits) for p in model.parameters()]
     for number in range(4):
         alone = network()
         alone.load_state_dict(model.state_dict())

@@ -208,9 +208,10 @@ class SimulatedGPU:
 
     def _launch_quantized(self, name: str, programs: int, given: Any) -> None:
         """Such a kernel passes once over its tensors, and in ``flat`` only over the runs."""
-        written = {"flat"} if name == "decode" else {"residual", "message", "sums"}
+        others = {"decode": {"flat"}, "find_exponents": {"exponents"}}
+        written = others.get(name, {"residual", "message", "sums"})
         sizes = {key: value.nbytes for key, value in given.items() if isinstance(value, Tensor)}
-        if "flat" in sizes:
+        if "flat" in sizes and name != "find_exponents":  # that one reads whole gradients
             rows = given["received"].shape[1] if name == "decode" else len(given["message"])
             sizes["flat"] = rows * quantized_fused.BLOCK * ADDRESSABLE[given["kind"]].itemsize
         size = sum(sizes.values()) + sizes.get("residual", 0)

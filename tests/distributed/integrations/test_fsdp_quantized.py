@@ -53,8 +53,7 @@ def follows_the_reference(
 ) -> ConsensusOptimizer:
     model, twin = make(), make()
     optimizer = wrap(model, mesh=mesh)
-    sizes = (p.to_local().numel() for p in model.parameters())
-    references = [Reference(size, optimizer.transport.size, 4) for size in sizes]
+    references = [Reference.of(p.to_local(), optimizer.transport.size) for p in model.parameters()]
     for step in range(3):
         twin.load_state_dict(model.state_dict())
         for each in twin, model:

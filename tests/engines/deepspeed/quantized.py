@@ -57,7 +57,7 @@ def pieces(stage: int, size: int) -> list[slice]:
 def expected(stage: int, size: int) -> Tensor:
     model = mlp()
     optimizer = sgd([master := nn.Parameter(flat(model))])
-    references = [(at, Reference(at.stop - at.start, 4 // size, 4)) for at in pieces(stage, size)]
+    references = [(at, Reference.of(master[at], 4 // size)) for at in pieces(stage, size)]
     for step in range(STEPS):
         batches = [(rank, PARTS * step + part) for rank in range(4) for part in range(PARTS)]
         own = torch.stack([gradient(model, master.detach(), *each, "fp32") for each in batches])

@@ -79,7 +79,7 @@ def test_quantized_gradients_take_the_options_that_only_change_how_a_mean_is_sen
 def train_until_joined(ranks: int, steps: list[int]) -> tuple[Any, Any]:
     """Each rank takes its number of steps, and has the reference's mean with zeros for the rest."""
     model, _, optimizer = checks.start(partial(quantizing, replica_size=ranks))
-    reference = Reference(90, 4 // ranks, 4)
+    reference = Reference.of(model[0].bias, 4 // ranks)
     for number in range(steps[hvd.rank()]):
         losses = [loss_of(model, rank, number) * (number < steps[rank]) for rank in range(4)]
         own = torch.stack([torch.autograd.grad(loss, model[0].bias)[0] for loss in losses])

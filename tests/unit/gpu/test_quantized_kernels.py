@@ -17,6 +17,7 @@ from torch import Tensor
 from consensus_opt.quantized import _fused as fused
 from consensus_opt.quantized import _self_check as self_check
 from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
+from consensus_opt.quantized._columns import Run
 from consensus_opt.quantized._fused import FusedCodec
 from consensus_opt.quantized._self_check import codec_for
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
@@ -26,6 +27,17 @@ from tests.unit.gpu.test_kernels import CPU, TRITON, needs_triton, use_triton
 
 KERNELS = "encode", "average", "decode"
 SIZE = 300 * BLOCK
+MATRICES = (
+    Run(64 + 3 * BLOCK, 40 * BLOCK, columns=100, origin=64, size=5030),
+    Run(64, 3 * BLOCK, columns=100, origin=64, size=5030),
+    Run(5100, 900),
+    Run(6128, 70, columns=1000, origin=6000, size=2000),
+    Run(8000, 3000, columns=3000, origin=8000, size=3000),
+    Run(11000, 2000, columns=9, origin=11000, size=2000),
+    Run(17000, 900, columns=128, origin=17000, size=900),
+    Run(18000, 1200, columns=130, origin=17900, size=1300),
+)
+"""Runs that begin and end inside rows, of wide and narrow gradients, and of one without columns."""
 
 
 def assert_same_bits(found: Tensor, expected: Tensor) -> None:
@@ -49,12 +61,14 @@ def hard_values(bits: int, dtype: torch.dtype, seed: int) -> Tensor:
 
 def exchange(codec: Codec, dtype: torch.dtype, senders: int) -> list[Tensor]:
     """Return the messages, residuals and decoded values of some senders and their owner."""
-    residuals = torch.zeros(2, codec.rows, BLOCK)
+    residuals = torch.zeros(2, codec.blocks, BLOCK)
     residuals[:, ::4] = -0.0
     messages = torch.full((senders + 1, codec.rows + 3, row_bytes(codec.bits)), 99).byte()
     received, mean = messages[1:, 1:-2], messages[:1, 1:-2]
     for seed, message in enumerate(received):
         flat = hard_values(codec.bits, dtype, seed)
+        if codec.column_scales:
+            flat[: 280 * BLOCK] *= 2.0 ** -(torch.arange(280 * BLOCK) % (20 + seed))
         codec.encode(flat, residuals[0], message)
         codec.average(received[: seed + 1], residuals[1], mean[0])
     decoded = torch.full((2, SIZE), 5, dtype=dtype)
@@ -64,8 +78,8 @@ def exchange(codec: Codec, dtype: torch.dtype, senders: int) -> list[Tensor]:
     return [messages, residuals, decoded]
 
 
-def compare(bits: int, runs: Any, *arguments: Any) -> None:
-    results = (exchange(kind(bits, runs, CPU), *arguments) for kind in (FusedCodec, Codec))
+def compare(bits: int, runs: Any, *arguments: Any, shifted: bool = False) -> None:
+    results = (exchange(kind(bits, runs, CPU, shifted), *arguments) for kind in (FusedCodec, Codec))
     for found, expected in zip(*results, strict=True):
         assert_same_bits(found, expected)
 
@@ -95,7 +109,7 @@ def compare_far_offsets(folder: Path) -> None:
     received = zeros("received", torch.uint8, 2, row + 2, row_bytes(8))
     near = flat[start:].clone(), residual[row:].clone(), received[:, row:].clone()
     far = FusedCodec(8, [(start, 100)], CPU)
-    far._entries[:, 1] = row  # as if a long run came first
+    far._runs.entries = [(0, start, 100, row, row, row, 0, 0, 0)]  # as if a long run came first
     for codec, (values, left, messages) in (
         (far, (flat, residual, received)),
         (Codec(8, [(0, 100)], CPU), near),
@@ -120,6 +134,9 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     fused.ROWS = 512  # the interpreter's time goes with the number of programs
     for bits, (dtype, senders) in product((4, 8), zip(ADDRESSABLE, (3, 2, 2), strict=True)):
         compare(bits, [(0, SIZE)], dtype, senders)
+    fused.ROWS = 32
+    for dtype, senders in zip(ADDRESSABLE, (3, 2, 1), strict=True):
+        compare(4, MATRICES, dtype, senders, shifted=True)
     from consensus_opt.quantized import _kernels as kernels
 
     kernels.ROUNDER = 0.0  # as if a compiler had simplified the rounding away
@@ -149,11 +166,12 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
         bind = create_function_from_signature(kernel.signature, kernel.params, backend)
         _, specialization, unknown = bind(**given, ROWS=fused.ROWS)
         assert not unknown
-        variants.add((name, given["BITS"], tuple(specialization)))
+        variants.add((name, given.get("BITS", 0), tuple(specialization)))
 
     fused.launch = note
-    for bits, dtype in product((4, 8), ADDRESSABLE):
-        self_check._results(FusedCodec(bits, self_check._RUNS, CPU), dtype, CPU)
+    for (bits, shifted), dtype in product(self_check._FORMATS, ADDRESSABLE):
+        self_check._results(FusedCodec(bits, self_check._RUNS, CPU, shifted), dtype, CPU)
+        exchange(FusedCodec(bits, MATRICES[:1], CPU, shifted), dtype, 1)
         exchange(codec := FusedCodec(bits, [(0, 13 * BLOCK)], CPU), dtype, 1)
         wide = torch.empty_strided((1, 13, row_bytes(bits)), (2**32, 0, 1), dtype=torch.uint8)
         codec.decode(wide, torch.empty(SIZE, dtype=dtype))
@@ -161,7 +179,8 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
     for name, bits, specialization in variants:
         kernel = getattr(kernels, name)
         types = dict(zip(kernel.arg_names, (kind for kind, _ in specialization), strict=True))
-        source = triton.compiler.ASTSource(kernel, types, {"BITS": bits, "ROWS": fused.ROWS})
+        constants = {"ROWS": fused.ROWS} | ({"BITS": bits} if bits else {})
+        source = triton.compiler.ASTSource(kernel, types, constants)
         made = triton.compile(source, target, fused.OPTIONS)
         assert made.asm["cubin"]
         found.append((name, bits, made.asm["ptx"]))
@@ -171,31 +190,32 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
 @needs_triton
 def test_kernels_compile_once_for_an_a100_and_round_as_a_cpu_does(tmp_path: Path) -> None:
     (found,) = run_ranks(1, compile_kernels, TRITON, tmp_path, timeout=400)
-    assert sorted(each[:2] for each in found) == sorted(product(KERNELS, (4, 8)))
+    expected = [*product(KERNELS, (4, 8)), ("find_exponents", 0)]
+    assert sorted(each[:2] for each in found) == sorted(expected)
     for name, _, ptx in found:
         assert ".target sm_80" in ptx
         assert not [word for word in ("fma.", ".ftz", "div.full", ".approx") if word in ptx], name
-        assert name == "decode" or "0f4B400000" in ptx  # the compiler has kept ROUNDER
+        assert name not in KERNELS[:2] or "0f4B400000" in ptx  # the compiler has kept ROUNDER
 
 
 def use_on_a_side_stream(_: int) -> None:
     gpu = SimulatedGPU()
     for gpu.has_kernels in False, True:
-        codec = codec_for(4, [(3, 700), (900, 5)], DEVICE)
+        codec = codec_for(4, [Run(3, 700, 70, 3, 700), (900, 5)], DEVICE, column_scales=True)
         torch.cuda.set_stream(torch.cuda.Stream())  # it does not wait for the one before
         zeros = partial(torch.zeros, device=DEVICE)
         flat, residual, sums = zeros(1000), zeros(12, BLOCK), zeros(2, dtype=torch.float64)
-        messages = zeros(3, 12, row_bytes(4), dtype=torch.uint8)
+        messages = zeros(3, 14, row_bytes(4), dtype=torch.uint8)
         before = gpu.log.copy()
         codec.encode(flat, residual, messages[0], sums)
         codec.average(messages[:2], residual, messages[2])
         codec.decode(messages[2:], flat)
-    assert sum(n for (_, kind, _), n in (gpu.log - before).items() if kind == "launch") == 3
+    assert sum(n for (_, kind, _), n in (gpu.log - before).items() if kind == "launch") == 5
     assert {kind for _, kind, _ in gpu.log} == {"launch", "byte"}
     assert not gpu.races
 
 
-def test_on_a_simulated_gpu_each_call_is_one_launch_and_the_host_never_waits() -> None:
+def test_on_a_simulated_gpu_the_three_calls_take_five_launches_and_the_host_never_waits() -> None:
     run_ranks(1, use_on_a_side_stream)
 
 

@@ -25,9 +25,9 @@ def noise(*shape: int, seed: int = 0) -> Tensor:
 class Sender:
     """A codec with its residual."""
 
-    def __init__(self, bits: int, *runs: tuple[int, int]) -> None:
-        self.codec = Codec(bits, runs, CPU)
-        self.residual = torch.zeros(self.codec.rows, BLOCK)
+    def __init__(self, bits: int, *runs: tuple[int, ...], column_scales: bool = False) -> None:
+        self.codec = Codec(bits, runs, CPU, column_scales)
+        self.residual = torch.zeros(self.codec.blocks, BLOCK)
 
     def empty(self) -> Tensor:
         return torch.full((self.codec.rows, row_bytes(self.codec.bits)), 99, dtype=torch.uint8)
@@ -185,6 +185,14 @@ def test_sums_grow_by_the_error_and_the_gradient_of_finite_blocks(
     sender, flat, sums = Sender(bits, (0, 640)), noise(640), torch.ones(2, dtype=dtype)
     sender.encode(flat)
     wanted, flat[0] = flat + sender.residual.view(-1), math.inf
-    error = sender.decode(flat, sender.encode(flat, sums)) - wanted
+    error = (sender.decode(flat, sender.encode(flat, sums)) - wanted).abs().minimum(flat.abs())
     expected = [1 + each[BLOCK:].square().sum().item() for each in (error, flat)]
     assert sums.tolist() == pytest.approx(expected, rel=1e-5)
+
+
+def test_subnormal_gradients_residuals_and_quotients_count_as_zero(bits: int) -> None:
+    sender, flat = Sender(bits, (0, 192)), torch.zeros(192)
+    flat[0], flat[64], flat[65], flat[128] = 2.0**-127, 2.0**100, 2.0**-40, 2.0**-120
+    sender.residual[0, 0], sender.residual[1, 1], sender.residual[2, 0] = 1, 2.0**100, 2.0**-127
+    assert sender.send(flat).nonzero().tolist() == [[64]]
+    assert sender.residual.view(-1)[[0, 65, 128]].tolist() == [1, 2.0**100, 2.0**-120]

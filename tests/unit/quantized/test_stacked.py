@@ -28,7 +28,7 @@ from consensus_opt.quantized._residuals import Residuals
 from consensus_opt.transports.transport import SoloTransport
 from tests.support.problems import flat, mlp, train
 
-SIZE = 64 * 40 + 5
+SIZE = 64 * 70 + 5
 CPU = torch.device("cpu")
 
 
@@ -45,7 +45,7 @@ def gradients(n: int, step: int) -> torch.Tensor:
 
 @pytest.mark.parametrize(("n", "bits"), [(2, 4), (3, 4), (8, 4), (2, 8), (5, 8)])
 def test_all_workers_get_the_gradient_of_the_reference(n: int, bits: int) -> None:
-    (x, optimizer), reference = stacked(n, bits), Reference(SIZE, n, bits)
+    (x, optimizer), reference = stacked(n, bits), Reference.of(torch.empty(SIZE), n, bits)
     for step in range(4):
         x.grad = gradients(n, step)
         optimizer.step()
@@ -96,7 +96,7 @@ def test_a_state_of_other_workers_loads_without_a_warning() -> None:
         other.load_state_dict(optimizer.state_dict())
     y.grad = gradients(2, 1)
     other.step()
-    assert torch.equal(y.grad[0], Reference(SIZE, 2, 4).mean(gradients(2, 1).unbind()))
+    assert torch.equal(y.grad[0], Reference(SIZE, 2, 4, 0).mean(gradients(2, 1).unbind()))
     assert other.clock == 2
 
 
@@ -140,8 +140,8 @@ def test_the_runs_of_all_ranks_and_owners_cover_each_value_once(ranks: int, owne
     counts = torch.zeros(sum(each.size for each in bucket))
     for rank, owner in product(range(ranks), range(owners)):
         runs = list(_runs(bucket, rank, ranks, owner, owners))
-        assert sum(length for _, length in runs) < 1.2 * len(counts) / (ranks * owners)
-        for start, length in runs:
+        assert sum(length for _, length, *_ in runs) < 1.2 * len(counts) / (ranks * owners)
+        for start, length, *_ in runs:
             counts[start : start + length] += 1
     assert counts.eq(1).all()
 
