@@ -22,7 +22,7 @@ import torch
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method, quantized_gradients
 from consensus_opt.backends import process_groups
-from consensus_opt.backends.gradients.buckets import Bucket
+from consensus_opt.backends.gradients.buckets import PredictedBucket
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.quantized import _fused as quantized_fused
@@ -118,8 +118,8 @@ def measure_quantized(_: int, model: Model, nodes: int, steps: int = STEPS) -> t
         return real(stages, timed("send", send), timed("receive", receive), device)
 
     Stages.start = staged
-    Bucket.start_quantized = timed("start", Bucket.start_quantized)
-    Bucket.finish = timed("finish", Bucket.finish)
+    PredictedBucket.start = timed("start", PredictedBucket.start)
+    PredictedBucket.assign = timed("finish", PredictedBucket.assign)
     parameters = torch.nn.ParameterList(torch.randn(_IN_TENSOR) for _ in model.shapes)
     optimizer = _without_ddp(model, parameters)
 

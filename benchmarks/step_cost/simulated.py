@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -13,10 +14,10 @@ from benchmarks.common.shapes import values
 from benchmarks.common.store import Run
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.cli import estimates
 from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import BUCKET_VALUES
+from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports import HierarchicalTransport
 from tests.support.simulated_cluster import (
@@ -33,7 +34,7 @@ WARM_UP, STEPS = 4, 4
 
 HostTimes = Mapping[str, Sequence[float]]
 """What `host.measure` returns, and under "quantized" what `host.measure_quantized` does."""
-OnBucket = Callable[[Bucket], None]
+OnBucket = Callable[[PredictedBucket], None]
 
 
 class Job(Cluster):
@@ -48,15 +49,26 @@ class Job(Cluster):
             parameter.grad = torch.empty_like(parameter)
         self.inside, self.across = self.transports()
         self.inside.bucket_bytes = 4 * BUCKET_VALUES
-        self.buckets = list(fill([*self.parameters][::-1], self.inside, is_hidden=False))
+        self.buckets = self._fill(math.inf)
         self.on_one_node = self._step(self.inside)
 
     def passes(self, averages_over: Any, host_seconds: float = 0.0) -> None:
         """Queue both passes, with the all-reduce of each bucket; then let the host compute."""
-        self._passes(self.buckets, lambda bucket: bucket.start(averages_over), _finish)
+
+        def all_reduce(flat: Any, _: Any) -> list[Any]:
+            parts = torch.split(flat, averages_over.bucket_bytes // flat.itemsize)
+            return [averages_over.start_mean(part, part) for part in parts]
+
+        self._passes(self.buckets, partial(_start, all_reduce), _finish)
         self.gpu.pause(host_seconds)
 
-    def _passes(self, buckets: Sequence[Bucket], start: OnBucket, finish: OnBucket) -> None:
+    def _fill(self, most_values: float) -> list[PredictedBucket]:
+        parameters = {p: p for p in [*self.parameters][::-1]}
+        return list(map(PredictedBucket, fill(parameters, self.inside.bucket_bytes, most_values)))
+
+    def _passes(
+        self, buckets: Sequence[PredictedBucket], start: OnBucket, finish: OnBucket
+    ) -> None:
         self._compute(1 / 3)
         for bucket in buckets:
             self._compute(2 / 3 * len(bucket.parameters) / len(self.parameters))
@@ -116,11 +128,16 @@ class Job(Cluster):
         transport, speed = self._transport(link.uses_nccl), link.bandwidth / 8
         self.set_speed(transport.across, speed, link.latency)
         time_host_messages(self.gpu, transport.across, link.host_message, speed)
+        total = sum(p.numel() for p in self.parameters)
         is_ours = link.engine != "torch"  # DDP fills its own buckets
-        buckets = list(fill([*self.parameters][::-1], self.inside, is_hidden=is_ours))
-        names = {parameter: str(i) for i, parameter in enumerate(self.parameters)}
+        buckets = self._fill(bucket_values(total) if is_ours else total)
+        described = {p: Gradient.of(str(i), p) for i, p in enumerate(self.parameters)}
         (exchange := Exchange(4)).connect(transport)
-        start = starting(lambda bucket: bucket.start_quantized(exchange, names))
+
+        @starting
+        def start(bucket: PredictedBucket) -> None:
+            gradients = [described[p] for p in bucket.parameters]
+            _start(lambda flat, _: [exchange.start(flat, gradients)], bucket)
 
         def staged(stages: Any, send: Any, receive: Any, device: Any, real: Any = Stages.start):
             return real(stages, sending(send), receiving(receive), device)
@@ -143,8 +160,12 @@ class Job(Cluster):
         return call
 
 
-def _finish(bucket: Bucket) -> None:
-    bucket.finish(dict.fromkeys(bucket.parameters, 0))
+def _start(reduce: Any, bucket: PredictedBucket) -> None:
+    bucket.start([p.grad for p in bucket.parameters], reduce)
+
+
+def _finish(bucket: PredictedBucket) -> None:
+    bucket.assign(dict.fromkeys(bucket.parameters, 0))
 
 
 def simulate(

@@ -68,7 +68,10 @@ class DDPWatch:
         group: The ranks of this worker; None if it is one rank.
         parameters: Returns the optimizer's parameters.
         models: The optimizer's models.
-        quantize: Is called with each DDP and its number, in place of limiting it.
+        on_found: Is called with each DDP and its number, in place of limiting it.
+
+    Attributes:
+        found: The DDPs so far.
     """
 
     def __init__(
@@ -76,32 +79,39 @@ class DDPWatch:
         group: dist.ProcessGroup | None,
         parameters: Callable[[], list[Tensor]],
         models: list[nn.Module],
-        quantize: Callable[[DDP, int], None] | None = None,
+        on_found: Callable[[DDP, int], None] | None = None,
     ) -> None:
-        self._quantize = quantize
+        self._on_found = on_found
         self._group = group
         self._parameters = parameters
         self._models = models
         given = [each for model in models[:1] for each in ddp.find(model)]
-        self._found = WeakSet(given)
+        self.found = WeakSet(given)
         self._numbers: dict[tuple[int, ...], int] = {}  # of each DDP, by its parameters' ids
         self._rebuilt: list[ref[nn.Module]] = []
-        if quantize is not None:
+        if on_found is not None:
             for each in given:
-                quantize(each, self._number(each))
+                on_found(each, self._number(each))
         self._pending: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # with their hooks
         self._has_stepped = self._has_warned = False
         self._hooks = ExitStack()
         finalize(self, self._hooks.close)
         self._warn_of_parameters_outside()
-        if not _ids(parameters()) <= _ids(p for each in self._found for p in each.parameters()):
+        if not _ids(parameters()) <= _ids(p for each in self.found for p in each.parameters()):
             self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
             for module in (*filter(_is_usable, instances(DDP)), *_replicated()):
                 self._expect(module, module, module.register_forward_pre_hook)
 
+    def _held(self) -> list[Tensor]:
+        return [*self._parameters(), *(p for model in self._models[:1] for p in model.parameters())]
+
     def _own(self) -> set[int]:
-        in_model = (p for model in self._models[:1] for p in model.parameters())
-        return _ids([*self._parameters(), *in_model])
+        return _ids(self._held())
+
+    def parameters_outside(self) -> list[Tensor]:
+        """Return the parameters of the optimizer and of its model that no DDP holds so far."""
+        inside = {id(p) for each in (*self.found, *self._pending) for p in each.parameters()}
+        return [p for p in self._held() if id(p) not in inside]
 
     def _number(self, found: DDP) -> int:
         """Count the DDPs. One that wraps a model anew keeps its number, and so its residuals."""
@@ -133,11 +143,11 @@ class DDPWatch:
         """Limit the DDPs in a model, unless a plain optimizer may rely on their averaging."""
         own = self._own()
         for each, owner in ddp.find(model).items():
-            if each in self._found or not _ids(each.parameters()) & own:
+            if each in self.found or not _ids(each.parameters()) & own:
                 continue
-            self._found.add(each)
-            if self._quantize is not None:  # it goes on averaging, also for plain optimizers
-                self._quantize(each, self._number(each))
+            self.found.add(each)
+            if self._on_found is not None:  # it goes on averaging, also for plain optimizers
+                self._on_found(each, self._number(each))
                 continue
             claimed = _CLAIMED[each] = _CLAIMED.get(each, set()) | own
             if _ids(each.parameters()) <= claimed:
@@ -150,7 +160,7 @@ class DDPWatch:
         while self._rebuilt:
             if (module := self._rebuilt.pop(0)()) is not None:
                 self.add(module)
-        for each in self._found:
+        for each in self.found:
             if each._join_config.enable and not self._has_warned and ddp.is_limited(each):
                 self._has_warned = True
                 each.require_backward_grad_sync = True  # so that a rank without data raises
@@ -159,13 +169,13 @@ class DDPWatch:
     def _end_search(self) -> None:
         for module in list(self._pending):  # the script has called forward() itself, or not yet
             self._on_forward(module)
-        if self._quantize is not None and not self._found:
+        if self._on_found is not None and not self.found:
             raise ValueError(
                 "no DistributedDataParallel holds the optimizer's parameters in its first step; "
                 "under torch.distributed, quantized_gradients() sends the gradients from DDP's "
                 "communication hook; write model=DDP(model)"
             )
-        if self._group is not None and not self._found:
+        if self._group is not None and not self.found:
             raise ValueError(
                 f"replica_size is {self._group.size()}, and no DistributedDataParallel holds the "
                 "optimizer's parameters in its first step; under torch.distributed DDP averages "
@@ -175,13 +185,13 @@ class DDPWatch:
             self._warn_of_parameters_outside()
         self._hooks.close()
         self._has_stepped = True
-        if self._quantize is not None:
+        if self._on_found is not None:
             self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
 
     def _warn_of_parameters_outside(self) -> None:
-        relies_on_ddp = self._group is not None or self._quantize is not None
-        if relies_on_ddp and self._models and self._found:
-            ddp.warn_of_parameters_outside(self._models[0], list(self._found))
+        relies_on_ddp = self._group is not None or self._on_found is not None
+        if relies_on_ddp and self._models and self.found:
+            ddp.warn_of_parameters_outside(self._models[0], list(self.found))
 
 
 def watch(

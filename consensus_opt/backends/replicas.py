@@ -48,7 +48,7 @@ class ReplicaTransport(HierarchicalTransport):
         self._coordinator, self._keys = Coordinator.connect(requests)
 
     def attach(self, optimizer: Any) -> None:
-        if not optimizer.method.gradient_bits:  # those are averaged over the whole job
+        if not optimizer.method.keeps_workers_identical:  # then the whole job averages them
             averager_of(optimizer).use(self.gradients, self._coordinator, self._keys)
         self.across.attach(optimizer)
 

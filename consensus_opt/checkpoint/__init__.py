@@ -68,7 +68,7 @@ def save(
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
-    if optimizer.method.gradient_bits:
+    if optimizer.method.keeps_workers_identical:
         _handshake(optimizer, Call.SAVE)
         _handshake(optimizer, Call.START)  # this takes the largest clock; they differ after a join
     state = _step_folder(folder, optimizer.clock)
@@ -88,7 +88,7 @@ def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Pa
         frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
         mean = copy.deepcopy(others.state_dict())
     identical = {}
-    if optimizer.method.gradient_bits:
+    if optimizer.method.keeps_workers_identical:
         identical = _write_optimizer(state, optimizer)
     with raise_on_all_ranks(transport, f"write {state}"):
         own = optimizer.state_dict()
@@ -213,7 +213,8 @@ def _write_shared(
     """Write the mean model; return the fingerprints of the tensors that workers may omit."""
     transport = optimizer.transport
     trained = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    frozen = model_state.common(mean, transport, () if optimizer.method.gradient_bits else trained)
+    may_differ = () if optimizer.method.keeps_workers_identical else trained
+    frozen = model_state.common(mean, transport, may_differ)
     with raise_on_all_ranks(transport, f"write {state}"):
         state.mkdir(parents=True, exist_ok=True)
         for name in (_COMPLETE, _MEAN, _FROZEN, _OPTIMIZER):
@@ -273,7 +274,7 @@ def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, i
     The ranks of a worker share one, unless they have tensors or residuals of their own.
     """
     transport = optimizer.transport
-    has_own = _has_private(model, optimizer) or bool(optimizer.method.gradient_bits)
+    has_own = _has_private(model, optimizer) or optimizer.method.keeps_workers_identical
     number, files = transport.rank, 1 if transport.batch else transport.size
     for inside in transport.levels()[:-1]:
         in_worker = bool(gather_numbers(inside, [has_own]).any())

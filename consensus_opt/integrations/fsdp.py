@@ -51,8 +51,8 @@ from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import patched
 from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.rounds._agreement.handshake import Call
-from consensus_opt.rounds.engine import ReducingEngine
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.tensors import distinct
@@ -79,6 +79,10 @@ class FullyShardedEngine(ReducingEngine):
         parameters = distinct([*self._model.parameters(), *self.parameters()])
         sharded = [parameter for parameter in parameters if isinstance(parameter, DTensor)]
         _AVERAGERS[self._model] = ShardAverager(self._model, sharded, exchange, transport)
+
+    def before_update(self) -> None:
+        if (averager := _AVERAGERS.get(self._model)) is not None:
+            averager.before_update()
 
 
 def consensus(

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from consensus_opt.quantized._buckets import HookedAverager
@@ -30,6 +31,20 @@ class ShardAverager(HookedAverager):
             if parameter.is_floating_point():
                 _check_device(parameter)
         super().__init__(parameters, exchange, transport)
+        for group in self._groups:
+            if hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
+                group._all_reduce_hook = _Rescale(group, self)
+
+    def _make_plan(self) -> None:
+        super()._make_plan()
+        for group in self._groups:
+            is_rescaled = isinstance(getattr(group, "_all_reduce_hook", None), _Rescale)
+            if (factor := _divide_factor(group)) is not None and not is_rescaled:
+                raise ValueError(
+                    f"FSDP's gradient divide factor is {factor}, and quantized_gradients() applies "
+                    "it in FSDP's all-reduce hook, which has been replaced or is missing; call "
+                    "set_all_reduce_hook() before fsdp.consensus(), with torch 2.7 or newer"
+                )
 
     def _arrive(self, parameter: Any) -> None:
         """As under HSDP, ``set_requires_all_reduce(False)`` keeps a pass inside its replica."""
@@ -38,6 +53,33 @@ class ShardAverager(HookedAverager):
 
     def _may_still_change(self, parameter: Any) -> bool:
         return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
+
+
+class _Rescale:
+    """An all-reduce hook that makes the mean of the replicas a sum, if a divide factor is set.
+
+    HSDP divides the sum over all ranks by that factor, in place of their number. Only this hook
+    sees a pass's gradient before FSDP adds it to those that have been averaged already.
+    """
+
+    def __init__(self, group: Any, averager: ShardAverager) -> None:
+        earlier = group._all_reduce_hook
+        self._scripts_hook: Any = getattr(earlier, "_scripts_hook", earlier)
+        self._group, self._averager = ref(group), ref(averager)
+
+    def __call__(self, reduced: Tensor) -> None:
+        if reduced.is_cuda:  # with a hook, FSDP moves on to another stream, and may free it there
+            reduced.record_stream(torch.cuda.current_stream(reduced.device))
+        averager = self._averager()
+        if averager is not None and _divide_factor(self._group()) is not None:
+            reduced.mul_(averager._transport.size)
+        if self._scripts_hook is not None:
+            self._scripts_hook(reduced)
+
+
+def _divide_factor(group: Any) -> float | None:
+    older = getattr(group, "reduce_scatter_divide_factor", None)
+    return getattr(group, "gradient_divide_factor", older)
 
 
 def _parameter_groups(model: nn.Module) -> Iterator[Any]:

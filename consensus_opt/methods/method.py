@@ -170,6 +170,11 @@ class Method:
         )
 
     @property
+    def keeps_workers_identical(self) -> bool:
+        """Whether the workers average their gradients in every step, and so need no rounds."""
+        return self.gradient_bits is not None
+
+    @property
     def name(self) -> str:
         """The recipe that makes methods of this kind."""
         if self.gradient_bits:

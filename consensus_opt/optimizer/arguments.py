@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import warnings
 from collections.abc import Iterable
 from typing import Any
@@ -11,12 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.elastic.store import configured_address
 from consensus_opt.methods.method import Method
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import Engine, ReducingEngine
 from consensus_opt.transports.compressors import compressor
-from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
 
 
@@ -53,28 +49,6 @@ def check_kinds(
         raise TypeError(
             f"shards is {shards!r}, and transport is not given; say which ranks hold the same "
             "shard of the other replicas; write transport=TorchTransport(group)"
-        )
-
-
-def check_quantized(transport: Transport, shards: Transport | None, engine: Engine) -> None:
-    """Raise if ``quantized_gradients()`` cannot work in this job."""
-    instead = "write controlled_streaming()"
-    if configured_address() or os.environ.get("HOROVOD_ELASTIC") == "1":
-        raise ValueError(
-            "this job is elastic, and quantized_gradients() needs the same ranks in every backward "
-            f"pass; {instead}, or start a job of fixed size"
-        )
-    if shards is not None and shards.size > 1 and not isinstance(engine, ReducingEngine):
-        raise ValueError(
-            f"shards= spans {shards.size} ranks, and quantized_gradients() gets the gradients of a "
-            f"sharded model only from fsdp.consensus() or DeepSpeed; use one of them, or {instead}"
-        )
-    *inside, across = transport.levels()
-    sends_messages = across.size > 1 and not across.batch
-    if len(inside) > 1 or (sends_messages and not isinstance(across, PointToPoint)):
-        raise TypeError(
-            f"transport is {transport!r}, and quantized_gradients() needs point-to-point messages "
-            "between the nodes; leave transport= out, or derive its class from PointToPoint"
         )
 
 

@@ -2,7 +2,8 @@
 
 It is a ``torch.optim.Optimizer`` in every respect (hooks, schedulers, checkpoints, AMP, pickle),
 and duplicates nothing that the inner optimizer has. Around the inner step it calls
-:class:`~consensus_opt.rounds.rounds.Rounds`, which counts steps and communicates when it is due.
+``Rounds``, which communicates when a round is due, or ``GradientSteps``, whose workers have
+averaged their gradients in the backward pass.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
+from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
@@ -76,6 +78,8 @@ class ConsensusOptimizer(Collectives):
         total_steps: Number of steps that training will take, for schedules over training. It may
             be set later, before the first step: ``optimizer.total_steps = epochs * len(loader)``.
         broadcast: Start all workers from rank 0's parameters and buffers; False keeps their own.
+            Only tensors that differ are sent. ``quantized_gradients()`` leaves alone what DDP, FSDP
+            or DeepSpeed would, such as the parameters outside of DDP.
         telemetry: Called with a ``RoundRecord`` after each round; one callable or several.
         timeout: Seconds to wait for a peer, if ``transport`` is not given. By default the job's
             own, as given to ``init_process_group``; 600 where it has none.
@@ -137,27 +141,30 @@ class ConsensusOptimizer(Collectives):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
-        if context.exchange is None:  # otherwise the ranks wait for each other anyway
+        if not method.keeps_workers_identical:  # otherwise the ranks wait for each other anyway
             warn_of_sync_batch_norm(self.models)
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
         if context.ranks_per_node > 1 and not context.is_elastic:
-            self._rounds.checks.start([])  # so the node can tell whether all its ranks have loaded
+            self._rounds.start(None)  # so the node can tell whether all its ranks have loaded
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._rounds)
             warn_of_lost_state(self._rounds.context, carried["worker"])
-        start = [*context.engine.start_values(), *self._untrained(self.models)]
-        self._rounds.checks.start(start if broadcast else [])
+        self._rounds.start(self._untrained(self.models) if broadcast else None)
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
-        self._wrap(optimizer, forwards_methods=bool(method.gradient_bits))
+        self._wrap(optimizer, forwards_methods=method.keeps_workers_identical)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
-        is_copy = engine is None  # and so no member of an elastic job
-        self._rounds = Rounds(inventory, method) if is_copy else find_rounds(inventory, method)
+        if method.keeps_workers_identical:
+            self._rounds = GradientSteps(inventory, method)
+        elif engine is None:  # a copy, which is no member of an elastic job
+            self._rounds = Rounds(inventory, method)
+        else:
+            self._rounds = find_rounds(inventory, method)
         self._overwritten = Overwritten()
         vars(self).update(
             workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
@@ -174,8 +181,8 @@ class ConsensusOptimizer(Collectives):
         """Broadcast new modules from rank 0, unless training has begun."""
         context = self._rounds.context
         context.inventory.listen()
-        if self._ddp is not None:
-            self._ddp.add(nn.ModuleList(models))
+        if self._rounds.ddp is not None:
+            self._rounds.ddp.add(nn.ModuleList(models))
         has_peers = context.transport.size * context.ranks_per_node > 1
         if self._broadcast and self._last is None and has_peers:
             tensors = self._untrained(models)
@@ -297,10 +304,11 @@ class ConsensusOptimizer(Collectives):
                 "spoil the capture"
             )
         self._connect()
-        if self._ddp is not None:
-            self._ddp.before_step()
-        if self._rounds.state.is_apart:
-            self.mean_model.make_identical(scalers_of(self) if self._scaled else [])
+        if self._rounds.ddp is not None:
+            self._rounds.ddp.before_step()
+        if isinstance(self._rounds, GradientSteps) and self._rounds.is_apart:
+            self.mean_model.synchronize("average")
+            self._rounds.make_state_identical(scalers_of(self) if self._scaled else [])
             if self._scaled:  # the workers may have computed these gradients at different scales
                 self._scaled.skip()
         if self._rounds.context.join == "stop":
@@ -323,17 +331,15 @@ class ConsensusOptimizer(Collectives):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group to the inner optimizer. Call it on all ranks.
 
-        The next round broadcasts its parameters from rank 0. Under ``quantized_gradients()``, which
-        has no rounds, this call does.
+        The next round broadcasts its parameters from rank 0. ``quantized_gradients()`` has no
+        rounds: it leaves that to DistributedDataParallel, and without one this call broadcasts.
         """
         if "_inner" in vars(self):
             known = {id(p) for p in self._rounds.context.engine.start_values()}
             self._inner.add_param_group(param_group)
             new = [p for p in self._rounds.context.engine.start_values() if id(p) not in known]
-            if self._broadcast and self.method.gradient_bits:
-                self._rounds.checks.start(new)
-            elif self._broadcast:
-                self._rounds.checks.broadcast_later(new)
+            if self._broadcast:
+                self._rounds.add_parameters(new)
 
     # ------------------------------------------------------------------ checkpoints and copies
 
@@ -377,7 +383,7 @@ class ConsensusOptimizer(Collectives):
             self._rounds.load(state_dicts.unpacked(own, carried, self._rounds))
             if self.clock:
                 self._overwritten.restore()
-        elif self._rounds.context.exchange is None:  # quantized gradients need no state
+        elif not self.method.keeps_workers_identical:  # otherwise it needs no state
             self._rounds.reset_memory()
             warnings.warn(
                 f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "

@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from consensus_opt.errors import EndOfDataError
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.plan import is_due
-from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.streaming.parts import is_awaited
 
 MODES = ("continue", "stop")
@@ -23,7 +23,7 @@ _OPEN = threading.local()
 
 
 @contextmanager
-def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
+def joined(rounds: Keeper, uneven: str) -> Iterator[None]:
     """Set the join policy for the duration of the block. See ``ConsensusOptimizer.join``."""
     if uneven not in MODES:
         raise ValueError(
@@ -36,7 +36,7 @@ def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
             "loop. With several optimizers a rank without data would not know whose round is next: "
             "give all ranks equally many batches, DistributedSampler(dataset, drop_last=True)"
         )
-    if rounds.context.exchange is not None and rounds.context.transport.size > 1:
+    if rounds.context.method.keeps_workers_identical and rounds.context.transport.size > 1:
         raise RuntimeError(
             "join() lets a worker without data take part in rounds, and quantized_gradients() has "
             "none; write 'with ddp_model.join():', or give all ranks equally many batches"
@@ -52,7 +52,7 @@ def joined(rounds: Rounds, uneven: str) -> Iterator[None]:
         rounds.configure(join=None)
 
 
-def answer_others(rounds: Rounds, mean: MeanModel) -> None:
+def answer_others(rounds: Keeper, mean: MeanModel) -> None:
     """Shadow the collective calls of workers with more data, until all have finished."""
     call = None
     while rounds.context.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
@@ -60,7 +60,7 @@ def answer_others(rounds: Rounds, mean: MeanModel) -> None:
         mean.answer(call)
 
 
-def stop_with_others(rounds: Rounds) -> None:
+def stop_with_others(rounds: Keeper) -> None:
     """Before a step with a round, raise ``EndOfDataError`` if a worker has no more data."""
     if not (is_due(rounds.context, rounds.state) or is_awaited(rounds.context, rounds.state)):
         return

@@ -10,14 +10,14 @@ from torch import Tensor
 from consensus_opt.optimizer.arguments import one_number
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.tensors import layout
 from consensus_opt.transports.transport import Pending, Transport, total
 
 
-def of_number(rounds: Rounds, value: float | Tensor) -> float:
+def of_number(rounds: Keeper, value: float | Tensor) -> float:
     """Return the mean of a number over all ranks."""
     context = rounds.context
     context.check_outside_join("mean_of()")
@@ -29,7 +29,7 @@ def of_number(rounds: Rounds, value: float | Tensor) -> float:
     return float(rows.mean())
 
 
-def of_outputs(rounds: Rounds, outputs: Tensor) -> Tensor:
+def of_outputs(rounds: Keeper, outputs: Tensor) -> Tensor:
     """Return the mean of a tensor over the workers."""
     rounds.context.check_outside_join("ensemble()")
     if not outputs.is_floating_point():

@@ -12,7 +12,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils._pytree import register_pytree_node, tree_map_only
 
-from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.state_dict.format import warn_of_loss, without_tensors
 
 KEY = "consensus"
@@ -62,7 +62,7 @@ def _rebuilt(values: Iterable[Any], context: Any) -> Entry:
 register_pytree_node(Entry, lambda e: (list(e.values()), (list(e), dict(vars(e)))), _rebuilt)
 
 
-def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Rounds) -> dict[str, Any]:
+def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Keeper) -> dict[str, Any]:
     """Return the state of rounds, also if ``torch.distributed.checkpoint`` has loaded it."""
     value = own["history"][_CARRIER]
     if not isinstance(value, str):  # tensors of another shard would corrupt this one
@@ -76,11 +76,11 @@ def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Rounds
     return rest | own | {"history": empty | own["history"]}
 
 
-def _shard(rounds: Rounds) -> str:
+def _shard(rounds: Keeper) -> str:
     return f"{rounds.context.shards.rank} of {rounds.context.shards.size}"
 
 
-def with_rounds(inner: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
+def with_rounds(inner: dict[str, Any], rounds: Keeper) -> dict[str, Any]:
     """Return the inner optimizer's state dict with the state of rounds, and no NumPy numbers."""
     own = Entry(rounds.save())
     own.shard = _shard(rounds)
@@ -111,7 +111,7 @@ def restore_indices(state: dict[str, Any]) -> None:
             held[index] = held.get(index, {}) | held.pop(str(index))
 
 
-def in_own_order(state: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
+def in_own_order(state: dict[str, Any], rounds: Keeper) -> dict[str, Any]:
     """Reorder groups that were saved with the same names in another order: torch goes by order."""
     groups = state.get("param_groups") or [{}]
     before = json.loads(groups[0].get(KEY) or "{}").get("names", [])
@@ -128,7 +128,7 @@ def in_own_order(state: dict[str, Any], rounds: Rounds) -> dict[str, Any]:
     return state | {"param_groups": ordered}
 
 
-def reassign(carried: dict[str, Any], rounds: Rounds) -> None:
+def reassign(carried: dict[str, Any], rounds: Keeper) -> None:
     """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
     before = list(chain(*carried.get("names", [])))
     now = list(chain(*_names(rounds)))
@@ -140,7 +140,7 @@ def reassign(carried: dict[str, Any], rounds: Rounds) -> None:
         inner.state.update({p: loaded[n] for n, p in zip(now, held, strict=True) if n in loaded})
 
 
-def _names(rounds: Rounds) -> list[list[str]]:
+def _names(rounds: Keeper) -> list[list[str]]:
     """Return the names of each group's parameters."""
     groups = rounds.context.engine.optimizer.param_groups
     held = rounds.context.inventory.named((p for g in groups for p in g["params"]), private=True)

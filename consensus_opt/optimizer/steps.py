@@ -16,7 +16,7 @@ import torch
 from torch.optim.lr_scheduler import ChainedScheduler
 
 from consensus_opt.errors import integer, positive
-from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _NO_SKIP_SHARE = 0.9
@@ -24,7 +24,7 @@ _NO_SKIP_SHARE = 0.9
 
 
 def steps(
-    rounds: Rounds,
+    rounds: Keeper,
     optimizer: Any,
     stop: int,
     stateful: Sequence[Any],
@@ -63,7 +63,7 @@ class _ByTime:
     """Measures this worker's steps, and skips those for which a period has no time."""
 
     def __init__(
-        self, rounds: Rounds, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
+        self, rounds: Keeper, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
     ) -> None:
         self._rounds, self._seconds, self._stop, self._every = rounds, seconds, stop, every
         # For each scheduler: steps in which the loop has advanced it, minus those in which not.

@@ -11,7 +11,7 @@ from torch import nn
 
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.fixed_workers import Result
-from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.buckets import Buckets
 
 
@@ -50,7 +50,7 @@ class Models(list[nn.Module]):
 class Workers:
     """Lets adapters read the fields of the rounds' ``Context`` and ``State``."""
 
-    def __init__(self, rounds: Rounds) -> None:
+    def __init__(self, rounds: Keeper) -> None:
         self._rounds = rounds
 
     def __getattr__(self, name: str) -> Any:

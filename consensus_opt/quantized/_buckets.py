@@ -1,61 +1,79 @@
-"""Buckets for the gradients that FSDP or DeepSpeed has reduced, under ``quantized_gradients()``.
+"""Hands gradients to an exchange where there is no DDP: under Horovod, MPI, FSDP and DeepSpeed.
 
 A bucket starts in the post-accumulate-grad hook of its last parameter, and the end of the backward
-pass waits for all buckets.
+pass waits for all buckets. Under Horovod and MPI the ranks negotiate, in the ``GradientAverager``.
+The ranks of FSDP and DeepSpeed run the same passes, so there the ``HookedAverager`` suffices.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import groupby
-from typing import Any, TypeAlias
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias, cast
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.gradients.autograd import after_backward
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.gradients.autograd import after_backward, is_in_backward
+from consensus_opt.backends.gradients.averager import Reduction, averager_of
+from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.backends.gradients.coordinator import Coordinator
+from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.patching import WeakHook
 from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import (
-    BUCKET_VALUES,
-    Gradient,
-    bucket_values,
-    in_buckets,
-)
-from consensus_opt.transports import Transport
+from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
+from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.tensors import local
 
 Named: TypeAlias = Mapping[str, Tensor]
+Shapes: TypeAlias = Mapping[str, torch.Size]
+
+_NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
+_NEGOTIATIONS = WeakKeyDictionary()
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
     """Yield the names in each bucket, in their order; a shard without values is in none."""
-    gradients = [Gradient(name, each.numel()) for name, each in tensors.items() if each.numel()]
-    most = min(BUCKET_VALUES, bucket_values(sum(each.size for each in gradients)))
-    for _, of_one_dtype in groupby(gradients, lambda each: tensors[each.name].dtype):
-        for bucket in in_buckets(of_one_dtype, most):
-            yield [each.name for each in bucket]
+    most = min(BUCKET_VALUES, bucket_values(sum(each.numel() for each in tensors.values())))
+    return fill({name: each for name, each in tensors.items() if each.numel()}, 8 * most, most)
 
 
-class Bucket:
-    """A copy of some gradients, whose exchange starts when it is made."""
+def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = None) -> Bucket:
+    """Start to average a row-major copy of gradients; those in ``shapes`` are flat slices."""
+    described = []
+    for name, each in gradients.items():
+        whole = torch.empty((shapes or {}).get(name, each.shape), device="meta")
+        described.append(Gradient.of(name, whole)._replace(size=each.numel()))
+    bucket = Bucket([each.contiguous() for each in gradients.values()])
+    bucket.start([*gradients.values()], lambda flat, _: [exchange.start(flat, described)])
+    return bucket
 
-    @torch.no_grad()
-    def __init__(self, exchange: Exchange, gradients: Named) -> None:
-        gradients = {name: each.contiguous() for name, each in gradients.items()}
-        self._gradients = [Gradient.of(name, each) for name, each in gradients.items()]
-        self._flat = torch.cat([each.reshape(-1) for each in gradients.values()])
-        self._pending = exchange.start(self._flat, self._gradients)
 
-    @torch.no_grad()
-    def finish(self, gradients: Named) -> None:
-        """Wait for the mean, and write it to those of its gradients that are given."""
-        self._pending.wait()
-        means = torch.split(self._flat, [each.size for each in self._gradients])
-        for (name, *_), mean in zip(self._gradients, means, strict=True):
-            if name in gradients:
-                gradients[name].copy_(mean.view_as(gradients[name]))
+def _exchange(
+    exchange: Exchange, names: Sequence[str], flat: Tensor, views: Sequence[Tensor]
+) -> list[Pending]:
+    return [exchange.start(flat, list(map(Gradient.of, names, views)))]
+
+
+def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> None:
+    """Average an optimizer's gradients without DDP; collective, once for each transport."""
+    if transport not in _NEGOTIATIONS:
+        if isinstance(transport, ReplicaTransport) and transport.world is not None:
+            requests = transport.world.split([range(transport.world.size)])
+            requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
+        elif isinstance(transport, BackendTransport):
+            requests = cast(BackendTransport, transport.duplicate())
+        else:
+            raise TypeError(
+                f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
+                'the job; leave transport= out, and write replica_size="node"'
+            )
+        _NEGOTIATIONS[transport] = requests, *Coordinator.connect(requests, spans_workers=True)
+    reduction = Reduction(partial(_exchange, exchange), bucket_values)
+    averager_of(optimizer).use(*_NEGOTIATIONS[transport], reduction)
 
 
 class HookedAverager:
@@ -96,7 +114,15 @@ class HookedAverager:
             if not has_all or (name in names and self._may_still_change(parameter)):
                 break
             self._started.append(self._start(names))
-        after_backward(self._end_pass)  # each time, because a pass that raises drops its callbacks
+        if is_in_backward():
+            after_backward(self._end_pass)  # each time: a pass that raises drops its callbacks
+        elif len(self._arrived) == sum(p.requires_grad for p in self._parameters.values()):
+            self._end_pass()  # FSDP may reduce after the pass, as in a pipeline schedule
+
+    def before_update(self) -> None:
+        """Finish a reduction outside of a backward pass, which has not reached all parameters."""
+        self._repeated = set(self._arrived)  # the script may have changed them since
+        self._end_pass()
 
     def _make_plan(self) -> None:
         trained = (name for name in self._order if self._parameters[name].requires_grad)
@@ -106,7 +132,7 @@ class HookedAverager:
         own = self._gradients(names)
         missing = (name for name in names if name not in own)
         own |= {name: torch.zeros_like(local(self._parameters[name])) for name in missing}
-        return Bucket(self._exchange, {name: own[name] for name in names})
+        return start_bucket(self._exchange, {name: own[name] for name in names})
 
     def _gradients(self, names: Iterable[str]) -> dict[str, Tensor]:
         found = ((name, self._parameters[name].grad) for name in names)
@@ -127,10 +153,9 @@ class HookedAverager:
         repeated = self._agree()
         for names, bucket in zip(self._plan, started, strict=True):
             if repeated.intersection(names):  # its copy may lack what has arrived later
-                bucket.finish({})
-                self._start(names).finish(self._gradients(names))
-            else:
-                bucket.finish(self._gradients(names))
+                bucket.finish()
+                bucket = self._start(names)
+            bucket.finish(list(map(self._gradients(names).get, names)))
 
     def _agree(self) -> set[str]:
         """Return the gradients that any replica has reduced twice; the replicas may differ in it.

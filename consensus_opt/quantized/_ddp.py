@@ -1,57 +1,34 @@
-"""Hands the gradients of a backward pass to the quantized exchange.
-
-There are two seams: DistributedDataParallel's communication hook, and under Horovod and MPI the
-``GradientAverager``, whose ranks then negotiate over the whole job.
-"""
+"""Hands the buckets of DistributedDataParallel to an exchange, from its communication hook."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import wraps
-from typing import Any, cast
+from inspect import signature
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
+import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.gradients.averager import averager_of
-from consensus_opt.backends.gradients.coordinator import Coordinator
-from consensus_opt.backends.replicas import ReplicaTransport
+from consensus_opt.backends.gradients.autograd import is_in_backward
+from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import Gradient, in_buckets
-from consensus_opt.transports import Pending, Transport
+from consensus_opt.quantized._layout import Gradient
+from consensus_opt.transports import Pending
 
 _CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
 """DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
 _HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
-_NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
-_NEGOTIATIONS = WeakKeyDictionary()
 
 
-def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> None:
-    """Average an optimizer's gradients without DDP; collective, once for each transport."""
-    if transport not in _NEGOTIATIONS:
-        if isinstance(transport, ReplicaTransport) and transport.world is not None:
-            requests = transport.world.split([range(transport.world.size)])
-            requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
-        elif isinstance(transport, BackendTransport):
-            requests = cast(BackendTransport, transport.duplicate())
-        else:
-            raise TypeError(
-                f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
-                'the job; leave transport= out, and write replica_size="node"'
-            )
-        _NEGOTIATIONS[transport] = requests, *Coordinator.connect(requests, is_quantized=True)
-    averager_of(optimizer).use(*_NEGOTIATIONS[transport], exchange)
+def hook_ddp(exchange: Exchange, ddp: DDP, number: int = 0) -> None:
+    """Let a connected exchange average all gradients of its ``number``-th DDP.
 
-
-def hook_ddp(exchange: Exchange, ddp: DDP, number: int) -> None:
-    """Let an exchange average all gradients of its optimizer's ``number``-th DDP.
-
-    If several optimizers share a DDP, the newest one averages for all of them.
+    If a DDP is given to several exchanges, as by several optimizers, the newest one averages.
     """
     if ddp.process_group.size() != exchange.ranks:
         raise ValueError(
@@ -80,6 +57,18 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int) -> None:
     _HOOKS[ddp].names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
 
 
+def advice_on_buffers(found: Iterable[DDP]) -> str:
+    """Say how to stop the blocking broadcast that DDP makes in each step, if it makes one."""
+    if not any(each.broadcast_buffers and each.modules_buffers for each in found):
+        return ""
+    name = "forward_sync_buffers"  # older releases of torch know it by another name
+    name = name if name in signature(DDP).parameters else "broadcast_buffers"
+    return (
+        "DDP broadcasts the model's buffers, such as BatchNorm's statistics, between the nodes in "
+        f"each forward pass, and waits for that; to stop it, write DDP(model, {name}=False)."
+    )
+
+
 class _Hook:
     """The state of the communication hook. A copy of a DDP has no hook, and so needs none."""
 
@@ -89,41 +78,54 @@ class _Hook:
     def __init__(self, ddp: DDP) -> None:
         self._ddp: Any = ref(ddp)
         self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
+        self._index = -1  # of this pass's latest bucket
 
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
         flat, ddp = bucket.buffer(), self._ddp()
+        if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
+            flat.div_(_share_with_data(ddp, flat.device))
         if flat.is_sparse:
             future = allreduce_hook(ddp.process_group, bucket)
         else:
-            gradients = [Gradient.of(self.names[id(p)], p) for p in bucket.parameters()]
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
-            most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
-            chunks = [self.exchange.start(*each) for each in _chunks(flat, gradients, most)]
-            self._started.append((chunks, future, flat))
-        may_be_last = getattr(ddp, "skip_all_reduce_unused_params", False)
-        while self._started and (bucket.is_last() or may_be_last):
-            chunks, waiting, result = self._started.pop(0)
+            self._started.append((list(self._start(flat, bucket.parameters())), future, flat))
+        # In the first pass of a static graph all buckets have the index 0, and so none is the last.
+        may_be_last = bucket.index() <= self._index
+        may_be_last |= getattr(ddp, "skip_all_reduce_unused_params", False)
+        self._index = -1 if bucket.is_last() else bucket.index()
+        if bucket.is_last() or may_be_last:
+            self._finish(ddp)
+        return future
+
+    def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> Iterator[Pending]:
+        """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.
+
+        When the buckets change, residuals are copied. Those of one chunk are then held twice, and
+        not those of the whole model. A gradient that is a chunk by itself keeps them in place.
+        """
+        gradients = {Gradient.of(self.names[id(p)], p): p for p in parameters}
+        most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
+        chunks = list(fill(gradients, most))
+        sizes = [sum(each.size for each in chunk) for chunk in chunks]
+        return map(self.exchange.start, torch.split(flat[: sum(sizes)], sizes), chunks)
+
+    def _finish(self, ddp: Any) -> None:
+        while self._started:
+            chunks, future, flat = self._started.pop(0)
             while chunks:
                 chunks.pop(0).wait()
-            waiting.set_result(result)
-        return future
+            future.set_result(flat)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return tuple, ()
 
 
-def _chunks(
-    flat: torch.Tensor, gradients: list[Gradient], most_bytes: int
-) -> Iterator[tuple[torch.Tensor, list[Gradient]]]:
-    """Divide a large bucket between its gradients; in DDP's first step one bucket has them all.
-
-    When the buckets change, residuals are copied. Those of one chunk are then held twice, and not
-    those of the whole model. A gradient that is a chunk by itself keeps its residuals in place.
-    """
-    chunks = list(in_buckets(gradients, most_bytes // flat.itemsize))
-    sizes = [sum(each.size for each in chunk) for chunk in chunks]
-    return zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True)
+def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
+    """Return the share of the ranks that have not joined; a joined one runs no backward pass."""
+    count = torch.full((), float(is_in_backward()), device=device)
+    dist.all_reduce(count, group=ddp.process_group)
+    return count.div_(ddp.process_group.size())
 
 
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings

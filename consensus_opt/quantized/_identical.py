@@ -8,19 +8,37 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path
 
+from consensus_opt.rounds._agreement.alignment import differing
 from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.transports.pipeline import broadcast
+from consensus_opt.rounds.extensions.optimizer_state import averaged_state
+from consensus_opt.transports.pipeline import Pipeline, broadcast, transfers
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import can_be_averaged, distinct, layout
 
 
-def drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> None:
+@torch.no_grad()
+def make_identical(context: Context, parameters: Sequence[Tensor], scalers: Sequence[Any]) -> None:
+    """Average the moments of these parameters, and take all other state from worker 0."""
+    with context.guard.hold():
+        _drop_unmatched_state(context, parameters)
+        moments = list(chain(*averaged_state(context.engine.state, parameters)))
+        for level in context.transport.levels():
+            buckets = context.cut(differing(moments, [level], context.shards))
+            Pipeline(transfers(level, buckets, None), level.window).wait()
+            buckets.store()
+        _broadcast_other_state(context, parameters, averaged=moments)
+        _broadcast_loss_scale(context, scalers)
+
+
+def _drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> None:
     """Let the state of a parameter start anew, if some workers have never had its gradient."""
     state: Any = context.engine.state
     texts = [f"{number} {_structure(state.get(p, {}))}" for number, p in enumerate(parameters)]
@@ -30,7 +48,7 @@ def drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> None
             state.pop(parameter, None)
 
 
-def broadcast_other_state(
+def _broadcast_other_state(
     context: Context, parameters: Sequence[Tensor], averaged: Sequence[Tensor]
 ) -> None:
     """Take worker 0's state where it is not ``averaged``, such as counters and preconditioners."""
@@ -49,7 +67,7 @@ def broadcast_other_state(
         holder.update(numbers)
 
 
-def broadcast_loss_scale(context: Context, scalers: Sequence[Any]) -> None:
+def _broadcast_loss_scale(context: Context, scalers: Sequence[Any]) -> None:
     """Give each ``GradScaler`` the scale and the growth tracker of worker 0's."""
     states = _of_worker_0(context, [scaler.state_dict() for scaler in scalers])
     for scaler, state in zip(scalers, states, strict=False):

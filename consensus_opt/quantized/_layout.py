@@ -7,7 +7,7 @@ change, as DDP's do after the first step, and the result does not depend on the 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from typing import NamedTuple
 
@@ -105,20 +105,6 @@ def bucket_values(total: int) -> int:
     65,536 values, starting a bucket takes longer than sending it.
     """
     return max(total // 12, 1 << 16)
-
-
-def in_buckets(gradients: Iterable[Gradient], most: int) -> Iterator[list[Gradient]]:
-    """Yield consecutive gradients of at most ``most`` values together; a larger one stays whole."""
-    bucket: list[Gradient] = []
-    values = 0
-    for gradient in gradients:
-        if bucket and values + gradient.size > most:
-            yield bucket
-            bucket, values = [], 0
-        bucket.append(gradient)
-        values += gradient.size
-    if bucket:
-        yield bucket
 
 
 def _runs(

@@ -13,7 +13,6 @@ from torch import Tensor
 from torch.nn.utils import parametrize
 
 from consensus_opt.methods import Method
-from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
@@ -79,7 +78,6 @@ class Context:
         replicated: Names of plain tensors that are identical on all shards of the replica.
         is_elastic: Whether workers come and go; a single one then has rounds too.
         shards_overlap: Whether any shard of the replica ``has_replicated``.
-        exchange: Averages the gradients, if the method quantizes them in place of rounds.
     """
 
     engine: Engine
@@ -96,7 +94,6 @@ class Context:
     replicated: Sequence[str] = ()
     is_elastic: bool = False
     shards_overlap: bool = False
-    exchange: Exchange | None = None
     _cache: _Cache = field(default_factory=_Cache, init=False)
 
     @cached_property
@@ -155,7 +152,8 @@ class Context:
     @property
     def has_rounds(self) -> bool:
         """Whether there are, or may come, other workers to average parameters with."""
-        return (self.transport.size > 1 or self.is_elastic) and self.exchange is None
+        has_peers = self.transport.size > 1 or self.is_elastic
+        return has_peers and not self.method.keeps_workers_identical
 
     def gradient_bytes(self, x: Buckets) -> int:
         """Return the size of the parameters' gradients, which have the dtype of the weights."""

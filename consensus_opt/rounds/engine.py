@@ -7,7 +7,6 @@ when a round has changed the parameters. An adapter subclasses it for its framew
 from __future__ import annotations
 
 import sys
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
@@ -16,7 +15,6 @@ import torch
 from torch import Tensor
 
 from consensus_opt.patching import find_caller
-from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
@@ -136,14 +134,6 @@ class Engine:
     def refresh_before_step(self) -> None:
         """Like :meth:`refresh`, just before an inner update that may refresh anyway."""
         self.refresh()
-
-
-class ReducingEngine(Engine, ABC):
-    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do."""
-
-    @abstractmethod
-    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        """From now on, let the exchange average the gradients before they are clipped."""
 
 
 def has_setting(optimizer: Any, prefix: str) -> bool:

@@ -8,20 +8,29 @@ other. Its inner optimizer keeps what was loaded, as under DistributedDataParall
 
 from __future__ import annotations
 
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor
 
 from consensus_opt.methods import Method
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.rounds import resets
+from consensus_opt.rounds import resets, statistics
 from consensus_opt.rounds._agreement.agree import Checks
 from consensus_opt.rounds._agreement.check import Check
+from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
+from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
@@ -29,7 +38,11 @@ from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.call_counter import CallCounter, call_counter
 from consensus_opt.transports.compressors import check_transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import SoloTransport, Transport
+
+if TYPE_CHECKING:
+    from consensus_opt.backends.ddp_watch import DDPWatch
 
 
 class _Replaced(NamedTuple):
@@ -44,27 +57,28 @@ class _Replaced(NamedTuple):
     variates: control_variates.Variates
 
 
-class Keeper:
+class Keeper(ABC):
     """The state of one worker, which is alone until :meth:`connect`.
+
+    Each family of methods has a subclass that takes the steps: ``Rounds`` and ``GradientSteps``.
 
     Attributes:
         context: Method, tensors and transports.
         state: All that a checkpoint holds.
         checks: Compares the ranks before each collective call.
         workers: Runs each collective call; an elastic job substitutes its own implementation.
+        monitor: Writes records, log lines and warnings.
+        ddp: Finds the DistributedDataParallel around the parameters, if there may be one.
     """
-
-    checks: Checks
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         solo = SoloTransport()
         self.context = Context(inventory.engine, method, inventory, solo, solo, Guard(solo, solo))
-        if method.gradient_bits:
-            exchange = Exchange(method.gradient_bits, method.column_scales is not False)
-            self.configure(exchange=exchange)
-            exchange.timing = self.context.timer.waiting
         self.state = State(BufferStore())
         self.workers = FixedWorkers()
+        self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
+        self.monitor = Monitor()
+        self.ddp: DDPWatch | None = None
         self._flight: Flight | None = None
         self._has_stepped = False  # since the start or the last load
         self.call_counter: CallCounter | None = None
@@ -77,6 +91,104 @@ class Keeper:
     def configure(self, **settings: Any) -> None:
         """Replace fields of the context."""
         self.context = replace(self.context, **settings)
+
+    # ------------------------------------------------------------------ what the families differ in
+
+    @abstractmethod
+    def hook_gradients(self, optimizer: Any, is_default: bool) -> None:
+        """Decide which ranks average their gradients, after :meth:`connect`."""
+
+    @abstractmethod
+    def start(self, untrained: list[Tensor] | None) -> None:
+        """Compare the ranks, and start from rank 0's model unless ``untrained`` is None."""
+
+    @abstractmethod
+    def add_parameters(self, parameters: list[Tensor]) -> None:
+        """Give all ranks rank 0's values of the parameters of a new group."""
+
+    @abstractmethod
+    def before_update(self, step: Step) -> None:
+        """Do what precedes the inner optimizer's update."""
+
+    @abstractmethod
+    def after_update(self, step: Step) -> None:
+        """Do what follows that update."""
+
+    @abstractmethod
+    def answer(self) -> Call:
+        """Shadow the other ranks' next handshake, on a rank without data; return their call."""
+
+    @property
+    def are_identical(self) -> bool:
+        """Whether all workers are known to hold the same parameters and optimizer state."""
+        return False
+
+    def sends(self, at: State) -> list[list[Tensor]]:
+        """Return what a round sends with each parameter."""
+        return []
+
+    def apply_flight(self, before_step: bool = False) -> None:  # noqa: B027
+        """Apply the background round now, if there is one; a collective call."""
+
+    # ------------------------------------------------------------------ steps and evaluations
+
+    def skip_step(self) -> None:
+        """Advance the clock without a round."""
+        self.assign(clock=self.state.clock + 1)
+        self.monitor.log.count_step(self.state.clock)
+
+    def begin_period(self, clock: int, lr: float | None = None) -> None:
+        """Start a period at this step, with the agreed learning rate or else this rank's own."""
+        own = self.context.engine.lr()
+        self.assign(period=Period(clock, own if lr is None else lr, own))
+
+    def _mark_moved(self) -> None:
+        """Note which parameters train: they are in the next round, even if frozen by then."""
+        moved = self.state.moved
+        found = enumerate(self.context.engine.parameters())
+        if new := {
+            i for i, p in found if i not in moved and (p.requires_grad or p.grad is not None)
+        }:
+            self.assign(moved=moved | new)
+        if not self.context.inventory.is_announced:
+            self.context.inventory.announce()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def report_loss(self, loss: Any) -> None:
+        """Accumulate the loss of a step, if the method weights workers by their loss."""
+        if self.context.method.weighs_by == "loss":
+            own = statistics.loss_of_step(self.context, loss)
+            self.assign(loss=statistics.with_step(self.state.loss, own))
+
+    def _find_writes(self) -> None:
+        if (writes := self.state.writes).sums is not None:
+            parameters = self.context.participants(self.state.moved)
+            self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
+
+    def _note_values(self) -> None:
+        if self.context.method.adds_differences and self.context.has_rounds:
+            parameters = self.context.participants(self.state.moved)
+            self.assign(writes=self.state.writes.noted(parameters))
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Return a block outside of a step whose changes of the parameters are not the script's."""
+        with without_autocast():
+            self._find_writes()
+        yield
+        with without_autocast():
+            self._note_values()
+
+    def gather_in_node(self) -> None:
+        """Complete the round in flight, as a rank of this node does that is in ``step()``."""
+        if self._flight is not None:
+            with self.workers.applying(self._flight.context.transport):
+                self._flight.gather_in_node()
+
+    def accept_writes(self) -> None:
+        """Tell the background round that ``averaged()`` has restored the parameters."""
+        if self._flight is not None:
+            self._flight.write_back.accept_writes()
 
     # ------------------------------------------------------------------ other weights
 
@@ -93,7 +205,7 @@ class Keeper:
         """Resume from what :meth:`save` returned, in this release or an earlier one."""
         before = self.state
         has_agreed = self.checks.has_agreed
-        loaded = from_dict(self.context, state)
+        loaded = self._read(state)
         self._keep_replaced()
         self.state = loaded
         self._flight = self.checks.deferred = None
@@ -106,6 +218,9 @@ class Keeper:
         if _turn(self.state) == _turn(before) and not self.context.method.remembers_others:
             # Workers that have not loaded go on to compare headers with their neighbours only.
             self.checks.has_agreed = has_agreed and not self.context.method.adds_differences
+
+    def _read(self, saved: dict[str, Any]) -> State:
+        return from_dict(self.context, saved)
 
     def reset_memory(self) -> None:
         """Drop the state tied to the old weights, after new ones were loaded without any state."""
@@ -136,8 +251,7 @@ class Keeper:
         if (replaced := self._replaced) is not None:
             adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
             self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
-        shares_state = context.ranks_per_node > 1 and context.exchange is None
-        if self.call_counter is None and shares_state and not context.is_elastic:
+        if self.call_counter is None and context.ranks_per_node > 1 and not context.is_elastic:
             self.call_counter = call_counter(context.transport.levels()[0])
 
     def begin_call(self) -> None:
@@ -198,8 +312,6 @@ class Keeper:
         self.workers.check(transport)
         method.validate(transport.size)
         check_transport(transport, method.compress, method.topology is not None)
-        if self.context.exchange is not None:
-            self.context.exchange.connect(transport)
         self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
         self.call_counter = self._replaced = None
         if restarted:

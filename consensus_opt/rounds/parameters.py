@@ -53,6 +53,7 @@ class Inventory:
         self.positions: dict[str, int] = {}
         self.is_named = self.is_announced = False
         self._held: list[Tensor] = []
+        self._local: dict[int, Tensor] = {}
         self._shared, self.foreign = Named(), dict[int, Tensor]()
         self.listen()
         self.announce()
@@ -70,6 +71,10 @@ class Inventory:
     def share_all(self) -> None:
         """Treat no tensor as private: the transport reaches only ranks that hold the same ones."""
         self.has_private, self._held = False, []
+
+    def keep_local(self, tensors: Iterable[Tensor]) -> None:
+        """Treat these tensors as private, in place of those of the last call."""
+        self._local, self._held = {id(tensor): tensor for tensor in tensors}, []
 
     def untrained(self) -> Named:
         """Return the models' parameters that are neither private nor in a ConsensusOptimizer."""
@@ -104,7 +109,7 @@ class Inventory:
 
     def _private(self) -> set[int]:
         """Return the models' private tensors: a copy, such as an EMA, has lost the flags."""
-        ignored = set(self._ignored_by_ddp())
+        ignored = {*self._ignored_by_ddp(), *self._local}
         tensors = ((*model.named_parameters(), *model.named_buffers()) for model in self.models)
         found = [[(_PREFIXES.sub("", name), t) for name, t in each] for each in tensors]
         flagged = {n for n, t in chain(*found[:1]) if id(t) in ignored or self.engine.is_private(t)}

@@ -6,7 +6,6 @@ with ``overlap``, and behind when a resumed run relaunches a round.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -14,23 +13,22 @@ from itertools import chain
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.methods import Method
-from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds import statistics
-from consensus_opt.rounds._agreement.agree import Checks, Start
+from consensus_opt.rounds._agreement.agree import Start
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan
-from consensus_opt.rounds.state import Period, State
+from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import ahead, feedback
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
@@ -39,24 +37,32 @@ from consensus_opt.transports.tensors import without_autocast
 
 
 class Rounds(Keeper):
-    """The steps and rounds of one worker.
-
-    Attributes:
-        monitor: Writes records, log lines and warnings.
-    """
+    """The local steps and the rounds of one worker."""
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
-        self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
-        self.monitor = Monitor()
         self._extensions = extensions_of(method)
-        exchange = self.context.exchange
-        self._gradient_steps = None if exchange is None else GradientSteps(exchange)
         self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
         self._has_launched = False  # whether the next step's round has had its check already
         self._needs_gradient_norm = False  # this step's gradients are yet to be measured
         self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
+
+    def hook_gradients(self, optimizer: Any, is_default: bool) -> None:
+        """Limit DDP to the ranks of this worker, if ``find_transport`` has made the transport."""
+        context = self.context
+        if self.ddp is None and not context.is_elastic and dist.is_available():
+            from consensus_opt.backends.ddp_watch import watch
+
+            models = context.inventory.models
+            self.ddp = watch(context.transport, is_default, context.engine.parameters, models)
+
+    def start(self, untrained: list[Tensor] | None) -> None:
+        values = [] if untrained is None else [*self.context.engine.start_values(), *untrained]
+        self.checks.start(values)
+
+    def add_parameters(self, parameters: list[Tensor]) -> None:
+        self.checks.broadcast_later(parameters)
 
     # ------------------------------------------------------------------ a step
 
@@ -69,8 +75,6 @@ class Rounds(Keeper):
         self.monitor.log.note_gradients(self.context)
         if not self._has_stepped:
             self._first_step()
-        if self._gradient_steps is not None:
-            self._gradient_steps.before_update(self.context)
         for extension in self._extensions:
             extension.before_step(self.context, self.state, step)
         if self._flight is None and self.state.launched is not None:
@@ -120,9 +124,6 @@ class Rounds(Keeper):
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
         self._note_values()
-        if self._gradient_steps is not None and context.transport.size > 1:
-            record = self._gradient_steps.record(context, self.state.clock)
-            self.monitor.report_step(context, self.state, record)
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""
@@ -145,11 +146,6 @@ class Rounds(Keeper):
         if due:
             self._run(self.state.clock, context.method.delay > 0 and context.join is None)
 
-    def skip_step(self) -> None:
-        """Advance the clock without a round."""
-        self.assign(clock=self.state.clock + 1)
-        self.monitor.log.count_step(self.state.clock)
-
     def _first_step(self) -> None:
         """Copy the initial parameters only now: the script may load weights before this step."""
         context = self.context
@@ -163,54 +159,12 @@ class Rounds(Keeper):
             for name in method.keeps:
                 self.state.buffers.get(name, x)
 
-    def _mark_moved(self) -> None:
-        """Note which parameters train: they are in the next round, even if frozen by then."""
-        moved = self.state.moved
-        found = enumerate(self.context.engine.parameters())
-        if new := {
-            i for i, p in found if i not in moved and (p.requires_grad or p.grad is not None)
-        }:
-            self.assign(moved=moved | new)
-        if not self.context.inventory.is_announced:
-            self.context.inventory.announce()
-
-    def _find_writes(self) -> None:
-        if (writes := self.state.writes).sums is not None:
-            parameters = self.context.participants(self.state.moved)
-            self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
-
-    def _note_values(self) -> None:
-        if self.context.method.adds_differences and self.context.has_rounds:
-            parameters = self.context.participants(self.state.moved)
-            self.assign(writes=self.state.writes.noted(parameters))
-
-    @contextmanager
-    def writing(self) -> Iterator[None]:
-        """Return a block outside of a step whose changes of the parameters are not the script's."""
-        with without_autocast():
-            self._find_writes()
-        yield
-        with without_autocast():
-            self._note_values()
-
     def _measure_gradients(self) -> None:
         if (squared := statistics.gradients_of_step(self.context)) is not None:
             self.assign(gradients=statistics.with_step(self.state.gradients, squared))
             self._needs_gradient_norm = False
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def report_loss(self, loss: Any) -> None:
-        """Accumulate the loss of a step, if the method weights workers by their loss."""
-        if self.context.method.weighs_by == "loss":
-            own = statistics.loss_of_step(self.context, loss)
-            self.assign(loss=statistics.with_step(self.state.loss, own))
-
     # ------------------------------------------------------------------ a round
-
-    def begin_period(self, clock: int, lr: float | None = None) -> None:
-        """Start a period at this step, with the agreed learning rate or else this rank's own."""
-        own = self.context.engine.lr()
-        self.assign(period=Period(clock, own if lr is None else lr, own))
 
     def sends(self, at: State) -> list[list[Tensor]]:
         """Return what the extensions send with each parameter."""
@@ -347,17 +301,6 @@ class Rounds(Keeper):
         clock = self.state.clock
         self.assign(clock=clock - 1, period=self.state.period._replace(last_round=clock))
         self._has_launched = True
-
-    def gather_in_node(self) -> None:
-        """Complete the round in flight, as a rank of this node does that is in ``step()``."""
-        if self._flight is not None:
-            with self.workers.applying(self._flight.context.transport):
-                self._flight.gather_in_node()
-
-    def accept_writes(self) -> None:
-        """Tell the background round that ``averaged()`` has restored the parameters."""
-        if self._flight is not None:
-            self._flight.write_back.accept_writes()
 
     def answer(self) -> Call:
         """In ``join()``, shadow the other ranks' next handshake and round; return their call."""

@@ -67,7 +67,6 @@ class State(NamedTuple):
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
         has_arrived: In a saved ``launched``, whether ``compressors`` hold the round's result.
-        is_apart: Under quantized gradients, whether an earlier method has left the workers apart.
     """
 
     buffers: BufferStore
@@ -93,7 +92,6 @@ class State(NamedTuple):
     compressed: Sequence[int] | None = None
     launched: State | None = None
     has_arrived: bool = False
-    is_apart: bool = False
 
     @property
     def model_compressor(self) -> ModelCompressor | None:

@@ -103,6 +103,11 @@ class Transport(ABC):
         self._scratch: list[Tensor] = []
         self._running: list[_Running] = []
 
+    @property
+    def serves_ddp(self) -> bool:
+        """Whether the ranks form a ``group`` of torch.distributed, where DDP averages gradients."""
+        return hasattr(self, "group")
+
     @abstractmethod
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
         """Start to write the workers' mean of ``flat``, shape ``batch + (P,)``, to ``out``.

@@ -16,6 +16,7 @@ LAYERS = (
     "checkpoint",
     "sharpness",
     "optimizer",
+    "quantized",
     "elastic",
     "rounds",
     "methods",

@@ -9,6 +9,11 @@ from typing import Any
 import torch
 
 
+def is_in_backward() -> bool:
+    """Tell whether this thread runs a backward pass, or one of its final callbacks."""
+    return torch._C._current_graph_task_id() >= 0
+
+
 def after_node(callback: Callable[[], None]) -> None:
     """Call back when the running autograd node and all its hooks have ended; now if none runs."""
     node: Any = torch._C._current_autograd_node()

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import compress
 from threading import Lock
 from typing import Any, NamedTuple
@@ -20,12 +21,11 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.backends.gradients.autograd import after_backward, after_node
-from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
 from consensus_opt.patching import patched
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.transports import Transport
+from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import checksum
 
@@ -37,7 +37,19 @@ _IN_HOOK = Lock()
 
 class _Hook(NamedTuple):
     handle: Any
-    quantizes: bool
+    spans_workers: bool
+
+
+class Reduction(NamedTuple):
+    """What takes the place of the all-reduce, where gradients are averaged between the workers.
+
+    Attributes:
+        start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
+        bucket_values: Returns the most values in an overlapped bucket, given those of the model.
+    """
+
+    start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
+    bucket_values: Callable[[int], int]
 
 
 class Change(NamedTuple):
@@ -87,9 +99,9 @@ class GradientAverager:
         transport: Transport,
         coordinator: Coordinator,
         keys: Iterator[str],
-        exchange: Exchange | None = None,
+        reduction: Reduction | None = None,
     ) -> None:
-        """Average over this transport from now on; an ``exchange`` carries the buckets instead."""
+        """Average over this transport from now on; a ``reduction`` carries the buckets instead."""
         if self.key and transport is self.transport:
             return
         is_first = not self.key
@@ -97,8 +109,8 @@ class GradientAverager:
             del self._coordinator.averagers[self.key]
         self.transport, self._coordinator, self.key = transport, coordinator, next(keys)
         coordinator.averagers[self.key] = self
-        self._exchange = exchange
-        self._buckets: list[Bucket] = []
+        self._reduction = reduction
+        self._buckets: list[PredictedBucket] = []
         self._started = 0  # how many of the buckets are in flight
         self._last: set[Tensor] | None = None  # what the last pass has averaged
         if is_first and self._optimizer._is_stepping:  # an unpickled one connects in its first step
@@ -129,7 +141,7 @@ class GradientAverager:
         is_trained = parameter.requires_grad
         parameter.requires_grad_(True)
         handle = parameter.register_post_accumulate_grad_hook(self._on_gradient)
-        _HOOKS[parameter] = _Hook(handle, bool(self._optimizer.method.gradient_bits))
+        _HOOKS[parameter] = _Hook(handle, self._optimizer.method.keeps_workers_identical)
         parameter.requires_grad_(is_trained)
 
     def _on_gradient(self, parameter: Tensor) -> None:
@@ -267,7 +279,7 @@ class GradientAverager:
         """Match the all-reduces that other ranks have started too early; collective."""
         self._start_remaining_buckets()
         for bucket in self._buckets:
-            bucket.finish({})
+            bucket.assign({})
         self._started = 0
         self._arrived.clear()
 
@@ -288,13 +300,20 @@ class GradientAverager:
             self._started += 1
             self._start(bucket)
 
-    def _start(self, bucket: Bucket) -> None:
-        if self._exchange is None:
-            bucket.start(self.transport)
-        else:
-            bucket.start_quantized(self._exchange, self._names)
+    def _start(self, bucket: PredictedBucket) -> None:
+        start = self._all_reduce if self._reduction is None else self._reduction.start
+        names = [self._names[p] for p in bucket.parameters]
+        bucket.start([p.grad for p in bucket.parameters], partial(start, names))
 
-    def _average(self, started: list[Bucket]) -> dict[Tensor, Change]:
+    def _all_reduce(self, names: object, flat: Tensor, views: object) -> list[Pending]:
+        parts = torch.split(flat, max(1, self.transport.bucket_bytes // flat.itemsize))
+        return [self.transport.start_mean(part, part) for part in parts]
+
+    def _fill(self, parameters: list[Tensor], most_values: float) -> list[PredictedBucket]:
+        found = fill({p: p for p in parameters}, self.transport.bucket_bytes, most_values)
+        return list(map(PredictedBucket, found))
+
+    def _average(self, started: list[PredictedBucket]) -> dict[Tensor, Change]:
         """Finish these buckets, and all-reduce the changed gradients that they do not hold."""
         changed = self._changed_on_any_rank({p for b in started for p in b.still_current()})
         had_own = {p for p in changed if p.grad is not None}
@@ -304,13 +323,15 @@ class GradientAverager:
             if changed[p].adds_to_mean:
                 p.grad = self._averaged[p].completed(p.grad)
         unsent = [p for p in differing if not changed[p].is_sent]
-        missed = list(fill(unsent, self.transport, is_hidden=False))
+        missed = self._fill(unsent, torch.inf)
         for bucket in missed:
             self._start(bucket)
         for buckets, is_sent in (started, True), (missed, False):
             sparse_dims = {p: c.sparse_dim for p, c in differing.items() if c.is_sent == is_sent}
+            if self._reduction is not None and getattr(self._optimizer, "sparse_as_dense", False):
+                sparse_dims = dict.fromkeys(sparse_dims, 0)
             for bucket in buckets:
-                bucket.finish(sparse_dims)
+                bucket.assign(sparse_dims)
         for p, change in changed.items():
             assert p.grad is not None
             is_final = change.is_reached or self._call is not None
@@ -352,7 +373,7 @@ class GradientAverager:
     def _largest(self, own: list[Any]) -> Tensor:
         """Return the maximum over the ranks. Nodes send the values only if checksums differ."""
         values = torch.tensor(own, dtype=torch.int64, device="cpu")
-        if self._exchange is not None:
+        if self._reduction is not None:
             sums = gather_numbers(self.transport, [zlib.crc32(values.numpy().tobytes())])
             if bool(sums.eq(sums[0]).all()):
                 return values
@@ -365,7 +386,9 @@ class GradientAverager:
         if not (is_right and all(changed[p].is_sent for p in expected)):
             self._buckets = []  # free their memory first
             expected.sort(key=lambda p: changed[p].place)
-            self._buckets += fill(expected, self.transport, is_hidden=self._exchange is not None)
+            total = sum(p.numel() for p in expected)
+            most = total if self._reduction is None else self._reduction.bucket_values(total)
+            self._buckets = self._fill(expected, most)
         self._last = set(changed)
         self._started = 0
         self._arrived.clear()
@@ -379,10 +402,10 @@ def averager_of(optimizer: Any) -> GradientAverager:
     return averager
 
 
-def stop_quantizing(parameters: list[Tensor]) -> None:
+def remove_hooks_across_workers(parameters: list[Tensor]) -> None:
     """Remove the hooks by which an earlier optimizer averages these gradients over all nodes."""
     for parameter in parameters:
-        if parameter in _HOOKS and _HOOKS[parameter].quantizes:
+        if parameter in _HOOKS and _HOOKS[parameter].spans_workers:
             _HOOKS.pop(parameter).handle.remove()
 
 

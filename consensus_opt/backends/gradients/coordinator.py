@@ -116,17 +116,17 @@ class Coordinator:
         self._is_open = False
         self._largest: deque[str] = deque(maxlen=2)  # the keys of the last two backward passes
         self._awaited: Call | None = None  # the script's call in which other ranks are waiting
-        self._is_quantized = False
+        self._spans_workers = False
         self._joined: tuple[Any, Tensor] | None = None  # the gather that a joined rank has started
 
     @staticmethod
     def connect(
-        transport: BackendTransport, is_quantized: bool = False
+        transport: BackendTransport, spans_workers: bool = False
     ) -> tuple[Coordinator, Iterator[str]]:
         """Return the coordinator of these ranks, and keys for new optimizers; on all of them."""
         self = _COORDINATORS.setdefault(tuple(transport.job_ranks), Coordinator())
         self._transport, self._is_open = transport, True
-        self._is_quantized = is_quantized
+        self._spans_workers = spans_workers
         self._largest.clear()
         number = next(self._numbers)
         return self, (f"{number}.{each}" for each in count())
@@ -189,7 +189,7 @@ class Coordinator:
     @property
     def _adds_zeros(self) -> bool:
         """Whether ranks may train on while others have joined; Horovod could send them nothing."""
-        return self._is_quantized and isinstance(self._transport, GlooTransport)
+        return self._spans_workers and isinstance(self._transport, GlooTransport)
 
     def _calls_in(self, rows: Tensor) -> set[Call]:
         """Return the calls in gathered headers, without those of the ranks that add zeros."""
@@ -259,7 +259,7 @@ class Coordinator:
             self._awaited = None if self._awaited is call else self._awaited
             return
         pending, rows = self._tell(call)
-        if call is Call.JOIN and self._is_quantized:
+        if call is Call.JOIN and self._spans_workers:
             pending.wait()  # Horovod cannot complete a gather once a rank has joined
         yield
         pending.wait()

@@ -186,7 +186,7 @@ class _Checkpoints:
         state = self._consensus.state_dict()
         state[KEY]["clock"] = self._engine.global_steps
         self._consensus.load_state_dict(state)
-        if self._consensus.method.gradient_bits:  # these workers would be identical anyway
+        if self._consensus.method.keeps_workers_identical:
             return
         warnings.warn(
             "a universal checkpoint holds one model, from which all workers start; of a run with "

@@ -16,7 +16,8 @@ from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.integrations.from_json import spell
 from consensus_opt.patching import patched
 from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.rounds.engine import Engine, ReducingEngine
+from consensus_opt.quantized._steps import ReducingEngine
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import Transport
 
 

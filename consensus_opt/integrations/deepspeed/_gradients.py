@@ -7,6 +7,7 @@ the gradients only when that pass has ended, so there the exchange comes at the 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -17,7 +18,7 @@ from torch import nn
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.patching import require
-from consensus_opt.quantized._buckets import Bucket, HookedAverager, Named, divide
+from consensus_opt.quantized._buckets import HookedAverager, Named, Shapes, divide, start_bucket
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.transports import Transport
 
@@ -49,6 +50,8 @@ class _ModelAverager(HookedAverager):
         if not self._arrived:
             self._make_plan()
         self._finish()
+        if not self._engine.gradient_average:
+            _sum(self._gradients(self._parameters), self._exchange)
 
 
 def prepare(engine: Any, exchange: Exchange, transport: Transport) -> None:
@@ -63,31 +66,44 @@ def prepare(engine: Any, exchange: Exchange, transport: Transport) -> None:
 
 
 def average_shard(engine: Any, exchange: Exchange) -> None:
-    """Replace ZeRO's shard of the gradients by its mean over all workers."""
-    gradients = _of_shard(engine)
-    started: deque[Bucket] = deque()
+    """Replace ZeRO's shard of the gradients by its mean over all workers, or by their sum."""
+    gradients, shapes = _of_shard(engine)
+    started: deque[Callable[[], None]] = deque()
     for names in divide(gradients):
         if len(started) == _IN_FLIGHT:
-            started.popleft().finish(gradients)
-        started.append(Bucket(exchange, {name: gradients[name] for name in names}))
-    for bucket in started:
-        bucket.finish(gradients)
+            started.popleft()()
+        held = {name: gradients[name] for name in names}
+        started.append(partial(start_bucket(exchange, held, shapes).finish, list(held.values())))
+    for finish in started:
+        finish()
+    if not getattr(engine.optimizer, "gradient_average", True):  # stage 3 always averages
+        _sum(gradients, exchange)
     if (stream := getattr(engine.optimizer, "reduce_and_partition_stream", None)) is not None:
         current = torch.get_device_module(stream.device).current_stream(stream.device)
         stream.wait_stream(current)  # stage 3 looks for an overflow on that stream
 
 
-def _of_shard(engine: Any) -> Named:
-    """Return this rank's slices. Stage 3 never clears its padding, where a NaN would stay."""
-    optimizer, found = engine.optimizer, {}
+def _sum(means: Named, exchange: Exchange) -> None:
+    """Turn means into sums, as ``"gradient_allreduce_op": "sum"`` asks."""
+    for each in means.values():
+        each.detach().mul_(exchange.ranks)
+
+
+def _of_shard(engine: Any) -> tuple[Named, Shapes]:
+    """Return this rank's slices, and the shapes of their parameters."""
+    optimizer, found, shapes = engine.optimizer, {}, {}
     rank = dist.get_rank(optimizer.dp_process_group)
+    is_stage_3 = engine.zero_optimization_stage() == 3
     for i, group in sorted(optimizer.averaged_gradients.items()):
-        for j, part in enumerate(group or ()):
-            found[f"{i} {j}"] = part
-            if engine.zero_optimization_stage() == 3:
-                held = optimizer.fp16_groups[i][j].ds_numel - rank * part.numel()
-                found[f"{i} {j}"] = part[: max(0, held)]
-    return found
+        parts = {f"{i} {j}": part for j, part in enumerate(group or ())}
+        names = (name for name, part in parts.items() if not hasattr(part, "_zero_padding"))
+        held = optimizer.fp16_groups[i] if is_stage_3 else optimizer.params_in_partition[i]
+        for name, parameter in zip(names, held, strict=False):
+            shapes[name] = getattr(parameter, "ds_shape", parameter.shape)
+            if is_stage_3:  # it never clears its padding, where a NaN would stay
+                parts[name] = parts[name][: max(0, parameter.ds_numel - rank * len(parts[name]))]
+        found |= parts
+    return found, shapes
 
 
 def _refuse(engine: Any) -> None:

@@ -92,7 +92,7 @@ class EngineOptimizer(ConsensusOptimizer):
     @property
     def is_apart(self) -> bool:
         """Whether the workers should be identical, and have loaded those of another method."""
-        return self._rounds.state.is_apart
+        return self.method.keeps_workers_identical and not self._rounds.are_identical
 
     @property
     def step_applied(self) -> bool:

@@ -131,7 +131,8 @@ class DistributedOptimizer(ConsensusOptimizer):
             which averages gradients inside a node while models are averaged over ``process_set``.
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
         backward_passes_per_step: With ``replica_size``, gradients are averaged only after this many
-            backward passes. ``num_groups``, ``groups`` and ``sparse_as_dense`` are ignored.
+            backward passes. ``num_groups`` and ``groups`` are ignored.
+        sparse_as_dense: Under ``quantized_gradients()``, sparse gradients become dense.
         compression: Only ``Compression.none``. ``quantized_gradients()`` also takes
             ``Compression.fp16``, and sends its own 4 or 8 bits in place of the 16.
         op: Only ``Average``.
@@ -176,7 +177,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         if isinstance(transport, Transport):
             options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
         else:
-            transport = transport or ("gloo" if getattr(method, "gradient_bits", None) else None)
+            transport = transport or ("gloo" if _is_quantized(method) else None)
             transport = engine.first_transport(process_set, timeout, replica_size, transport)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
@@ -241,6 +242,10 @@ class DistributedOptimizer(ConsensusOptimizer):
         follow(self)
 
 
+def _is_quantized(method: Any) -> bool:
+    return isinstance(method, Method) and method.keeps_workers_identical
+
+
 def _refuse_gradient_options(
     compression: Any, op: Any, predivide_factor: float, method: Any
 ) -> None:
@@ -248,7 +253,7 @@ def _refuse_gradient_options(
     compress = "; to halve the bytes, pass compress='bf16' to the method"
     if kind := getattr(method, "compress", None):
         compress = f"; the method has compress={kind!r} already"
-    is_quantized = bool(getattr(method, "gradient_bits", None))
+    is_quantized = _is_quantized(method)
     if is_quantized:
         reason = "is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own"
         compress = ", because the method compresses the gradients"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from itertools import chain, compress
+from itertools import chain
 from typing import Any
 
 import torch
@@ -28,14 +28,13 @@ from consensus_opt.optimizer.mean_model.buffers import (
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
-from consensus_opt.quantized import _identical as identical
-from consensus_opt.rounds._agreement.alignment import layouts
+from consensus_opt.rounds._agreement.alignment import differing, layouts
 from consensus_opt.rounds._agreement.handshake import Call, common
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.pipeline import Pipeline, broadcast, transfers
-from consensus_opt.transports.tensors import checksum, distinct, has_mean
+from consensus_opt.transports.tensors import distinct, has_mean
 from consensus_opt.transports.transport import Transport
 
 
@@ -49,7 +48,7 @@ class MeanModel:
             permanent. An engine with master weights updates them there.
     """
 
-    def __init__(self, inner: Any, rounds: Rounds) -> None:
+    def __init__(self, inner: Any, rounds: Keeper) -> None:
         self._inner = inner
         self._rounds = rounds
         self.models = rounds.context.inventory.models
@@ -70,8 +69,16 @@ class MeanModel:
             )
 
     def eval(self, buffers: Buffers) -> None:
-        if self.in_place is None:
+        if buffers == "average" and self._has_nothing_to_average():
+            self._inner.eval()
+        elif self.in_place is None:
             self.put_in_place(buffers, self._evaluation)
+
+    def _has_nothing_to_average(self) -> bool:
+        """Identical workers leave a schedule-free ``eval()`` local, as it is without a wrapper."""
+        layers = (module for model in self.models for module in model.modules())
+        has_statistics = (getattr(layer, "track_running_stats", False) for layer in layers)
+        return self._has_modes and self._rounds.are_identical and not any(has_statistics)
 
     def train(self) -> None:
         self._rounds.monitor.saves.stop()  # this script knows of the mean model
@@ -131,21 +138,6 @@ class MeanModel:
         with self.around(True):
             self._rounds.workers.atomically(replace, self._savepoint)
 
-    @torch.no_grad()
-    def make_identical(self, scalers: Sequence[Any]) -> None:
-        """Average the parameters and the optimizer's state, which another method has left apart."""
-        self._rounds.assign(is_apart=False)
-        self.synchronize("average")
-        context = self._rounds.context
-        trained = self._trained()
-        with context.guard.hold():
-            identical.drop_unmatched_state(context, trained)
-            moments = list(chain(*averaged_state(context.engine.state, trained)))
-            for level in context.transport.levels():
-                self._mean(self._differing(moments, [level]), [level])
-            identical.broadcast_other_state(context, trained, averaged=moments)
-            identical.broadcast_loss_scale(context, scalers)
-
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
         if self._rounds.context.method.delay:
@@ -202,10 +194,9 @@ class MeanModel:
 
     def _measure(self) -> dict[int, float]:
         context = self._rounds.context
-        identical = [] if context.exchange is None else distinct(self._trained())
         with context.guard.hold():
             measured = means.distances(context, self._parameters(self._frozen()))
-        return dict.fromkeys(map(id, identical), 0.0) | measured
+        return dict.fromkeys(map(id, distinct(self._trained())), 0.0) | measured
 
     def _restore(self, modes: Modes, in_training: Snapshot, at_first: Snapshot) -> None:
         if sys.is_finalizing():  # a block that was never left ends with Python
@@ -241,21 +232,13 @@ class MeanModel:
         """Return the trained parameters, and the others in which workers differ; collective."""
         levels = self._rounds.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
-        if self._rounds.context.exchange is not None:  # the workers should be identical
+        if self._rounds.context.method.keeps_workers_identical:
             return self._differing([*self._trained(), *found], levels)
         return distinct([*self._trained(), *self._differing(found, levels)])
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
         """Return the tensors that are not bitwise identical on these ranks; a collective call."""
-        if not tensors or not (levels := [level for level in levels if level.size > 1]):
-            return []
-        sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
-        own = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
-        low, high = own, own
-        for level in levels:
-            low, high = level.gather(low).amin(0), level.gather(high).amax(0)
-        differ = self._rounds.context.shards.gather((low != high).long()).any(0)  # in any shard
-        return distinct(compress(tensors, differ.tolist()))
+        return differing(tensors, levels, self._rounds.context.shards)
 
     @torch.no_grad()
     def _average(self, buffers: Buffers, snapshot: Snapshot | None = None) -> None:
@@ -271,11 +254,11 @@ class MeanModel:
                 snapshot.add(parameters)
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
-            differing = without_nan(context, self._differing(found, ranks), ranks)
+            unequal = without_nan(context, self._differing(found, ranks), ranks)
             if self._rounds.state.clock:
-                warn_of_learning(context, differing)
-            of_worker_0 = without_mean(differing, ranks)
-            self._mean([b for b in differing if id(b) not in of_worker_0], ranks)
+                warn_of_learning(context, unequal)
+            of_worker_0 = without_mean(unequal, ranks)
+            self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)
             for level in ranks:
                 broadcast(level, context.cut(list(of_worker_0.values())))
             context.refresh()
@@ -286,8 +269,8 @@ class MeanModel:
     def _average_again(self) -> None:
         context = self._rounds.context
         with context.guard.hold():
-            if differing := self._differing(self._trained(), context.transport.levels()):
-                self._mean(differing, [context.transport])
+            if unequal := self._differing(self._trained(), context.transport.levels()):
+                self._mean(unequal, [context.transport])
                 context.refresh()
 
     @torch.no_grad()
@@ -300,8 +283,8 @@ class MeanModel:
         names = [name for name, tensor in held.items() if id(tensor) in context.inventory.foreign]
         with context.guard.hold():
             shared = context.inventory.named(held[name] for name in common(levels, names))
-            differing = self._differing([p for p in shared.values() if has_mean(p)], levels)
-            copies = {id(p): p.detach().clone() for p in differing}
+            unequal = self._differing([p for p in shared.values() if has_mean(p)], levels)
+            copies = {id(p): p.detach().clone() for p in unequal}
             self._mean(list(copies.values()), [context.transport])
         state.update({name: copies[id(held[name])] for name in names if id(held[name]) in copies})
         return state

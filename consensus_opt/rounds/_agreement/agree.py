@@ -27,7 +27,6 @@ from consensus_opt.rounds._agreement.handshake import (
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.resets import without_shared_state
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.streaming import ahead
@@ -40,7 +39,7 @@ Sends = list[list[Tensor]]
 
 
 class Owner(Protocol):
-    """What :class:`Checks` needs of ``Rounds``."""
+    """What :class:`Checks` needs of ``Keeper``."""
 
     context: Context
     state: State
@@ -87,7 +86,7 @@ class Checks:
 
     @torch.no_grad()
     def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> None:
-        """Compare the ranks, and give all of them rank 0's values of the tensors."""
+        """Compare the ranks, and give them rank 0's values of the tensors in which they differ."""
         owner = self._owner
         context = owner.context
         named = context.inventory.named(tensors)
@@ -103,8 +102,9 @@ class Checks:
             if named and not context.inventory.is_named:
                 alignment.check_order(context)
             if if_resumed or agreed.clock == 0:
-                self._broadcast(named)
-            if not context.transport.batch and context.exchange is None:
+                ordered = [named[name] for name in sorted(named)]
+                self._broadcast(alignment.differing(ordered, context.transport.levels()))
+            if not context.transport.batch and context.has_rounds:
                 context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
             context.refresh()
 
@@ -159,7 +159,8 @@ class Checks:
         if sends and not agreed.extras_match:
             sends = alignment.sent_by_all(context, sends)
         if agreed.call is Call.STEP and self.to_broadcast:
-            self._broadcast(context.inventory.named(self.to_broadcast))
+            named = context.inventory.named(self.to_broadcast)
+            self._broadcast(distinct(named[name] for name in sorted(named)))
             self.to_broadcast = []
         x.load()
         return Start(agreed, x, list(chain(*sends)))
@@ -262,9 +263,9 @@ class Checks:
             self._knows_replicated = owner.state.clock > 0
         return owner.context.participants(at.moved).x
 
-    def _broadcast(self, named: Named) -> None:
+    def _broadcast(self, tensors: Sequence[Tensor]) -> None:
         context = self._owner.context
-        broadcast(context.transport, context.cut(distinct(named[name] for name in sorted(named))))
+        broadcast(context.transport, context.cut(tensors))
 
 
 def _sizes(at: State, sends: Sends) -> str:

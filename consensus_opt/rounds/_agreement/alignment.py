@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import compress
 
+import torch
 from torch import Tensor
 
 from consensus_opt.errors import RankMismatchError
@@ -13,12 +15,27 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.diagnostics import sample
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
-from consensus_opt.transports.tensors import has_mean, in_memory_order, layout
+from consensus_opt.transports.tensors import checksum, distinct, has_mean, in_memory_order, layout
+from consensus_opt.transports.transport import Transport
 
 
 def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
     """Describe tensors that all ranks must have, in any order."""
     return {f"{kind} #{n}": layout(tensors[n], context.transport.batch) for n in sorted(tensors)}
+
+
+def differing(
+    tensors: Sequence[Tensor], levels: Sequence[Transport], shards: Transport | None = None
+) -> list[Tensor]:
+    """Return the tensors that are not bitwise identical on these ranks, in any of the shards."""
+    if not tensors or not (levels := [level for level in levels if level.size > 1]):
+        return []
+    sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
+    low = high = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+    for level in levels:
+        low, high = level.gather(low).amin(0), level.gather(high).amax(0)
+    differ = low != high if shards is None else shards.gather((low != high).long()).any(0)
+    return distinct(compress(tensors, differ.tolist()))
 
 
 def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:

@@ -62,9 +62,6 @@ class Monitor:
                 known_gaps.check(context, steering.tolerance)
             self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
         idle_settings.check_workers(context)
-        if context.exchange is not None:
-            self.saves.stop()  # each worker's model is the mean model
-            return
         self.saves.start(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
 
@@ -77,7 +74,7 @@ class Monitor:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
     def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
-        """Record a step whose gradients were quantized."""
+        """Record a step of identical workers."""
         record = self.log.add(record, context, context.participants(state.moved).x)
         for sink in self.sinks:
             tell(sink, record)

@@ -61,9 +61,9 @@ class RunLog:
         self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
         self._advice = self._optimizer = ""
         self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
-        self._quantizes = False
+        self._are_identical = False
 
-    def start(self, context: Context, state: State) -> None:
+    def start(self, context: Context, state: State, advice: str = "") -> None:
         """Print the start line, once."""
         self._update_sizes(context, context.participants(state.moved).x)
         if self._began:
@@ -73,7 +73,7 @@ class RunLog:
         self._first_clock = state.clock
         self._awaits_push = context.method.pushes and context.total_steps is None
         self._mixes_first = context.method.mix_first
-        self._quantizes = context.exchange is not None
+        self._are_identical = context.method.keeps_workers_identical
         self._advice = context.engine.spell("total_steps", 10000)
         self._optimizer = type(context.engine.base_optimizer).__name__
         across = context.transport.levels()[-1]
@@ -84,7 +84,7 @@ class RunLog:
         )
         if context.method.translate and self._workers > 1:
             text += f" It may rescale {self._optimizer}'s settings."
-        self._print(logging.INFO, text)
+        self._print(logging.INFO, f"{text} {advice}".rstrip())
 
     def _update_sizes(self, context: Context, x: Buckets) -> None:
         """Update the number of workers, and the bytes that DDP would send in a step."""
@@ -186,10 +186,10 @@ class RunLog:
 
     @property
     def are_workers_equal(self) -> bool:
-        """Whether the last step has ended in an exact average."""
+        """Whether the method or an exact average in the last step has left the workers equal."""
         last = self._last
         is_exact = last is not None and (last.distance_source, last.step) == ("exact", self._clock)
-        return is_exact and not self._mixes_first
+        return self._are_identical or (is_exact and not self._mixes_first)
 
     def note_mean_model(self) -> None:
         """Remember an evaluation, and log the summary so far."""
@@ -215,7 +215,7 @@ class RunLog:
         text += f" process sent {_size(found['bytes_sent'])}"
         if ddp := self._ddp_bytes:
             text += f" ({found['bytes_sent'] / ddp:.1%} of DDP's {_size(ddp)})"
-        text += f" in {_counted(self._rounds, 'step' if self._quantizes else 'round')}"
+        text += f" in {_counted(self._rounds, 'step' if self._are_identical else 'round')}"
         if self._exchanges != self._rounds:
             text += f" with {_counted(self._exchanges, 'exchange')}"
         text += f", and spent {found['wait_share']:.1%} of its time waiting for communication."

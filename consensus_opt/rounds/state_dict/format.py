@@ -32,8 +32,8 @@ from consensus_opt.transports.compressors import AnyCompressor, restored
 _PEAK, _PEAK_AFTER_RESET = "peak lr", "peak lr after a reset"
 _STEERING = {name.replace("_", " "): name for name in SteeringState._fields}
 """The field of ``SteeringState`` for each saved key."""
-_RESIDUALS = "residuals"
-"""Only the state of quantized gradients has this key."""
+RESIDUALS = "residuals"
+"""Only the history of identical workers has this key."""
 _SUMS = ("gradients", "loss")
 
 
@@ -44,8 +44,6 @@ def to_dict(context: Context, state: State) -> Saved:
     drift = state.drift
     writes = {"writes": json.dumps(found)} if (found := state.writes.saved()) else {}
     measured = {} if state.normalizes is None else {"normalizes": state.normalizes}
-    exchange = None if state.is_apart else context.exchange
-    residuals = {} if exchange is None else {_RESIDUALS: exchange.save()}
     buffers = {n: v for n, v in state.buffers.values().items() if launched or n != "snapshot"}
     return {
         "version": VERSION,
@@ -57,7 +55,6 @@ def to_dict(context: Context, state: State) -> Saved:
             **_sums(state),
             **writes,
             **measured,
-            **residuals,
             "compressed": [
                 list(each.copy("cpu").buffers) for each in (launched or state).compressors
             ],
@@ -110,8 +107,8 @@ def without_tensors(saved: Saved) -> Saved:
     """Return the part of a saved state that is JSON-serializable."""
     drift = saved["history"]["drift"] | {"rows": None}
     empty: Saved = {"kept": {}, "outer": None, "compressed": [], "drift": drift}
-    if _RESIDUALS in saved["history"]:
-        empty[_RESIDUALS] = None
+    if RESIDUALS in saved["history"]:
+        empty[RESIDUALS] = None
     return saved | {"history": saved["history"] | empty}
 
 
@@ -121,10 +118,6 @@ def from_dict(context: Context, saved: Saved) -> State:
     method = context.method
     keys = Keys(context.inventory)
     history = saved["history"]
-    if context.exchange is not None:  # of the state of rounds, only the clock means anything here
-        context.exchange.load(history.get(_RESIDUALS))
-        is_apart = _RESIDUALS not in history and saved["clock"] > 0
-        return State(BufferStore(), saved["clock"], is_apart=is_apart)
     launched = saved["travelling"]
     rows = history["drift"]["rows"]
     control = dict((launched or saved)["memory"])

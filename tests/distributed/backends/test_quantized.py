@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import copy
+import inspect
+import logging
 import os
+import re
 import tempfile
 import warnings
 from collections.abc import Iterator
@@ -11,11 +14,13 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from pytorch_optimizer import ScheduleFreeSGD
 from torch import nn
 from torch.distributed.algorithms import Join
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
@@ -31,7 +36,11 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.backends import failure_detection
+from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.quantized import _ddp as quantized
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.rounds._agreement import agree
+from consensus_opt.rounds.monitoring import run_log
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import embedding, flat, loss_of, same
@@ -385,6 +394,108 @@ def ddps_join_serves_ranks_with_fewer_batches(rank: int) -> None:
         assert checkpoint.save(folder, model, optimizer).name == "step-00000005"
     with pytest.raises(RuntimeError, match=r"write 'with ddp_model.join\(\):'"), optimizer.join():
         pass
+
+
+@CHECKS.add
+def join_may_divide_by_the_ranks_that_have_data(rank: int) -> None:
+    found = []
+    for prepare in partial(in_pairs, method=quantized_gradients(8)), lambda m, o: (DDP(m), o):
+        model, ddp, _optimizer = start(prepare)
+        with ddp.join(divide_by_initial_world_size=False):
+            for number in range(1 + rank):
+                model.zero_grad()
+                loss_of(ddp, rank, number).backward()
+        found.append(model[2].weight.grad)
+    assert (found[0] - found[1]).norm() < 0.03 * found[1].norm()
+
+
+@CHECKS.add
+def a_static_graph_may_have_several_buckets_in_its_first_pass(rank: int) -> None:
+    model = network()
+    model[0].register_forward_pre_hook(lambda _, x: x[0].bfloat16())
+    model[0].bfloat16().register_forward_hook(lambda *arguments: arguments[2].float())
+    ddp, optimizer = in_pairs(model, torch.optim.SGD(model.parameters()), static_graph=True)
+    for number in range(3):
+        step(ddp, optimizer, rank, number)
+    assert_identical(flat(model))
+
+
+@CHECKS.add
+def a_ddp_is_averaged_without_any_optimizer(rank: int) -> None:
+    def hook(model: nn.Module, inner: Any) -> Any:
+        exchange = Exchange(4)
+        exchange.connect(TorchTransport())
+        quantized.hook_ddp(exchange, ddp := DDP(model))
+        return ddp, inner
+
+    follows_the_reference(hook, rank, 4, 1)
+
+
+@CHECKS.add
+def each_rank_keeps_what_ddp_leaves_alone(rank: int) -> None:
+    """Class centres of unequal sizes, a group that is added later, and unsynchronized buffers."""
+    for wraps_first in False, True:
+        model = network()
+        model.register_buffer("queue", torch.full((2,), float(rank)))
+        centres, added = (nn.Parameter(torch.full((n, 3), float(rank))) for n in (rank + 1, 2))
+        inner = torch.optim.SGD([*model.parameters(), centres])
+        if wraps_first:
+            optimizer = ConsensusOptimizer(inner, FOUR_BITS, model=model, replica_size=2)
+        ddp = DDP(model, broadcast_buffers=False)
+        if not wraps_first:
+            optimizer = ConsensusOptimizer(inner, FOUR_BITS, model=ddp, replica_size=2)
+        optimizer.add_param_group({"params": [added]})
+        assert model.queue.eq(rank).all()
+        step(ddp, optimizer, rank, 0)
+        optimizer.synchronize()
+        assert optimizer.consensus_distance() == 0
+        with shared_folder() as folder:
+            checkpoint.save(folder, model, optimizer)
+            centres.data += 1
+            checkpoint.load(folder, model, optimizer)
+        assert torch.cat([centres, added]).eq(rank).all()
+        assert_identical(flat(model))
+
+
+@CHECKS.add
+def the_start_sends_only_what_has_changed_since_ddp_sent_the_model(rank: int) -> None:
+    ddp = DDP(model := network())
+    model[3].bias.data += rank
+    with mock.patch.object(agree, "broadcast", wraps=agree.broadcast) as sent:
+        ConsensusOptimizer(torch.optim.SGD(model.parameters()), FOUR_BITS, model=ddp)
+    assert sum(call.args[1].nbytes for call in sent.call_args_list) == model[3].bias.nbytes
+    assert torch.equal(flat(model), flat(network()))
+
+
+@CHECKS.add
+def a_schedule_free_optimizer_evaluates_on_one_rank(rank: int) -> None:
+    model = network()
+    ddp, optimizer = in_pairs(model, ScheduleFreeSGD(model.parameters(), lr=0.1))
+    for number in range(3):
+        optimizer.train()
+        step(ddp, optimizer, rank, number)
+    trained = flat(model)
+    if rank == 0:
+        optimizer.eval()
+        assert not torch.allclose(flat(model), trained)
+        optimizer.train()
+    torch.testing.assert_close(flat(model), trained)
+
+
+@CHECKS.add
+def the_log_names_ddps_broadcast_of_buffers_and_asks_for_no_mean_model(rank: int) -> None:
+    for syncs in True, False:
+        model = network().append(nn.BatchNorm1d(3))
+        inner = torch.optim.SGD(model.parameters())
+        ddp, optimizer = in_pairs(model, inner, broadcast_buffers=syncs)
+        with mock.patch.object(run_log.LOG, "log") as log:
+            step(ddp, optimizer, rank, 0)
+            optimizer.log_summary()
+        if rank == 0:
+            assert [call.args[0] for call in log.call_args_list] == [logging.INFO] * 2
+            advice = re.search(r"write DDP\(model, (\w+)=False\)", log.call_args_list[0].args[2])
+            assert bool(advice) == syncs
+            assert not advice or advice[1] in inspect.signature(DDP).parameters
 
 
 @CHECKS.add

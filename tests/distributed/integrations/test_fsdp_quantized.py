@@ -117,12 +117,12 @@ def a_mask_in_a_later_hook_stays(rank: int) -> None:
 class Layers(nn.Module):
     """Sharded layers, of which each pass chooses some."""
 
-    def __init__(self) -> None:
+    def __init__(self, mesh: Any = None) -> None:
         super().__init__()
         torch.manual_seed(0)
         self.layers = nn.ModuleList(nn.Linear(6, 6) for _ in range(4))
         for module in (*self.layers, self):
-            fully_shard(module, mesh=pairs()["shard"])
+            fully_shard(module, mesh=mesh or pairs()["shard"])
 
     def forward(self, x: Tensor, *chosen: int) -> Tensor:
         for number in chosen:
@@ -155,11 +155,77 @@ def a_gradient_that_is_reduced_twice_is_sent_whole(rank: int) -> None:
         assert torch.equal(*of_replicas(p.grad.to_local()))
 
 
+def assert_near_hsdp(prepare: Callable[[Any], None], backward: Callable[[Any], None]) -> None:
+    """``prepare`` is called before the optimizer is wrapped."""
+    ours, plain = Layers(), Layers(pairs())
+    for model in ours, plain:
+        prepare(model)
+    optimizer = wrap(ours, quantized_gradients(8))
+    for model in ours, plain:
+        backward(model)
+    optimizer.step()
+    for found, exact in zip(ours.parameters(), plain.parameters(), strict=True):
+        assert (found.grad is None) == (exact.grad is None)
+        if exact.grad is not None:
+            own, wanted = found.grad.to_local(), exact.grad.to_local()
+            assert (own - wanted).abs().max() < 0.03 * wanted.abs().max()
+            assert torch.equal(*of_replicas(own))
+
+
+def divide_by(factor: float, model: Any) -> None:
+    for module in model.layers[1:]:  # the first layer keeps the mean
+        module.set_gradient_divide_factor(factor)
+        module.set_force_sum_reduction_for_comms(True)  # gloo has no PREMUL_SUM
+
+
+@CHECKS.add
+def a_divide_factor_applies_to_the_sum_over_all_ranks_in_each_pass(rank: int) -> None:
+    def backward(model: Any) -> None:
+        for step in range(2):
+            model(batch(rank, step)[0], 0, 1, 2, 3).backward()
+            divide_by(3.0, model)
+
+    def prepare(model: Any) -> None:
+        divide_by(1.0, model)
+        model.layers[1].set_all_reduce_hook(lambda reduced: reduced.mul_(5))
+
+    assert_near_hsdp(prepare, backward)
+    _optimizer = wrap(model := Layers())
+    prepare(model)
+    with pytest.raises(ValueError, match=r"factor is 1.0.* set_all_reduce_hook\(\) before"):
+        backward(model)
+
+
+@CHECKS.add
+def fsdp_may_reduce_after_the_backward_pass(rank: int) -> None:
+    """As a pipeline schedule does; the second time some layers have no gradient."""
+
+    def backward(layers: range, model: Any) -> None:
+        model.set_requires_gradient_sync(False)
+        model(batch(rank, 0)[0], *layers).backward()
+        model.set_requires_gradient_sync(True)
+        for module in model.layers:
+            module._get_fsdp_state()._fsdp_param_group.post_backward()
+        if len(layers) == 4:
+            assert torch.equal(*of_replicas(model.layers[0].weight.grad.to_local()))
+
+    for layers in range(4), range(3):
+        assert_near_hsdp(lambda _: None, functools.partial(backward, layers))
+
+
+@CHECKS.add
+def each_rank_keeps_its_buffers(rank: int) -> None:
+    model = Layers()
+    model.register_buffer("queue", torch.full((rank + 1,), float(rank)))
+    wrap(model)
+    assert model.queue.eq(rank).all()
+
+
 @CHECKS.add
 def buckets_start_during_the_backward_pass(rank: int) -> None:
     model = sharded(pairs())
     train(model, optimizer := wrap(model), rank, [0])
-    exchange, counts = optimizer._rounds.context.exchange, []
+    exchange, counts = optimizer._rounds.exchange, []
     before = exchange.count
     x = batch(rank, 1)[0].requires_grad_()
     model.first.register_full_backward_pre_hook(lambda *_: counts.append(exchange.count))
@@ -193,7 +259,7 @@ def the_newest_optimizer_decides_what_is_sent(rank: int) -> None:
     model = sharded(pairs())
     first, second = wrap(model), wrap(model)
     train(model, second, rank, [0])
-    assert first._rounds.context.exchange.count == 0 < second.bytes_sent
+    assert first._rounds.exchange.count == 0 < second.bytes_sent
     train(model, wrap(model, local_sgd(9)), rank, [1])
     assert not torch.equal(*of_replicas(shards_of(model)))
     ways = {"transport": second.transport, "shards": second.workers.shards}

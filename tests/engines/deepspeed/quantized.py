@@ -135,6 +135,20 @@ def quantized_takes_uneven_passes(folder: Path) -> None:
 
 
 @CHECKS.add
+def quantized_sums_where_deepspeed_would(folder: Path) -> None:
+    """Options that only change how the mean is formed leave it a mean."""
+    start = flat(model := mlp())
+    total = sum(gradient(model, start, rank, 0, "fp32") for rank in range(4))
+    sums, mean = {"gradient_allreduce_op": "sum"}, {"gradient_predivide_factor": 2.0}
+    for stage, more in freeing([(0, sums), (1, sums), (2, sums), (0, mean)]):
+        engine = make(stage, consensus=PAIRS | {"bits": 8}, gradient_clipping=0, **more)
+        optimizer = sgd([exact := nn.Parameter(start.clone())])
+        exact.grad = total if more is sums else total / 4
+        optimizer.step()
+        assert (weights(train(engine, [0])) - exact).norm() < 0.02 * (start - exact).norm()
+
+
+@CHECKS.add
 def quantized_overflow_reaches_all(folder: Path) -> None:
     for stage in freeing(range(4)):
         engine, found = overflow(stage, PAIRS, 4)

@@ -36,6 +36,7 @@ METHODS: dict[str, Method] = {
     "by_gradients": mgrawa(period=2),
 }
 QUANTIZED = ["follows_the_reference", "overflow_reaches_all", "resumes", "refuses"]
+QUANTIZED += ["sums_where_deepspeed_would"]
 WITHOUT_ZERO = ["overlaps_without_zero", "takes_uneven_passes"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),

@@ -20,7 +20,7 @@ from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.quantized._reference import Reference
 from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, hvd, on_ranks, wrap
 from tests.support import quantized as checks
-from tests.support.problems import flat, loss_of, same
+from tests.support.problems import embedding, flat, loss_of, same
 
 
 def quantizing(model: Any, inner: Any, **options: Any) -> Any:
@@ -49,6 +49,16 @@ def test_a_node_quantizes_buckets_of_the_size_of_ddps() -> None:
 @on_ranks(FOUR)
 def test_quantized_gradients_keep_the_habits_of_a_script() -> None:
     checks.keeps_habits(quantizing_in_pairs, hvd.rank(), hvd.allgather_object)
+
+
+@on_ranks(FOUR)
+def test_sparse_as_dense_lets_adam_train_a_sparse_embedding() -> None:
+    model = embedding()
+    _, optimizer = quantizing(model, torch.optim.Adam(model.parameters()), sparse_as_dense=True)
+    for number in range(2):
+        checks.step(model, optimizer, hvd.rank(), number)
+    assert not model[0].weight.grad.is_sparse
+    assert all(same(flat(model), each) for each in hvd.allgather_object(flat(model)))
 
 
 @on_ranks(FOUR)

@@ -157,11 +157,9 @@ def test_residuals_follow_their_gradients_into_other_buckets_and_through_a_save(
 
 def test_the_last_bucket_of_a_small_model_is_a_small_part_of_it() -> None:
     """Nothing hides its exchange. The 24 layers would fit into one message of a transport."""
-    layers = [torch.empty(256, 256) for _ in range(24)]
-    hidden, plain = (fill(layers, SoloTransport(), is_hidden) for is_hidden in (True, False))
-    assert [len(bucket.parameters) for bucket in hidden] == [2] * 12
-    assert len(list(plain)) == 1
-    assert [*map(len, divide({str(i): each for i, each in enumerate(layers)}))] == [2] * 12
+    layers = {str(i): torch.empty(256, 256) for i in range(24)}
+    assert [*map(len, fill(layers, SoloTransport.bucket_bytes))] == [24]
+    assert [*map(len, divide(layers))] == [2] * 12
 
 
 def test_wrong_settings_say_what_to_write() -> None:
