@@ -44,8 +44,6 @@ class Diagnostics:
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
-        trained_shapes: The shapes of all parameters that have been seen to train.
-        after_compare: Called in each round, when copies from a GPU begun before it are complete.
     """
 
     def __init__(self) -> None:
@@ -53,8 +51,6 @@ class Diagnostics:
         self.gradients = GradientSample()
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
-        self.trained_shapes: set[torch.Size] = set()
-        self.after_compare: Callable[[Diagnostics], None] = lambda _: None
         self._warned: set[str] = set()
         self._slow = SlowRanks()
         self._last_lr = 0.0
@@ -89,7 +85,6 @@ class Diagnostics:
             for what, text in self.notes[0].items():
                 self.warn_once(what, text)
         self.notes = {}, 0
-        self.after_compare(self)
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
             self.warn_once("rates", _different_rates(own, rates))

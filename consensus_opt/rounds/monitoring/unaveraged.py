@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from itertools import compress
-from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.transports.tensors import checksum, has_mean, in_memory_order, local
-
-_SAMPLED = 256
-"""Values from the middle of a frozen matrix that stand for it."""
-_SYNCHRONIZE = "call optimizer.synchronize() on all ranks (Horovod: synchronize_models())"
-
-
-def norms(context: Context) -> Named:
-    """Return the norms and samples with which :func:`check` compares, without a host sync."""
-    return _norms(context) | _frozen_samples(context)
+from consensus_opt.transports.tensors import checksum, has_mean, local
 
 
 @torch.no_grad()
-def _norms(context: Context) -> Named:
+def norms(context: Context) -> Named:
+    """Return the norms with which :func:`check` compares, without a host sync."""
     own = {id(p) for model in context.inventory.models[:1] for p in model.parameters()}
     untrained = context.inventory.untrained().items()
     found = {name: p for name, p in untrained if p.requires_grad and id(p) in own and has_mean(p)}
@@ -34,22 +23,6 @@ def _norms(context: Context) -> Named:
         name: torch.linalg.vector_norm(local(t), dtype=torch.promote_types(t.dtype, torch.float32))
         for name, t in (found | other_buffers(context)).items()
     }
-
-
-def _frozen_samples(context: Context) -> Named:
-    """Start to copy samples to the host; a matrix shaped like a trained one may be its EMA."""
-    inventory = context.inventory
-    shapes = context.diagnostics.trained_shapes
-    found = inventory.shared() | inventory.untrained()
-    everything = (*found.values(), *inventory.engine.weights(), *inventory.foreign.values())
-    shapes |= {p.shape for p in everything if p.requires_grad or p in inventory.engine.state}
-    samples = Named()
-    for name, p in found.items():
-        if p.dim() > 1 and p.shape not in shapes and has_mean(p) and not p.is_meta:
-            values = in_memory_order(p).flatten()
-            middle = values[len(values) // 2 :][:_SAMPLED]
-            samples[f"{name} {list(p.shape)}"] = middle.to("cpu", non_blocking=True, copy=True)
-    return samples
 
 
 def other_buffers(context: Context) -> Named:
@@ -76,13 +49,8 @@ def _is_handled(module: nn.Module, name: str) -> bool:
 
 def check(context: Context, before: Named) -> Named:
     """Look for unaveraged tensors that have changed; return the ``norms`` for the next check."""
-    now = _norms(context)
-    samples = _frozen_samples(context)
-    modules = (module for model in context.inventory.models[:1] for module in model.modules())
-    allocators = [module.rankallocator for module in modules if "rankallocator" in vars(module)]
-    context.diagnostics.after_compare = partial(_check_adapters, allocators, dict(samples), before)
-    if not now:
-        return samples
+    if not (now := norms(context)):
+        return now
     device = next(iter(now.values())).device
     buffers = other_buffers(context)
     old = now | {name: torch.zeros_like(now[name]) for name in buffers} | before  # a new mask
@@ -100,34 +68,7 @@ def check(context: Context, before: Named) -> Named:
             "ConsensusOptimizer; for a moving average write requires_grad_(False), and for a "
             "rank's own experts parameter.allreduce = False",
         )
-    return now | samples
-
-
-def _check_adapters(allocators: list[Any], now: Named, before: Named, notes: Diagnostics) -> None:
-    """Note the ranks that PEFT's AdaLoRA keeps, and once the frozen weights that have changed."""
-    if allocators:
-        notes.note(
-            "AdaLoRA",
-            "AdaLoRA keeps other ranks on each worker, which scores them by its own gradients, so "
-            "the saved adapter is not the one evaluated. Before rankallocator.mask_to_budget(), "
-            "average its exp_avg_ipt and exp_avg_unc: docs/guides/huggingface.md has the lines",
-            [allocator.peft_config.rank_pattern for allocator in allocators],
-        )
-    if names := [n for n in now if n not in before or _exceeds_rounding(now[n], before[n])]:
-        notes.note(
-            "frozen",
-            f"{len(names)} frozen weights have changed, and differ between workers: "
-            f"{', '.join(names[:3])}. No round averages them. Before you merge an adapter for good "
-            f"(ReLoRA) or prune, {_SYNCHRONIZE}",
-            [int(checksum(now[name])) for name in names],
-        )
-    now.clear()
-
-
-def _exceeds_rounding(new: Tensor, old: Tensor) -> bool:
-    """Merging an adapter and unmerging it rounds the frozen weights."""
-    tolerance = max(1e-4, 2 * max(torch.finfo(each.dtype).eps for each in (new, old)))
-    return bool(torch.dist(new.double(), old.double()) > tolerance * old.double().norm())
+    return now
 
 
 def learning_buffers(names: Sequence[str]) -> str:
@@ -138,5 +79,6 @@ def learning_buffers(names: Sequence[str]) -> str:
         "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
         "an option such as sync_codebook=True), or train it as a parameter. To evaluate with "
         "each worker's own buffers, write optimizer.eval(buffers='local'). Before you make "
-        f"pruning masks, {_SYNCHRONIZE}, and prune again with importance_scores=layer.weight_orig"
+        "pruning masks, call optimizer.synchronize() on all ranks (Horovod: synchronize_models()), "
+        "and prune again with importance_scores=layer.weight_orig"
     )

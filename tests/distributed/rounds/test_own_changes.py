@@ -1,4 +1,4 @@
-"""What workers derive from their own weights or gradients: a warning, and advice that works."""
+"""What workers derive from their own weights or gradients: the advice of the guides works."""
 
 from __future__ import annotations
 
@@ -19,11 +19,7 @@ from tests.support.problems import loss_of, mlp
 
 STEPS, CHANGE = 35, 20
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "huggingface.md"
-WARNINGS = {
-    "AdaLoRA": "AdaLoRA keeps other ranks on each worker",
-    "ReLoRA": "2 frozen weights have changed, and differ between workers: 0.base_model.model.0.",
-    "pruning": "1 buffers of the model change in training: 0.0.weight_mask.",
-}
+CHANGES = ("AdaLoRA", "ReLoRA", "pruning")
 HEALTHY = ("merged to evaluate", "merged to evaluate in bf16", "teacher", "frozen later")
 
 
@@ -92,7 +88,7 @@ def train(rank: int, kind: str, follows_advice: bool) -> tuple[list[str], Any]:
 
 
 def all_runs(rank: int) -> dict[tuple[str, bool], tuple[list[str], Any]]:
-    cases = [(kind, False) for kind in (*WARNINGS, *HEALTHY)] + [(kind, True) for kind in WARNINGS]
+    cases = [(kind, False) for kind in (*CHANGES, *HEALTHY)] + [(kind, True) for kind in CHANGES]
     return {case: train(rank, *case) for case in cases}
 
 
@@ -101,15 +97,19 @@ def ranks() -> list[Any]:
     return run_ranks(2, all_runs, timeout=300)
 
 
-@pytest.mark.parametrize("kind", WARNINGS)
-def test_workers_that_change_the_model_differently_are_told_once(ranks: Any, kind: str) -> None:
-    (texts, own), (others, theirs) = (runs[kind, False] for runs in ranks)
+@pytest.mark.parametrize("kind", CHANGES)
+def test_without_the_advice_workers_change_the_model_differently(ranks: Any, kind: str) -> None:
+    own, theirs = (runs[kind, False][1] for runs in ranks)
     assert own != theirs
-    assert texts == others
-    assert [text.startswith(WARNINGS[kind]) for text in texts] == [True], texts
 
 
-@pytest.mark.parametrize("kind", WARNINGS)
+def test_workers_whose_pruning_masks_differ_are_told_once(ranks: Any) -> None:
+    (text,), (other,) = (runs["pruning", False][0] for runs in ranks)
+    assert text == other
+    assert text.startswith("1 buffers of the model change in training: 0.0.weight_mask.")
+
+
+@pytest.mark.parametrize("kind", CHANGES)
 def test_with_the_advice_all_workers_make_the_same_change_as_under_ddp(
     ranks: Any, kind: str
 ) -> None:
