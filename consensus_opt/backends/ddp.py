@@ -104,9 +104,9 @@ def limit_to_worker(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> No
             warnings.warn(str(error), stacklevel=2)
 
 
-def is_limited(ddp: DDP) -> bool:
-    """Tell whether a DDP has our communication hook."""
-    return ddp in _RANKS
+def has_other_workers(ddp: DDP) -> bool:
+    """Tell whether our communication hook limits a DDP to fewer ranks than the job has."""
+    return ddp in _RANKS and len(_RANKS[ddp] or [0]) < dist.get_world_size()
 
 
 def job_timeout(model: nn.Module | None) -> float:
@@ -202,7 +202,8 @@ class _HookState:
 def _average_in_worker(state: _HookState, bucket: Any) -> Any:
     """A pickled DDP names this function, so it has to keep its name and its module."""
     is_in_join = (ddp := state.ddp()) is not None and ddp._join_config.enable
-    if is_in_join and torch._C._current_graph_task_id() < 0:  # no backward pass is running
+    is_out_of_data = is_in_join and torch._C._current_graph_task_id() < 0  # no backward pass runs
+    if is_out_of_data and has_other_workers(ddp):
         raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
     return noop_hook(None, bucket) if state.group is None else allreduce_hook(state.group, bucket)
 

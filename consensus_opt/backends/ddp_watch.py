@@ -161,7 +161,7 @@ class DDPWatch:
             if (module := self._rebuilt.pop(0)()) is not None:
                 self.add(module)
         for each in self.found:
-            if each._join_config.enable and not self._has_warned and ddp.is_limited(each):
+            if each._join_config.enable and not self._has_warned and ddp.has_other_workers(each):
                 self._has_warned = True
                 each.require_backward_grad_sync = True  # so that a rank without data raises
                 warnings.warn(ddp.JOIN_ADVICE, stacklevel=4)

@@ -122,6 +122,7 @@ def refuse_to_train_alone() -> None:
             f"write '{UNSET}' before the launcher, or {_OVER_TORCH} first. If each process is "
             f"meant to train alone, write 'unset {launch.variable}' in each"
         )
+    warn_of_idle_tasks()
 
 
 def _over_all_ranks(

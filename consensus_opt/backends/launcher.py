@@ -12,6 +12,7 @@ import re
 import sys
 import warnings
 from dataclasses import dataclass
+from multiprocessing import parent_process
 from typing import NamedTuple
 
 import torch
@@ -125,8 +126,9 @@ def disagreement() -> str:
     first, second = found[_TORCHRUN], found[other]
     if second.size == 1 or other == _HOROVODRUN:
         return ""
-    if _is_torchrun() and (_nodes_of_torchrun() == second.size or other.size == _TASKS):
-        return ""  # srun may also start independent jobs, and torchrun never starts srun
+    is_independent = first.size == 1 or other.size == _TASKS  # torchrun never starts srun
+    if _is_torchrun() and (_nodes_of_torchrun() == second.size or is_independent):
+        return ""
     if not _is_torchrun() and (first.size <= second.size or first.size % second.size):
         return ""
     return (
@@ -178,7 +180,8 @@ def _is_set_inside(ranks: LaunchInfo, other: LaunchInfo) -> bool:
         return _is_torchrun() and _nodes_of_torchrun() == other.size
     # A script that spawns its own ranks gives each process of the other launcher an equal block.
     block, rest = divmod(ranks.size, other.size)
-    return _is_torchrun() or (block > 1 and not rest and ranks.rank // block == other.rank)
+    is_own = block > 1 and (ranks.rank // block == other.rank or parent_process() is not None)
+    return _is_torchrun() or (is_own and not rest)
 
 
 def _is_torchrun() -> bool:

@@ -48,6 +48,7 @@ class Steering(Control):
     def __post_init__(self) -> None:
         for name, example in ("target", 2.4), ("share", 0.25), ("tolerance", 2):
             if (value := getattr(self, name)) is not None or name == "tolerance":
+                value = 1.0 if value is None else value
                 number = positive(value, name, f"controlled_streaming({name}={example})")
                 object.__setattr__(self, name, number)
         switch_fields(self, "wait")

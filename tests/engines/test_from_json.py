@@ -160,9 +160,9 @@ def test_null_and_none_mean_the_default_or_are_refused_at_once(name: str) -> Non
     needed = {k: v for k, v in NEEDED.items() if k in parameters and parameters[k].default is EMPTY}
     keys = {*parameters, *(Options.__annotations__ if "options" in parameters else ())}
     default = RECIPES[name](**needed)
-    for key in keys - {"options", "compress"}:  # None is a value of compress
+    for key in keys - {"options", "compress", "translate"}:  # None turns the last two off
         from_json = lambda **given: method_from_json({"method": name} | given)  # noqa: E731
-        for make in [from_json] if key == "translate" else [from_json, RECIPES[name]]:
+        for make in from_json, RECIPES[name]:
             try:
                 assert repr(make(**needed | {key: None})) == repr(default), key
             except (TypeError, ValueError) as error:
@@ -170,9 +170,11 @@ def test_null_and_none_mean_the_default_or_are_refused_at_once(name: str) -> Non
                 assert "; write " in said, key
 
 
-def test_broadcast_is_not_turned_off_by_null() -> None:
-    with pytest.raises(ValueError, match='"broadcast": null: it must be true or false'):
-        block.consensus({"consensus": {"method": "dppf", "broadcast": None}})
+def test_null_turns_a_switch_off_as_in_every_release() -> None:
+    given = {"method": "controlled_streaming", "translate": None, "tolerance": None}
+    method, options = block.consensus({"consensus": given | {"broadcast": None}})
+    assert method == co.controlled_streaming(translate=False)
+    assert not options["broadcast"]
 
 
 def test_in_python_none_turns_a_switch_off_as_in_every_release() -> None:

@@ -89,17 +89,15 @@ def read(
     recipe = _recipe(block)
     types = _types(recipe) | dict(options)
     _check_keys(block, recipe, ["method", *types])
-    examples = {"delay": 0} | _defaults(recipe) | _EXAMPLES
 
     def attempt(given: Settings) -> Result:
-        if any(value is None and examples.get(key) is True for key, value in given.items()):
-            raise TypeError("null would turn off a switch that is on by default")
         return build(recipe, {k: typed(v, types[k]) for k, v in given.items() if not is_auto(v)})
 
     given = {key: block[key] for key in types if key in block}
     try:
         return attempt(given)
     except (TypeError, ValueError) as error:
+        examples = {"delay": 0} | _defaults(recipe) | _EXAMPLES
         raise _in_json(error, given, types, examples, partial(_error_of, attempt)) from None
 
 

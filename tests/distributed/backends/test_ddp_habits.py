@@ -192,9 +192,9 @@ def run_out_of_data_in_join(rank: int, size: int) -> None:
     advice = r"write 'with optimizer\.join\(\):' in its place"
     with pytest.warns(UserWarning, match=advice), model.join():
         train(model, optimizer, range(2), rank)
-    if rank == 0:
+    if rank < size:
         with (
-            pytest.raises(RuntimeError, match=f"rank 0 has run out of data.*{advice}"),
+            pytest.raises(RuntimeError, match=f"rank {rank} has run out of data.*{advice}"),
             model.join(),
         ):
             pass
@@ -205,4 +205,23 @@ def run_out_of_data_in_join(rank: int, size: int) -> None:
 
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_rank_without_data_in_the_join_of_ddp_raises_at_once(size: int) -> None:
-    run_ranks(2, run_out_of_data_in_join, size, timeout=60)
+    run_ranks(2 * size, run_out_of_data_in_join, size, timeout=60)
+
+
+def join_as_one_worker(rank: int) -> None:
+    """With SGD and a single worker, these methods take the steps of plain DDP."""
+    for method in local_sgd(4), controlled_streaming():
+        model, plain = DDP(mlp()), DDP(mlp())
+        optimizer = wrap(model, method, model=model, replica_size=2)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", ".*join")
+            with model.join():
+                train(model, optimizer, range(5 + 4 * rank), rank)
+        with plain.join():
+            inner = type(optimizer.inner)(plain.parameters(), **optimizer.defaults)
+            train(plain, inner, range(5 + 4 * rank), rank)
+        torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+def test_the_ranks_of_a_single_worker_may_use_the_join_of_ddp() -> None:
+    run_ranks(2, join_as_one_worker, timeout=60)
