@@ -28,9 +28,10 @@ from consensus_opt.backends.horovod import (
     initialization,
     is_running,
 )
-from consensus_opt.backends.horovod_store import CONNECT_SECONDS, Meeting, first_problem, meet
+from consensus_opt.backends.horovod_store import CONNECT_SECONDS, meet
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
+from consensus_opt.backends.stores import Meeting, all_problems
 from consensus_opt.backends.torch_distributed import Works
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.pipeline import wait_until_awaited
@@ -95,9 +96,9 @@ class _Job(HorovodTransport):
         try:
             group = process_groups.detached(place, CONNECT_SECONDS, meeting.host)
         except (RuntimeError, ValueError) as error:
-            return first_problem(self, f"cannot connect gloo: {error}")
+            return all_problems(self, f"cannot connect gloo: {error}")
         try:
-            return first_problem(self, "")
+            return all_problems(self, "")
         finally:
             process_groups.release(group, os.getpid())
 

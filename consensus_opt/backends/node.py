@@ -7,8 +7,7 @@ These groups meet on the loopback interface, and exist beside torch's default gr
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -20,7 +19,7 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.gloo import GlooTransport
-from consensus_opt.backends.stores import LOOPBACK, machine, serve_store
+from consensus_opt.backends.stores import LOOPBACK, all_problems, machine, share_store
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
@@ -53,31 +52,20 @@ def inside_workers(
     rank = ranks.index(world.rank)
     job_ranks = [world.job_ranks[each] for each in ranks]
     seconds = min(world.timeout / 2, _TRIAL_SECONDS)  # the other ranks wait for the outcome
-    with _connecting(world):
-        store = serve_store(LOOPBACK, 0, timedelta(seconds=seconds)) if rank == 0 else None
-    port = int(gather_numbers(world, [store.port if store else 0])[ranks[0]])
-    with _connecting(world):
-        store = store or _DIST.TCPStore(LOOPBACK, port, timeout=timedelta(seconds=seconds))
-        trial = NodeTransport(_DIST.PrefixStore("trial", store), rank, job_ranks, seconds)
-        trial.mean(torch.zeros(1, device="cpu"))
+    store, *_, problem = share_store(world, ranks, LOOPBACK, seconds)
+    if not problem:
+        try:
+            trial = NodeTransport(_DIST.PrefixStore("trial", store), rank, job_ranks, seconds)
+            trial.mean(torch.zeros(1, device="cpu"))
+        except (RuntimeError, OSError, ValueError) as error:
+            problem = f"fails in gloo: {brief(error.__cause__ or error)}"
+        problem = all_problems(world, problem)
+    if problem:
+        raise RuntimeError(f"the ranks of a node cannot connect: {problem}. {LOOPBACK_ADVICE}")
     trial.abandon()
     store.set_timeout(timedelta(seconds=world.timeout))
     stores = (_DIST.PrefixStore(str(number), store) for number in range(count))
     return [NodeTransport(each, rank, job_ranks, world.timeout) for each in stores]
-
-
-@contextmanager
-def _connecting(world: BackendTransport) -> Iterator[None]:
-    """Raise on all ranks if the block fails on one, with each reason that a rank has."""
-    problem = ""
-    try:
-        yield
-    except (RuntimeError, OSError, ValueError) as error:
-        problem = brief(error.__cause__ or error)
-    found = {text: rank for rank, text in enumerate(gather_texts(world, problem)) if text}
-    if found:
-        reasons = "; ".join(f"rank {world.job_ranks[rank]}: {text}" for text, rank in found.items())
-        raise RuntimeError(f"the ranks of a node cannot connect: {reasons}. {LOOPBACK_ADVICE}")
 
 
 class NodeTransport(GlooTransport):

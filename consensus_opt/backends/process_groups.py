@@ -20,12 +20,12 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from consensus_opt.backends.launcher import local_rank, local_size
-from consensus_opt.backends.stores import LOOPBACK
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.patching import patched, require
 
 _TORCH: Any = distributed_c10d
 _DIST: Any = dist
+LOOPBACK = "127.0.0.1"
 Place = tuple[Any, int, int]
 """A store for the rendezvous, this rank, and the number of ranks."""
 _DETACHED: dict[Any, Any] = {}

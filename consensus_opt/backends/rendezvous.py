@@ -7,7 +7,6 @@ import socket
 from contextlib import suppress
 from datetime import timedelta
 from importlib.util import find_spec
-from ipaddress import ip_address
 from typing import Any
 
 import torch.distributed as dist
@@ -31,7 +30,8 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
     Rank and size come from the launcher's variables. The address is ``MASTER_ADDR:MASTER_PORT``;
     under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set. Brackets
     around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
-    Rank 0 listens only on that address, if it can tell which of its own the others will use.
+    Rank 0 listens only on that address if it is an IP address of the network, or if all ranks are
+    known to run on its node.
 
     Args:
         backend: As for ``torch.distributed.init_process_group``.
@@ -84,10 +84,7 @@ def serve_meeting(launch: LaunchInfo, host: str, port: int, timeout: float) -> A
     """
     if launch.rank or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         return None
-    ranks_here = local_size()
-    address = to_listen_on(host, launch.size in (1, ranks_here))
-    # The first pod of a job may be given "localhost", and the other pods its real address.
-    if address and not (ip_address(address).is_loopback and 0 < (ranks_here or 0) < launch.size):
+    if address := to_listen_on(host, launch.size in (1, local_size())):
         with suppress(OSError):  # torch shares a store of this process, or says what is wrong
             return serve_store(address, port, timedelta(seconds=timeout), is_shared=True)
     return None

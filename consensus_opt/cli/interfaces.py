@@ -7,12 +7,8 @@ import socket
 import sys
 from contextlib import suppress
 
-_SETTINGS = (
-    "GLOO_SOCKET_IFNAME",
-    "NCCL_SOCKET_IFNAME",
-    "HOROVOD_GLOO_IFACE",
-    "OMPI_MCA_btl_tcp_if_include",
-)
+from consensus_opt.backends.stores import INTERFACE_VARIABLES, own_address_toward
+
 _COMMANDS = {
     "horovod": "horovodrun --network-interface {0}",
     "mpi": "mpirun --mca btl_tcp_if_include {0}",
@@ -28,8 +24,8 @@ def advice(engine: str, peer: str = "") -> str:
     """
     found, hosts = _addresses(), (os.environ.get("MASTER_ADDR"), peer)
     listed = ", ".join(f"{name} ({address})" for address, name in found.items())
-    chosen = ", ".join(f"{name}={os.environ[name]}" for name in _SETTINGS if name in os.environ)
-    routes = (own_address_toward(host) for host in hosts if host)
+    chosen = ", ".join(f"{n}={os.environ[n]}" for n in INTERFACE_VARIABLES if n in os.environ)
+    routes = (own_address_toward(host, socket.AF_INET) for host in hosts if host)
     suggested = next((found[address] for address in routes if address in found), "NAME")
     command = _COMMANDS.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
     return (
@@ -50,11 +46,3 @@ def _addresses() -> dict[str, str]:
                 answer = ioctl(probe, _SIOCGIFADDR, name.encode().ljust(256, b"\0"))
                 found[socket.inet_ntoa(answer[20:24])] = name
     return {address: name for address, name in found.items() if name != "lo"}
-
-
-def own_address_toward(host: str) -> str:
-    """Return the IPv4 address from which this node reaches a host; empty without a route."""
-    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
-        probe.connect((host, 9))  # chooses a route, and sends nothing
-        return str(probe.getsockname()[0])
-    return ""

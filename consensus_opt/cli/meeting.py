@@ -26,6 +26,7 @@ from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.launcher import LaunchInfo, local_rank
 from consensus_opt.backends.node import LOOPBACK_ADVICE, inside_workers
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
+from consensus_opt.backends.stores import own_address_toward
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import interfaces
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
@@ -141,7 +142,7 @@ class Rendezvous:
                 self._store = _TORCH.TCPStore(
                     host, int(port), None, serves, limit, multi_tenant=True
                 )
-            self._store.set(f"check/{rank}", interfaces.own_address_toward(host))
+            self._store.set(f"check/{rank}", own_address_toward(host, socket.AF_INET))
             absent = [*range(self._here.size)]
             while absent := [m for m in absent if not self._store.check([f"check/{m}"])]:
                 if time.monotonic() > deadline:

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt import ConsensusOptimizer, PeerError, local_sgd
-from consensus_opt.backends import failure_detection, launch_order, node, process_groups
+from consensus_opt.backends import failure_detection, launch_order, node, process_groups, stores
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, SoloTransport
 from tests.support.harness import run_ranks
@@ -61,7 +61,7 @@ def one_node_has_no_store(rank: int) -> str:
 
     world = TorchTransport(timeout=60)
     if rank == 1:
-        vars(node)["serve_store"] = refuse
+        vars(stores)["serve_store"] = refuse
     with pytest.raises(RuntimeError) as raised:
         node.inside_workers(world, [[0], [1, 2]], 1)
     return str(raised.value)
@@ -69,7 +69,9 @@ def one_node_has_no_store(rank: int) -> str:
 
 def test_R241_all_nodes_learn_why_one_cannot_connect() -> None:
     (text,) = set(run_ranks(3, one_node_has_no_store))
-    assert text.startswith("the ranks of a node cannot connect: rank 1: Too many open files")
+    assert text.startswith(
+        "the ranks of a node cannot connect: rank 1 cannot listen on 127.0.0.1: Too"
+    )
     assert "ulimit -n" in text
 
 

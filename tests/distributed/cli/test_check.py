@@ -131,15 +131,18 @@ def test_on_a_long_link_it_finds_slow_start_and_a_small_buffer() -> None:
 
 
 def test_the_store_listens_only_where_the_ranks_look_for_it() -> None:
-    for run in by_hand([[sys.executable, "-c", LISTENING]] * 2, 2, GLOO_SOCKET_IFNAME="lo"):
+    for run in by_hand(
+        [[sys.executable, "-c", LISTENING]] * 2, 2, GLOO_SOCKET_IFNAME="lo", LOCAL_WORLD_SIZE="2"
+    ):
         assert "listens on {'127.0.0.1'}" in run.checked().output
 
 
 @pytest.mark.parametrize(
     ("host", "is_one_node", "address"),
     [
-        ("127.0.0.1", False, "127.0.0.1"),
-        ("localhost", False, "127.0.0.1"),
+        ("127.0.0.1", True, "127.0.0.1"),
+        ("127.0.0.1", False, ""),
+        ("localhost", False, ""),
         ("debian", True, "127.0.1.1"),
         ("debian", False, ""),
         ("behind-a-nat", False, ""),
@@ -183,7 +186,7 @@ def test_a_wrong_interface_is_named_with_its_cure() -> None:
 def test_a_node_that_cannot_connect_is_named_with_its_cure() -> None:
     run = launchers.execute(["mpirun", "-n", "2", sys.executable, "-c", NO_NODE], 200)
     assert run.status == 1
-    assert run.output.count("inside its node: the ranks of a node cannot connect: rank 1: no") == 2
+    assert run.output.count("the ranks of a node cannot connect: rank 0 fails in gloo: no") == 2
     assert run.output.count("ulimit -n") == 2
 
 

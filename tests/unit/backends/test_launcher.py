@@ -297,10 +297,14 @@ JOBS_OF_ONE_RANK = (
 )
 
 
-@pytest.mark.parametrize("job", JOBS_OF_ONE_RANK)
-def test_srun_may_start_independent_jobs(monkeypatch: pytest.MonkeyPatch, job: str) -> None:
-    nest(monkeypatch, "srun", 1, 2, job)
-    with pytest.warns(UserWarning, match="srun started 2 processes, and this one trains alone"):
+@pytest.mark.parametrize(
+    ("launcher", "job"), [*product(["Open MPI", "MPICH", "srun"], JOBS_OF_ONE_RANK)]
+)
+def test_a_launcher_may_start_independent_jobs(
+    monkeypatch: pytest.MonkeyPatch, launcher: str, job: str
+) -> None:
+    nest(monkeypatch, launcher, 1, 2, job)
+    with pytest.warns(UserWarning, match="started 2 processes, and this one trains alone"):
         assert find_transport(1.0).size == 1
 
 
@@ -308,7 +312,7 @@ def test_srun_may_start_independent_jobs(monkeypatch: pytest.MonkeyPatch, job: s
     ("launcher", "other"),
     [
         *product(["Open MPI", "MPICH", "srun"], ["RANK=0 WORLD_SIZE=4 LOCAL_RANK=0"]),
-        *product(["Open MPI", "MPICH"], JOBS_OF_ONE_RANK),
+        *product(["Open MPI", "MPICH"], ["RANK=0 WORLD_SIZE=3 CROSS_RANK=0 CROSS_SIZE=1"]),
     ],
 )
 def test_R240_in_doubt_all_ranks_say_what_to_unset(
@@ -324,6 +328,15 @@ def test_a_rank_outside_its_block_does_not_wait_for_others(monkeypatch: pytest.M
     nest(monkeypatch, "srun", 0, 2, "RANK=3 WORLD_SIZE=4")
     with pytest.raises(RuntimeError, match="unset RANK WORLD_SIZE"):
         init_process_group()
+
+
+def spawned_outside_its_block(rank: int) -> tuple[int, int]:
+    os.environ.update(SLURM_PROCID="0", SLURM_STEP_NUM_TASKS="2", RANK="2", WORLD_SIZE="4")
+    return place().rank, place().size
+
+
+def test_a_script_may_number_the_ranks_that_it_spawns_in_any_order() -> None:
+    assert run_ranks(1, spawned_outside_its_block) == [(2, 4)]
 
 
 def spawned_beside_idle_tasks(rank: int) -> tuple[int, int, int]:
@@ -383,6 +396,19 @@ def test_the_store_of_the_job_listens_where_the_ranks_look_for_it(
     assert len(first) == 1
     assert first <= allowed
     assert not second
+
+
+def meet_at_different_addresses(rank: int, first: str, port: int) -> int:
+    dist.barrier()
+    dist.destroy_process_group()
+    os.environ.update(MASTER_ADDR="127.0.0.2" if rank else first, MASTER_PORT=str(port))
+    init_process_group(timeout=20)
+    return dist.get_world_size()
+
+
+@pytest.mark.parametrize("first", ["localhost", "127.0.0.1"])
+def test_rank_0_may_be_given_the_loopback_and_the_others_its_address(first: str) -> None:
+    assert run_ranks(2, meet_at_different_addresses, first, free_port()) == [2, 2]
 
 
 def addresses_of_a_node(rank: int) -> set[str]:
