@@ -5,6 +5,7 @@ SHELL := bash
 STAMPS := .venv/stamps
 IN_ENV := source tools/env.sh &&
 INSTALLER := pyproject.toml constraints.txt tools/install.sh tools/lib.sh
+KERNELS := setup.py $(shell find consensus_opt -name '*.[ch]')
 ARGS ?=
 
 # Many tests wait for a peer or a timeout: three files at a time keep two cores busy. In the order
@@ -18,16 +19,16 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL:
 .PHONY: run test check lint format bench gpu docs site reference dist engines newest clean help
 
-run: $(STAMPS)/report ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
+run: $(STAMPS)/report $(STAMPS)/kernels ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
 	@$(IN_ENV) python -m benchmarks.race.demo $(ARGS)
 
-test: $(STAMPS)/test ## lint and every test, with every engine (ARGS="-k ring" for some)
+test: $(STAMPS)/test $(STAMPS)/kernels ## lint and every test, with every engine (ARGS="-k ring" for some)
 	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
 		echo "The tests of the engines that are left out will not run." >&2; }
 	@tools/lint.sh >$(STAMPS)/lint.log 2>&1 & $(IN_ENV) $(PYTEST) $(ARGS); tests=$$?; \
 		wait $$!; lint=$$?; cat $(STAMPS)/lint.log; exit $$((tests ? tests : lint))
 
-check: $(STAMPS)/test lint ## lint, and the tests that start no other processes: a contributor's loop
+check: $(STAMPS)/test $(STAMPS)/kernels lint ## lint, and the tests that start no other processes: a contributor's loop
 	@$(IN_ENV) $(PYTEST) tests/unit tests/docs $(ARGS)
 
 lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
@@ -36,7 +37,7 @@ lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
 format: $(STAMPS)/lint ## rewrite the code as ruff formats it
 	@$(IN_ENV) ruff check --fix . ; ruff format .
 
-bench: $(STAMPS)/report ## time rounds of controlled_streaming() and others against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
+bench: $(STAMPS)/report $(STAMPS)/kernels ## time the codecs against a pass through memory, and rounds against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
 	@$(IN_ENV) python -m benchmarks.rounds --json runs/rounds.json $(ARGS)
 
 gpu: ## check on GPUs that controlled_streaming() is right, and what its step costs under each launcher (at most 20 minutes); does nothing without one
@@ -65,6 +66,7 @@ newest: ## test engines and frameworks with the newest torch, DeepSpeed, transfo
 
 clean: ## remove the environments and everything that was made here
 	rm -rf .venv .venv-newest .cache build dist runs site *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	find consensus_opt -name '*.so' -delete
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 help: ## this list
@@ -74,6 +76,10 @@ $(STAMPS)/report: $(INSTALLER)
 	@tools/install.sh report
 	@source tools/lib.sh && PATH=$$PATH:/usr/sbin need tc iproute2 || true
 	@mkdir -p $(@D) && touch $@
+
+# Without a compiler there is no stamp, so the next run tries again.
+$(STAMPS)/kernels: $(KERNELS) | $(STAMPS)/report
+	@tools/kernels.sh && touch $@ || true
 
 $(STAMPS)/lint: $(INSTALLER)
 	@tools/install.sh lint

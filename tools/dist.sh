@@ -19,8 +19,9 @@ tree=$(mktemp -d)
 fresh=$(mktemp -d)
 trap 'rm -rf "$tree" "$fresh"' EXIT
 rm -rf dist
+need gcc gcc libc6-dev
 say "building dist/"
-cp -r consensus_opt pyproject.toml LICENSE "$tree"
+cp -r consensus_opt pyproject.toml setup.py LICENSE "$tree"
 for_an_index <README.md >"$tree/README.md"
 "$VENV/bin/python" -m build --no-isolation --outdir dist "$tree" >/dev/null
 if [[ -n ${TAG:-} && ! -e dist/consensus_opt-${TAG#v}.tar.gz ]]; then
@@ -30,12 +31,17 @@ fi
 
 say "installing the wheel into a new environment"
 "$VENV/bin/python" -m venv "$fresh"
-VENV=$fresh pip_install "$(pin torch)" dist/*.whl twine 'readme_renderer[md]'
+VENV=$fresh pip_install "$(pin torch)" dist/*.whl twine 'readme_renderer[md]' auditwheel patchelf
+# An index takes no wheel for plain "linux". Wherever this one does not fit, pip builds the sdist.
+for wheel in dist/*-linux_*.whl; do
+    if [[ -e $wheel ]]; then PATH=$fresh/bin:$PATH auditwheel repair -w dist "$wheel" && rm "$wheel"; fi
+done
 "$fresh/bin/twine" check --strict dist/*
 sed -n '/^```python/,/^```$/{//!p}' README.md >"$fresh/train.py"
 cd "$fresh"
 unset PYTHONPATH
 PATH=$fresh/bin:/usr/bin:/bin
-consensus-opt doctor
+consensus-opt doctor | tee doctor.txt
+grep -q '^cpu-kernels works' doctor.txt || { say "the wheel has no CPU kernels that work" && exit 1; }
 say "running the README's script"
 torchrun --standalone --nproc-per-node 2 train.py

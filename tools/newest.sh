@@ -16,6 +16,7 @@ if ! [[ -e $stamp && $(<"$stamp") == "$wanted" ]]; then
     mkdir -p "${stamp%/*}" && echo "$wanted" >"$stamp"
 fi
 
+tools/kernels.sh
 releases=$(pip list --format freeze | grep -E '^(torch|deepspeed|transformers|accelerate|lightning)==' | xargs)
 summary="with $releases"
 for release in $releases; do

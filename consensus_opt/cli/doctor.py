@@ -16,6 +16,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NamedTuple
 
+from consensus_opt.quantized._cpu_codec import SOURCE
+from consensus_opt.transports.compressors._cpu import is_built
+
 BACKENDS = {
     "torch": (
         "import torch.distributed as backend",
@@ -42,6 +45,11 @@ BACKENDS = {
     ),
 }
 """By package: code that imports it, an expression for its build options, and its installation."""
+_CHECK_KERNELS = """import torch, warnings
+from consensus_opt.quantized import _self_check as gradients
+warnings.simplefilter("error", UserWarning)
+found = gradients.has_kernels(torch.device("cpu"))"""
+_BUILD_KERNELS = "install GCC or Clang, and then: pip install --force-reinstall --no-deps ."
 _PREFIX = "consensus-opt found "
 
 
@@ -66,6 +74,19 @@ def examine(timeout: float = 60.0) -> Iterator[Status]:
             yield Status(package, "works", f"{installed}, {details}")
         else:
             yield Status(package, "broken", f"{details}; reinstall it: {remedy}")
+
+
+def cpu_kernels(timeout: float = 60.0) -> Status:
+    """Tell whether the codecs use their kernels on this CPU; they may also be turned "off"."""
+    name, plain = "cpu-kernels", "the codecs use plain operations"
+    if not is_built(SOURCE):
+        return Status(name, "missing", f"{plain}; {_BUILD_KERNELS}")
+    works, details = run(_CHECK_KERNELS, timeout)
+    if not works:
+        return Status(name, "broken", f"{details}; {_BUILD_KERNELS}")
+    if details == "False":
+        return Status(name, "off", f"{plain}; unset CONSENSUS_OPT_KERNELS")
+    return Status(name, "works", "the codecs use them; CONSENSUS_OPT_KERNELS=0 turns them off")
 
 
 def locks() -> list[Path]:

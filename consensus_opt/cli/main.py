@@ -6,6 +6,7 @@ A usage error is reported in one line, with exit status 2.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 
 import click
 
@@ -66,12 +67,13 @@ def serve_store(address: str, nodes: int, silence: str) -> None:
 @command.command("doctor")
 @click.option("--timeout", default="60s", show_default=True, help="Time limit for each import.")
 def show_doctor(timeout: str) -> int:
-    """Show which backends work here, and how to install the others.
+    """Show which backends and kernels work here, and how to install the others.
 
     The exit status is 1 if something that is installed does not load.
     """
     broken = False
-    for backend in doctor.examine(units.duration(timeout)):
+    seconds = units.duration(timeout)
+    for backend in chain(doctor.examine(seconds), [doctor.cpu_kernels(seconds)]):
         click.echo(f"{backend.package:<11} {backend.state:<8} {backend.details}")
         broken |= backend.state == "broken"
     for lock in doctor.locks():

@@ -12,7 +12,9 @@ from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
 from consensus_opt.quantized._columns import Run
+from consensus_opt.quantized._cpu_codec import SOURCE, CpuCodec
 from consensus_opt.quantized._fused import FusedCodec
+from consensus_opt.transports.compressors._cpu import is_built
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
 
@@ -29,8 +31,14 @@ def codec_for(
     bits: int, runs: Sequence[tuple[int, ...]], device: torch.device, column_scales: bool = False
 ) -> Codec:
     """Return the fastest codec that works on this device; only its first call waits for a GPU."""
-    is_fused = device.type == DEVICE_TYPE and has_kernels(device)
-    return (FusedCodec if is_fused else Codec)(bits, runs, device, column_scales)
+    kind = _fused_for(device)
+    return (kind if kind and has_kernels(device) else Codec)(bits, runs, device, column_scales)
+
+
+def _fused_for(device: torch.device) -> type[Codec] | None:
+    if device.type == DEVICE_TYPE:
+        return FusedCodec
+    return CpuCodec if device.type == "cpu" and is_built(SOURCE) else None
 
 
 @cache
@@ -41,8 +49,9 @@ def has_kernels(device: torch.device) -> bool:
 
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
+    kind = _fused_for(device) or FusedCodec
     for (bits, shifted), dtype in product(_FORMATS, ADDRESSABLE):
-        fused, fused_sums = _results(FusedCodec(bits, _RUNS, device, shifted), dtype, device)
+        fused, fused_sums = _results(kind(bits, _RUNS, device, shifted), dtype, device)
         plain, plain_sums = _results(Codec(bits, _RUNS, device, shifted), dtype, device)
         for name, expected in plain.items():
             if not torch.equal(fused[name].view(torch.uint8), expected.view(torch.uint8)):

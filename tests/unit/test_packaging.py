@@ -21,6 +21,9 @@ from packaging.version import Version
 ROOT = Path(__file__).parents[2]
 MODULES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.py")}
 
+C_FILES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.[ch]")}
+NOT_BUILT = shutil.ignore_patterns("*.so", "__pycache__")
+
 RECIPES = ROOT / "consensus_opt" / "methods" / "recipes.py"
 SOURCES = " ".join(RECIPES.read_text().split())
 """Where the docstrings name the papers."""
@@ -30,8 +33,8 @@ SOURCES = " ".join(RECIPES.read_text().split())
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Built from a tree as a ZIP or a clone on Windows has it: each link is a text file."""
     folder, tree = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("tree")
-    shutil.copytree(ROOT / "consensus_opt", tree / "consensus_opt", symlinks=True)
-    for name in ("pyproject.toml", "README.md", "LICENSE", "integrations"):
+    shutil.copytree(ROOT / "consensus_opt", tree / "consensus_opt", True, NOT_BUILT)
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", "integrations"):
         shutil.copy(ROOT / name, tree, follow_symlinks=False)
     for link in [path for path in tree.rglob("*") if path.is_symlink()]:
         target = os.readlink(link)
@@ -48,8 +51,9 @@ def test_wheel_and_sdist_hold_each_module_once(built: Path) -> None:
     with tarfile.open(sdist) as archive:
         in_sdist = [name.split("/", 1)[-1] for name in archive.getnames()]
     for names in in_wheel, in_sdist:
-        assert sorted(name for name in names if name.endswith(".py")) == sorted(MODULES)
-        assert "consensus_opt/py.typed" in names
+        modules = [name for name in names if name.endswith(".py") and name != "setup.py"]
+        assert sorted(modules) == sorted(MODULES)
+        assert {"consensus_opt/py.typed", *C_FILES} <= {*names}
 
 
 def test_the_wheel_is_the_newest_release_or_a_later_development_version(built: Path) -> None:
@@ -75,6 +79,16 @@ def test_the_citation_names_the_licence_and_the_papers() -> None:
     assert all(reference["title"] in SOURCES for reference in citation["references"])
 
 
+def run_from(folder: Path, code: str) -> list[str]:
+    """Return the lines that some code prints with the package in this folder, and its doctor."""
+    code += "\nfrom consensus_opt.cli import doctor\nprint(doctor.cpu_kernels(200).state)"
+    away = {**os.environ, "PYTHONPATH": str(folder), "CONSENSUS_OPT_KERNELS": "1"}
+    command = [sys.executable, "-c", code]
+    return subprocess.check_output(
+        command, cwd=folder, env=away, text=True, timeout=400
+    ).splitlines()
+
+
 def test_the_wheel_runs_without_this_checkout(built: Path, tmp_path: Path) -> None:
     (wheel,) = built.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(tmp_path)
@@ -83,21 +97,27 @@ def test_the_wheel_runs_without_this_checkout(built: Path, tmp_path: Path) -> No
         "print(module.__file__)\n"
         "cli.main(['--version'])"
     )
-    away = {**os.environ, "PYTHONPATH": str(tmp_path)}
-    output = subprocess.check_output(
-        [sys.executable, "-c", code], cwd=tmp_path, env=away, text=True, timeout=200
-    )
-    place, version = output.splitlines()
+    place, version, kernels = run_from(tmp_path, code)
     assert Path(place).is_relative_to(tmp_path)
-    assert f"{version.replace('consensus-opt ', 'consensus_opt-')}-py3-none-any.whl" == wheel.name
+    assert wheel.name.startswith(f"{version.replace('consensus-opt ', 'consensus_opt-')}-py3-none-")
+    assert kernels == "works"
 
 
-def test_R079_the_wheel_is_pure_python_and_holds_the_integrations(built: Path) -> None:
-    (wheel,) = built.glob("*.whl")
-    assert wheel.name.endswith("-py3-none-any.whl")
-    files = zipfile.ZipFile(wheel).namelist()
-    assert "consensus_opt/backends/torch_distributed.py" in files
-    assert not [name for name in files if name.endswith((".so", ".pyd", ".cu", ".cpp"))]
+def test_R079_without_a_compiler_the_sdist_installs_and_quantizes(
+    built: Path, tmp_path: Path
+) -> None:
+    (sdist,) = built.glob("*.tar.gz")
+    options = "--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir", "--target"
+    command = [sys.executable, "-m", "pip", "install", *options, tmp_path, sdist]
+    subprocess.run(command, check=True, env={**os.environ, "CC": "false"}, timeout=200)
+    assert not [*tmp_path.rglob("*.so")]
+    code = (
+        "import torch, warnings\n"
+        "from consensus_opt.quantized._self_check import codec_for\n"
+        "warnings.simplefilter('error')\n"
+        "print(type(codec_for(4, [(0, 9)], torch.device('cpu'))).__name__)"
+    )
+    assert run_from(tmp_path, code) == ["Codec", "missing"]
 
 
 def test_R078_of_mpi_only_two_sided_and_collective_calls_are_used() -> None:

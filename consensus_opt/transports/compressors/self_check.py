@@ -1,4 +1,4 @@
-"""Chooses between fused kernels and plain operations, by comparing them once on each GPU."""
+"""Chooses between fused kernels and plain operations, by comparing them once on each device."""
 
 from __future__ import annotations
 
@@ -76,8 +76,8 @@ def check_kernels(
     if fault:
         warnings.warn(
             f"the fused kernels for {purpose} do not work on {device} ({fault}). The run "
-            "goes on with plain operations, which take longer. The kernels need the Triton that "
-            f"comes with torch, and a C compiler; {_SWITCH}=0 does not try them",
+            "goes on with plain operations, which take longer. On a GPU the kernels need a C "
+            f"compiler, and the Triton that comes with torch; {_SWITCH}=0 does not try them",
             stacklevel=1,
         )
     return not fault

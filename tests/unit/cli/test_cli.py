@@ -187,7 +187,9 @@ def test_doctor_names_what_does_not_load_and_what_is_missing(
     }
     monkeypatch.setattr(doctor, "BACKENDS", engines)
     assert main(["doctor"]) == 1
-    good, bad, none = (line.split(maxsplit=2) for line in capsys.readouterr().out.splitlines())
+    *lines, kernels = capsys.readouterr().out.splitlines()
+    good, bad, none = (line.split(maxsplit=2) for line in lines)
+    assert kernels.startswith("cpu-kernels ")
     assert good[:2] == ["torch", "works"]
     assert good[2].endswith(", 4")
     assert bad[:2] == ["numpy", "broken"]

@@ -1,0 +1,282 @@
+/* The quantizer of _codec.py and _columns.py, a block at a time. _cpu_codec.py checks all sizes. */
+#include "_cpu.h"
+
+enum { BLOCK = 64, HEADER_BYTES = 34, MAX_SHIFT = 15, MAX_EXPONENT = 253 };
+enum { FP32, BF16, FP16 };
+
+/* The Run of _columns.py, and where its header and its blocks lie in a message and a residual. */
+typedef struct {
+    int64_t start, length, columns, origin, size, width, header_rows, header, row, block;
+} Run;
+/* A row of scratch space has `pitch` values, which hold any run's columns and a block more. */
+typedef struct { int64_t bits, column_scales, kept_levels, pitch, count; Run runs[]; } Layout;
+/* A block that is ready to be encoded. Its scale is NaN unless all values are finite. */
+typedef struct { const float *values, *factors; float scale; int flushes; } Block;
+/* Some messages, `stride` bytes apart, and the mean_factors() of their number. */
+typedef struct { const uint8_t *first; int64_t count, stride; float before, after; } Received;
+
+#define EACH_RUN for (const Run *run = layout->runs; run < layout->runs + layout->count; run++)
+/* Visit the blocks of `length` values, with the column at which each begins. */
+#define EACH_BLOCK(length, columns)                                                   \
+    for (int64_t at = 0, column = 0, period = MAX(columns, 1), turn = BLOCK % period; \
+         at < length; at += BLOCK, column += column + turn < period ? turn : turn - period)
+
+INLINE int32_t magnitude(float value) { return bits_of(value) & 0x7FFFFFFF; }
+INLINE float inverse(float power_of_two) { return from_bits((254 << 23) - bits_of(power_of_two)); }
+INLINE float clamp(float value, float most) { return MAX(MIN(value, most), -most); }
+
+INLINE float from_fp16(uint32_t half) {
+    int32_t size = half & 0x7FFF;
+    float normal = from_bits((size << 13) + ((size < 0x7C00 ? 112 : 224) << 23));
+    return from_bits(bits_of(size < 0x400 ? size * 0x1p-24f : normal) | (half & 0x8000) << 16);
+}
+
+INLINE uint16_t to_fp16(float value) {
+    int32_t size = MIN(magnitude(value), magnitude(65504)); /* a scale was rounded up */
+    uint32_t normal = (size - (112 << 23) + 0xFFF + (size >> 13 & 1)) >> 13;
+    uint32_t subnormal = bits_of(from_bits(size) + 0.5f) - bits_of(0.5f);
+    uint32_t half = (size < 113 << 23 ? subnormal : normal) | (bits_of(value) >> 16 & 0x8000);
+    return value == value ? half : 0x7E00;
+}
+
+/* Return a block in fp32, of which `left` values exist; in `copy` unless `flat` has it so. */
+INLINE const float *load(const void *flat, int kind, int64_t at, int64_t left, float *copy) {
+    const uint16_t *half = (const uint16_t *)flat + at;
+    int count = MIN(left, BLOCK);
+    if (count < BLOCK) memset(copy, 0, BLOCK * sizeof *copy);
+    else if (kind == FP32) return (const float *)flat + at;
+    if (kind == FP32) memcpy(copy, (const float *)flat + at, count * sizeof *copy);
+    if (kind == BF16) EACH(i, count) copy[i] = from_bf16(half[i]);
+    if (kind == FP16) EACH(i, count) copy[i] = from_fp16(half[i]);
+    return copy;
+}
+
+INLINE void store(const float *values, void *flat, int kind, int64_t at, int count) {
+    uint16_t *half = (uint16_t *)flat + at;
+    if (kind == FP32) memcpy((float *)flat + at, values, count * sizeof *values);
+    if (kind == BF16) EACH(i, count) half[i] = to_bf16(values[i]);
+    if (kind == FP16) EACH(i, count) half[i] = to_fp16(values[i]);
+}
+
+INLINE int64_t row_at(const Layout *layout, const Run *run, int64_t at) {
+    return (run->row + at / BLOCK) * (BLOCK / 8 * layout->bits + 2);
+}
+
+/* Write a row: the lowest bits of each code, and then the scale or the top. */
+INLINE void pack(const int32_t *codes, uint16_t last, int bits, uint8_t *restrict row) {
+    union { uint8_t bytes[BLOCK]; uint16_t pairs[BLOCK / 2]; } low;
+    EACH(i, BLOCK) low.bytes[i] = codes[i];
+    if (bits == 8) memcpy(row, low.bytes, BLOCK);
+    else EACH(i, BLOCK / 2) row[i] = (low.pairs[i] & 15) | (low.pairs[i] >> 4 & 0xF0);
+    memcpy(row + BLOCK / 8 * bits, &last, 2);
+}
+
+/* Write the exponent of each column of a run's gradient, and return the top. */
+INLINE int find_exponents(const void *flat, int kind, const Run *run, int32_t *restrict found) {
+    float copy[BLOCK];
+    memset(found, 0, (run->columns + BLOCK) * sizeof *found);
+    EACH_BLOCK(run->size, run->columns) {
+        const float *values = load(flat, kind, run->origin + at, run->size - at, copy);
+        EACH(i, BLOCK) found[column + i] = MAX(found[column + i], magnitude(values[i]));
+    }
+    for (int i = BLOCK - 1; i >= 0; i--) found[i] = MAX(found[i], found[run->columns + i]);
+    int top = 0;
+    EACH(j, run->columns) found[j] = MIN(found[j] >> 23, MAX_EXPONENT), top = MAX(top, found[j]);
+    return top;
+}
+
+/* Write a run's header from `count` exponents, cyclically from number `first` on. */
+INLINE void write_header(
+    const Run *run, const int32_t *exponents, int64_t first, int64_t count, int top, uint8_t *header
+) {
+    int32_t shifts[BLOCK];
+    EACH(row, run->header_rows) {
+        EACH(i, BLOCK) shifts[i] = MIN(top - exponents[first++ % count], MAX_SHIFT);
+        pack(shifts, top, 4, header + row * HEADER_BYTES);
+    }
+}
+
+INLINE int shift_at(const uint8_t *header, int64_t j) {
+    return header[j / BLOCK * HEADER_BYTES + j % BLOCK / 2] >> j % 2 * 4 & 15;
+}
+
+/* Write 2^-shift for a run's columns, and cyclically for a block more; 1 without a header. */
+INLINE void read_factors(const Run *run, int has_header, const uint8_t *header, float *factors) {
+    EACH(j, run->width + BLOCK) {
+        int shift = has_header && run->width ? shift_at(header, j % run->width) : 0;
+        factors[j] = from_bits((127 - shift) << 23);
+    }
+}
+
+INLINE Block scaled(const Layout *layout, const float *values, const float *factors) {
+    int32_t largest = 0, least = INT32_MAX;
+    EACH(i, BLOCK) {
+        int32_t size = magnitude(values[i] * inverse(factors[i]));
+        largest = MAX(largest, size), least = MIN(least, size);
+    }
+    int32_t bits = magnitude(from_bits(largest) / (layout->bits == 4 ? 7 : 127));
+    bits = MAX(bits, magnitude(layout->column_scales ? 0x1p-101f : 0x1p-116f));
+    bits = MIN(bits, magnitude(layout->bits == 4 ? 145 * 0x1p118f : 0x1p121f));
+    float scale = largest < magnitude(INFINITY) ? from_bits((bits + 0xFFFF) & 0xFFFF0000) : NAN;
+    /* Unless a value or its quotient is below 2^-99, a subnormal residual changes neither. */
+    int flushes = least <= MAX(largest, magnitude(1 << MAX_SHIFT)) - (99 << 23);
+    return (Block){values, factors, scale, flushes};
+}
+
+INLINE float in_steps(float value, float step, int flushes) {
+    float quotient = value / step;
+    return if_(!flushes | (MIN(magnitude(value), magnitude(quotient)) >= 1 << 23), quotient);
+}
+
+/* `flushes` is a constant, so most blocks get a loop with half as many operations. */
+INLINE void quantize(
+    const Layout *layout, Block block, int flushes, float *restrict residual,
+    int32_t *restrict codes, float *restrict errors
+) {
+    float levels = (1 << (layout->bits - 1)) - 1, most = layout->kept_levels;
+    float one = MIN(most, 1); /* GCC would compare with a constant in a branch */
+    EACH(i, BLOCK) {
+        float step = block.scale * block.factors[i], own = in_steps(block.values[i], step, flushes);
+        int is_sent = !flushes | (own != 0);
+        float kept = if_(is_sent, clamp(in_steps(residual[i], step, flushes), most));
+        float fed = clamp(kept, one), wanted = own + fed;
+        float rounded = clamp(wanted, levels) + 0x1.8p23f; /* its lowest bits are the code */
+        codes[i] = bits_of(rounded);
+        errors[i] = wanted - (rounded - 0x1.8p23f);
+        residual[i] = if_(!is_sent, residual[i]) + (errors[i] + (kept - fed)) * step;
+    }
+}
+
+/* Write a block's row. For `sums`, the error is measured after the shifts of `measured`. */
+INLINE void encode_block(
+    const Layout *layout, Block block, float *residual, uint8_t *row, const float *measured,
+    double *sums
+) {
+    int32_t codes[BLOCK];
+    float errors[BLOCK], scale = block.scale, lost = 0, all = 0;
+    if (isnan(scale)) EACH(i, BLOCK) codes[i] = 0, residual[i] += 0; /* which turns -0 into 0 */
+    else if (block.flushes) quantize(layout, block, 1, residual, codes, errors);
+    else quantize(layout, block, 0, residual, codes, errors);
+    pack(codes, bits_of(scale) >> 16, layout->bits, row);
+    if (!sums || isnan(scale)) return;
+#pragma omp simd reduction(+ : lost, all)
+    EACH(i, BLOCK) {
+        float weight = block.factors[i] * inverse(measured[i]);
+        float own = fabsf(in_steps(block.values[i], scale * block.factors[i], 1)) * weight;
+        float error = MIN(fabsf(errors[i]) * weight, own);
+        lost += error * error, all += own * own;
+    }
+    sums[0] += (double)lost * scale * scale, sums[1] += (double)all * scale * scale;
+}
+
+/* Write or add the values of a row. Eight codes of 4 bits make a word, and a vector. */
+INLINE void decode_row(
+    const uint8_t *row, int bits, const float *factors, float before, int adds, float *restrict sum
+) {
+    static const uint32_t to_top[] = {1 << 28, 1 << 24, 1 << 20, 1 << 16, 1 << 12, 1 << 8, 16, 1};
+    float scale = from_bf16(word_at(row + BLOCK / 8 * bits)) * before;
+    if (bits == 8) EACH(i, BLOCK) sum[i] = (adds ? sum[i] : 0) + (int8_t)row[i] * scale;
+    else EACH(w, BLOCK / 8) {
+        uint32_t word;
+        memcpy(&word, row + 4 * w, 4);
+#pragma omp simd
+        EACH(i, 8) {
+            float value = ((int32_t)(word * to_top[i]) >> 28) * factors[8 * w + i] * scale;
+            sum[8 * w + i] = adds ? sum[8 * w + i] + value : value;
+        }
+    }
+}
+
+/* Write the mean of the blocks at `row`; each sender has a row of `factors`. */
+INLINE void decode_block(
+    const Layout *layout, Received from, int64_t row, const float *factors, float *mean
+) {
+    decode_row(from.first + row, layout->bits, factors, from.before, 0, mean);
+    EACH(_, from.count - 1) {
+        row += from.stride, factors += layout->pitch;
+        decode_row(from.first + row, layout->bits, factors, from.before, 1, mean);
+    }
+    if (from.after != 1) EACH(i, BLOCK) mean[i] *= from.after;
+}
+
+/* The runs of a gradient follow each other, so it is still in the cache after its exponents. */
+KERNEL encode(
+    const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
+    uint8_t *message, double *sums
+) {
+    float *factors = scratch, *measured = scratch + layout->pitch, copies[2][BLOCK];
+    int32_t *exponents = (int32_t *)(scratch + 2 * layout->pitch);
+    int64_t known = -1, top = 0;
+    EACH_RUN {
+        uint8_t *header = message + run->header * HEADER_BYTES;
+        if (!layout->column_scales) header = (uint8_t *)(scratch + 3 * layout->pitch);
+        if (run->width && (layout->column_scales || sums)) {
+            if (known != run->origin) top = find_exponents(flat, kind, run, exponents);
+            known = run->origin;
+            write_header(run, exponents, run->start - run->origin, run->columns, top, header);
+        }
+        read_factors(run, layout->column_scales, header, factors);
+        if (sums) read_factors(run, 1, header, measured);
+        Block block = {0}, next = {0}; /* a scale is slow to arrive, so it is begun a block ahead */
+        EACH_BLOCK(run->length + BLOCK, run->width) {
+            int64_t left = run->length - at, last = at - BLOCK;
+            float *copy = copies[at / BLOCK % 2];
+            if (left > 0)
+                next = scaled(layout, load(flat, kind, run->start + at, left, copy), factors + column);
+            if (last >= 0)
+                encode_block(layout, block, residual + run->block * BLOCK + last,
+                             message + row_at(layout, run, last), block.factors + layout->pitch, sums);
+            block = next;
+        }
+    }
+}
+
+KERNEL average(
+    const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
+    float before, float after, float *residual, uint8_t *message
+) {
+    Received from = {received, senders, stride, before, after};
+    float *factors = scratch + senders * layout->pitch, mean[BLOCK];
+    int32_t *exponents = (int32_t *)(factors + layout->pitch);
+    EACH_RUN {
+        int64_t count = layout->column_scales * run->header_rows * BLOCK, top = 0;
+        EACH(sender, senders) {
+            const uint8_t *header = received + sender * stride + run->header * HEADER_BYTES;
+            read_factors(run, count > 0, header, scratch + sender * layout->pitch);
+            EACH(j, count) {
+                int theirs = word_at(header + BLOCK / 2), exponent = theirs - shift_at(header, j);
+                exponents[j] = sender ? MAX(exponents[j], exponent) : exponent;
+                top = MAX(top, theirs);
+            }
+        }
+        uint8_t *header = message + run->header * HEADER_BYTES;
+        if (count) write_header(run, exponents, 0, count, top, header);
+        read_factors(run, count > 0, header, factors);
+        EACH_BLOCK(run->length, run->width) {
+            int64_t row = row_at(layout, run, at);
+            decode_block(layout, from, row, scratch + column, mean);
+            encode_block(layout, scaled(layout, mean, factors + column),
+                         residual + run->block * BLOCK + at, message + row, NULL, NULL);
+        }
+    }
+}
+
+KERNEL decode(
+    const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
+    float before, float after, void *flat, int64_t kind
+) {
+    Received from = {received, senders, stride, before, after};
+    float copy[BLOCK];
+    EACH_RUN {
+        EACH(sender, senders) {
+            const uint8_t *header = received + sender * stride + run->header * HEADER_BYTES;
+            read_factors(run, layout->column_scales, header, scratch + sender * layout->pitch);
+        }
+        EACH_BLOCK(run->length, run->width) {
+            int count = MIN(run->length - at, BLOCK);
+            float *mean = kind == FP32 && count == BLOCK ? (float *)flat + run->start + at : copy;
+            decode_block(layout, from, row_at(layout, run, at), scratch + column, mean);
+            if (mean == copy) store(copy, flat, kind, run->start + at, count);
+        }
+    }
+}

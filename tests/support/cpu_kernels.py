@@ -1,0 +1,43 @@
+"""What the tests of the CPU kernels share. In CI those tests fail if the kernels are missing."""
+
+from __future__ import annotations
+
+import ast
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+
+from consensus_opt.transports.compressors import _cpu
+
+ROOT = Path(__file__).parents[2]
+_ARE_BUILT = all(map(_cpu.is_built, (ROOT / "consensus_opt").rglob("*.c")))
+needs_kernels = pytest.mark.skipif(
+    not (_ARE_BUILT or os.environ.get("CI")), reason="tools/kernels.sh builds the CPU kernels"
+)
+
+
+def build_portable(source: Path, folder: Path) -> Path:
+    """Return a copy of a C file with a library that has no variant for newer CPUs."""
+    assignments = [
+        n for n in ast.parse((ROOT / "setup.py").read_text()).body if hasattr(n, "targets")
+    ]
+    (flags,) = (ast.literal_eval(n.value) for n in assignments if n.targets[0].id == "FLAGS")
+    copy = Path(shutil.copy(source, folder))
+    options = "-DPORTABLE", f"-I{Path(_cpu.__file__).parent}", "-shared", "-fPIC", *flags
+    subprocess.run(["cc", *options, copy, "-o", _cpu._library(copy)], check=True)
+    return copy
+
+
+@contextmanager
+def flushing_subnormals(flushes: bool) -> Iterator[None]:
+    torch.set_flush_denormal(flushes)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)
