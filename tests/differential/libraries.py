@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from typing import Any
 
@@ -43,6 +43,10 @@ class Library:
         """Wrap the passes of a step but the last."""
         return nullcontext()
 
+    def reducing(self, model: Any) -> AbstractContextManager[Any]:
+        """Wrap all passes of a step."""
+        return nullcontext()
+
     def synchronize(self, optimizer: Any) -> None:
         """Wait for the averaged gradients."""
 
@@ -68,6 +72,7 @@ class Torch(Library):
             find_unused_parameters=script.drops_layers or script.heads > 1,
             bucket_cap_mb=SMALL_BUCKET / 2**20 if script.has_small_buckets else None,
             gradient_as_bucket_view=script.keeps_zeros,
+            static_graph=script.static_graph,
         )
         return ddp, early or [self._wrap(name, ddp, each) for name, (_, each) in inner.items()]
 
@@ -77,7 +82,19 @@ class Torch(Library):
         return ConsensusOptimizer(inner, self.method, model=module, **OPTIONS)
 
     def accumulating(self, model: Any) -> AbstractContextManager[Any]:
-        return model.no_sync() if self.script.seed % 4 else nullcontext()
+        can_skip = self.script.seed % 4 and not self.script.static_graph  # plain DDP would raise
+        return model.no_sync() if can_skip else nullcontext()
+
+    @contextmanager
+    def reducing(self, model: Any) -> Iterator[None]:
+        if self.script.reduction != "join":
+            yield
+            return
+        with model.join(divide_by_initial_world_size=False):
+            yield
+        dist.broadcast_object_list(found := [p.grad for p in model.parameters()], 0)
+        for p, gradient in zip(model.parameters(), found, strict=True) if self.rank == 3 else ():
+            p.grad = gradient  # a joined rank gets none
 
     def mean(self, value: Tensor) -> Tensor:
         dist.all_reduce(total := value.clone())
@@ -109,6 +126,8 @@ class Horovod(Library):
         options: dict[str, Any] = {} if self.script.is_quantized else {"process_set": self._node}
         if self.method:
             options = {"method": self.method, "model": module, **OPTIONS}
+        if self.script.reduction == "predivide":
+            options["gradient_predivide_factor"] = 8.0
         named = [*module.named_parameters(name)]
         passes = self.script.passes
         return self._hvd.DistributedOptimizer(

@@ -43,6 +43,11 @@ class Script:
             loss that is "gathered" from all ranks.
         event: What happens before the step ``event_step``; all but the last two on one rank alone.
         wraps_first: The optimizer is wrapped before the model is.
+        static_graph: DDP's option.
+        dtype: One layer has this dtype in place of fp32.
+        has_centres: The optimizer also holds each rank's own class centres, outside of DDP.
+        reduction: "predivide" is Horovod's factor. With "join", rank 3 lacks every other batch, and
+            DDP divides by the ranks that have one.
     """
 
     seed: int
@@ -65,6 +70,10 @@ class Script:
     event_step: int = 0
     event_rank: int = 0
     wraps_first: bool = False
+    static_graph: bool = False
+    dtype: str = ""
+    has_centres: bool = False
+    reduction: str = ""
 
     @property
     def is_quantized(self) -> bool:
@@ -101,8 +110,25 @@ def draw(seed: int, launcher: str) -> Script:
         event_step=choose([2, 3, 4]),
         event_rank=choose([0, 0, 1, 3]),
         wraps_first=choose([False, True]),
+        static_graph=choose([False, True]),
+        dtype=choose(["", "float64", "bfloat16"]),
+        has_centres=choose([False, True]),
+        reduction=choose(["", "join" if launcher == "torchrun" else "predivide"]),
     )
-    return _possible(script, launcher)
+    return _with_possible_options(_possible(script, launcher), launcher)
+
+
+def _with_possible_options(script: Script, launcher: str) -> Script:
+    """Take out the options that this library lacks, or that only identical workers follow."""
+    is_ddp = launcher == "torchrun"
+    if not is_ddp or script.drops_layers or script.heads > 1:
+        script = replace(script, static_graph=False)
+    if not (is_ddp and script.is_quantized):  # Horovod and mpi4py send no bf16 on a CPU
+        script = replace(script, has_centres=False, dtype=script.dtype and "float64")
+    cannot_join = script.static_graph or script.passes > 1 or script.collective == "gathered"
+    if launcher == "mpirun" or not script.is_quantized or (is_ddp and cannot_join):
+        script = replace(script, reduction="")
+    return script
 
 
 def _possible(script: Script, launcher: str) -> Script:

@@ -20,7 +20,7 @@ from tests.differential.worker import Result
 from tests.support.launchers import launch
 from tests.support.thoroughness import LONG
 
-SHORT = range(14)
+SHORT = range(15)
 JOBS = [SHORT, *(range(first, first + 50) for first in range(100, 400, 50) if LONG)]
 LAUNCHERS = [
     "torchrun",
@@ -48,6 +48,7 @@ def test_drawn_scripts_train_as_with_the_plain_library(launcher: str, seeds: ran
 def assert_agrees(script: Script, ranks: list[Result]) -> None:
     for rank in ranks:
         assert rank.weights.isfinite().all()
+        assert_close(rank.centres, rank.plain_centres)
         if not script.is_quantized:
             assert_close(rank.gradients, rank.plain_gradients, rtol=1e-4, atol=1e-5)
             continue
@@ -75,3 +76,7 @@ def test_the_short_run_draws_every_habit() -> None:
     scripts = [draw(seed, launcher) for seed in SHORT for launcher in LIBRARIES]
     assert {name for each in scripts for name in each.habits()} == {f.name for f in fields(Script)}
     assert {each.event for each in scripts} == set(EVENTS)
+    assert {each.reduction for each in scripts} == {"", "join", "predivide"}
+    quantized = [each for each in scripts if each.is_quantized]
+    assert any(each.static_graph and each.dtype == "bfloat16" for each in quantized)
+    assert {each.wraps_first for each in quantized if each.has_centres} == {False, True}

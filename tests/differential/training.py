@@ -29,6 +29,7 @@ class Network(nn.Module):
         self.script = script
         self.body = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(4))
         self.heads = nn.ModuleList(nn.Linear(WIDTH, 2) for _ in range(script.heads))
+        self.body[3].to(getattr(torch, script.dtype or "float32"))
         if script.assigns:
             self.body[0].task = nn.Parameter(torch.ones(3))
 
@@ -37,10 +38,11 @@ class Network(nn.Module):
         for layer in self.body[1:]:
             if self.script.drops_layers and chance.random() < 0.4:
                 continue
+            given = x.to(layer.weight.dtype)
             if kind := self.script.checkpoints:
-                x = x + checkpoint(layer, x, use_reentrant=kind == "reentrant").tanh()
+                x = x + checkpoint(layer, given, use_reentrant=kind == "reentrant").float().tanh()
             else:
-                x = x + layer(x).tanh()
+                x = x + layer(given).float().tanh()
         return chance.choice(self.heads)(x)
 
 
@@ -61,6 +63,9 @@ class Training:
         if script.optimizers == "several":
             modules = {"body": model.body} | {f"head{i}": h for i, h in enumerate(model.heads)}
         inner = {name: (each, make(each.parameters())) for name, each in modules.items()}
+        self.centres = nn.Parameter(torch.full((2 + library.rank // 2, 2), library.rank / 4))
+        if script.has_centres:
+            next(iter(inner.values()))[1].add_param_group({"params": [self.centres]})
         self.called, self.optimizers = library.wrap(model, inner)
         self.scaler = torch.amp.GradScaler("cpu", 16.0, enabled=script.overflows is not None)
         self.weights: list[Tensor] = []
@@ -98,14 +103,18 @@ class Training:
         script, library = self.script, self.library
         if script.keeps_zeros:
             self.model.zero_grad(set_to_none=False)
+            self.centres.grad = None
         for optimizer in () if script.keeps_zeros else self.optimizers:
             optimizer.zero_grad()
         chance = random.Random(f"{script.seed} {library.rank} {step}")
         passes = chance.randint(0, script.passes) if script.is_uneven else script.passes
         loss = torch.zeros(())
-        for number in range(passes):
-            with library.accumulating(self.called) if number < passes - 1 else nullcontext():
-                loss = self._backward(step, chance)
+        if script.reduction == "join" and library.rank == 3 and step % 2:
+            passes = 0
+        with library.reducing(self.called):
+            for number in range(passes):
+                with library.accumulating(self.called) if number < passes - 1 else nullcontext():
+                    loss = self._backward(step, chance)
         if script.assigns:
             self.model.body[0].task.grad = torch.full((3,), chance.random())
         if script.collective == "before step":
@@ -122,6 +131,8 @@ class Training:
         generator = torch.Generator().manual_seed(chance.getrandbits(32))
         outputs = self.called(torch.randn(4, WIDTH, generator=generator), chance)
         loss = (outputs - 1).square().mean()
+        if self.script.has_centres:
+            loss = loss + (outputs @ self.centres.T).sin().mean()
         if self.script.collective == "gathered":
             loss = loss + self.library.gathered(outputs).sin().mean()
         if step == self.script.overflows and self.library.rank == 1:

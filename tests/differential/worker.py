@@ -20,12 +20,14 @@ from tests.support.launchers import report
 
 
 class Result(NamedTuple):
-    """A rank's gradients in each step from the same weights, and its last weights."""
+    """A rank's gradients in each step from the same weights, its last weights, and its centres."""
 
     gradients: list[Tensor | None]
     plain_gradients: list[Tensor | None]
     weights: Tensor
     plain_weights: Tensor
+    centres: Tensor
+    plain_centres: Tensor
 
 
 def compare(script: Script, library: Any) -> Result:
@@ -34,7 +36,8 @@ def compare(script: Script, library: Any) -> Result:
     if script.event in ("last bit", "write"):  # the plain library's ranks differ too
         plain = Training(script, library, is_ours=False).run()
     last = plain.values() if plain is not following else torch.zeros(())
-    return Result(ours.gradients, following.gradients, ours.values(), last)
+    centres = ours.centres.detach(), following.centres.detach()
+    return Result(ours.gradients, following.gradients, ours.values(), last, *centres)
 
 
 def main(launcher: str, seeds: list[int]) -> None:

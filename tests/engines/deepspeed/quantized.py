@@ -149,6 +149,24 @@ def quantized_sums_where_deepspeed_would(folder: Path) -> None:
 
 
 @CHECKS.add
+def quantized_scales_the_columns_of_flat_shards(folder: Path) -> None:
+    """A shard of ZeRO is flat, and ends in the middle of a row."""
+    units = torch.ones(200).index_fill(0, torch.arange(0, 200, 8), 1000)
+    x = torch.randn(4, 16, 200, generator=torch.Generator().manual_seed(0)) * units
+    for stage in freeing([2, 3]):
+        torch.manual_seed(0)
+        plain = deepcopy(model := nn.Linear(200, 101, bias=False))
+        engine = make(stage, model=model, gradient_clipping=0)
+        start = flat(plain)
+        engine.backward(engine(x[dist.get_rank()]).square().mean() / 1e4)
+        engine.step()
+        (plain(x).square().mean() / 1e4).backward()
+        sgd(plain.parameters()).step()
+        error, update = ((each - flat(plain)).view(-1, 200) for each in (weights(engine), start))
+        assert error[:, units == 1].norm() < 0.2 * update[:, units == 1].norm()
+
+
+@CHECKS.add
 def quantized_overflow_reaches_all(folder: Path) -> None:
     for stage in freeing(range(4)):
         engine, found = overflow(stage, PAIRS, 4)

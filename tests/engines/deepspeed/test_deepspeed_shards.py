@@ -36,7 +36,7 @@ METHODS: dict[str, Method] = {
     "by_gradients": mgrawa(period=2),
 }
 QUANTIZED = ["follows_the_reference", "overflow_reaches_all", "resumes", "refuses"]
-QUANTIZED += ["sums_where_deepspeed_would"]
+QUANTIZED += ["sums_where_deepspeed_would", "scales_the_columns_of_flat_shards"]
 WITHOUT_ZERO = ["overlaps_without_zero", "takes_uneven_passes"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
