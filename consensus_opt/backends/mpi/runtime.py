@@ -62,12 +62,13 @@ def check_running() -> None:
         )
 
 
-def check_thread() -> None:
-    """Raise ``RuntimeError`` if MPI does not allow calls from this thread."""
-    if MPI.Query_thread() < MPI.THREAD_SERIALIZED and not MPI.Is_thread_main():
+def check_thread(needs_another: bool = False) -> None:
+    """Raise ``RuntimeError`` if MPI does not allow calls from this thread, or from another one."""
+    if MPI.Query_thread() < MPI.THREAD_SERIALIZED and (needs_another or not MPI.Is_thread_main()):
         level = "FUNNELED" if MPI.Query_thread() == MPI.THREAD_FUNNELED else "SINGLE"
         raise RuntimeError(
             f"MPI was started with MPI_THREAD_{level}, in which only the thread that started it "
-            "may call it, and this is another one; train in that thread, or start MPI with "
-            "MPI.Init_thread(MPI.THREAD_MULTIPLE), mpi4py's default"
+            "may call it, and another one has to: the script's, or autograd's for a GPU; start MPI "
+            "with MPI.Init_thread(MPI.THREAD_MULTIPLE), mpi4py's default, or train in the first "
+            "thread, after torch.autograd.set_multithreading_enabled(False)"
         )

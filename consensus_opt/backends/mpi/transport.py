@@ -93,6 +93,14 @@ class MPITransport(BackendTransport):
         twin.beside_nccl = self.beside_nccl
         return twin
 
+    def attach(self, optimizer: Any) -> None:
+        """Raise now if backward passes will call MPI from autograd's thread, and may not."""
+        in_worker = getattr(optimizer.transport, "requests", None)
+        spans_job = optimizer.method.keeps_workers_identical and (self.size > 1 or in_worker)
+        if spans_job or isinstance(in_worker, MPITransport):
+            on_gpus = all(p.is_cuda for p in optimizer.workers.engine.parameters())
+            check_thread(on_gpus and torch.autograd.is_multithreading_enabled())
+
     def start_sum(self, flat: Tensor) -> Pending:
         check_thread()
         host = HostStaging([flat], [flat], self._needs_host)
