@@ -12,6 +12,7 @@ from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.errors import TIMEOUT, PeerError, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.point_to_point import Message, PointToPoint
+from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import Then, arithmetic_dtype
 
 
@@ -109,6 +110,8 @@ class BackendTransport(PointToPoint):
 
     def start_mean(self, flat: Tensor, out: Tensor) -> Pending:
         """Start an all-reduce of ``flat / size``; half precision is sent as fp32."""
+        if is_capturing(flat.device):
+            self.keep_for_replays(flat, out)
         self.bytes_sent += all_reduce_bytes(flat, self.size)
         wide = arithmetic_dtype(flat.dtype)
         if wide == flat.dtype:

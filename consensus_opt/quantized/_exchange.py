@@ -23,7 +23,7 @@ from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._residuals import Residuals
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports.point_to_point import PointToPoint
-from consensus_opt.transports.tensors import without_autocast
+from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
 
 _STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
@@ -52,6 +52,7 @@ class Exchange:
         self.wait_seconds = 0.0
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+        self._captured: dict[str, _Bucket] = {}
         self.connect(SoloTransport())
         self.load(None)
 
@@ -88,14 +89,13 @@ class Exchange:
             return reduced
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
             self.load(None)
-        self.count += 1
         layout = self._layout(tuple(gradients), flat.device)
-        sums = None
-        if self.sums is not None:
-            self.sums.append(sums := torch.zeros(2, dtype=torch.float64, device=flat.device))
-        bucket = _Bucket(flat, layout, place, self._residuals, sums)
-        self.bytes_sent += bucket.bytes_sent
-        self.plain_bytes += 2 * (place.workers - 1) * flat.nbytes // self.ranks
+        bucket = _Bucket(flat, layout, place, self._residuals, self._zero_sums(layout))
+        if is_capturing(flat.device):
+            _STAGES[self._transport].first.keep_for_replays(bucket)
+            self._captured[gradients[0].name] = bucket
+        else:
+            self._count(bucket)
         if place.worker is None:
             bucket.simulate()
             return Done()
@@ -103,6 +103,27 @@ class Exchange:
         send = partial(bucket.send, reduced, stages.first)
         pending = stages.start(send, partial(bucket.receive, stages.second), flat.device)
         return Then(Done(), partial(self._finish, pending, bucket))
+
+    def _zero_sums(self, layout: Layout) -> Tensor | None:
+        """A graph measures in each replay, and all graphs of a bucket share the result."""
+        if not is_capturing(layout.device) and self.sums is None:
+            return None
+        earlier = self._captured.get(layout.gradients[0].name)
+        if earlier is not None and earlier.sums is not None:
+            return earlier.sums.zero_()
+        return torch.zeros(2, dtype=torch.float64, device=layout.device)
+
+    def _count(self, bucket: _Bucket) -> None:
+        self.count += 1
+        self.bytes_sent += bucket.bytes_sent
+        self.plain_bytes += 2 * (self._place.workers - 1) * bucket.flat.nbytes // self.ranks
+        if self.sums is not None and bucket.sums is not None:
+            self.sums.append(bucket.sums)
+
+    def count_replay(self) -> None:
+        """Count the buckets that a CUDA graph has captured, if there are any."""
+        for bucket in self._captured.values():
+            self._count(bucket)
 
     def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
         layout = self._layouts.get(gradients[0].name)
@@ -161,7 +182,8 @@ class _Bucket:
         self._workers = workers = place.workers
         self._worker = place.worker or 0
         self._residuals = residuals
-        self._sums = sums
+        self.sums = sums
+        self._used: list[Tensor] = []  # a graph needs its residuals also after the buckets change
         self._slices = layout.slices
         rows, owned, width = layout.codec.rows, layout.of_slice.rows, row_bytes(layout.codec.bits)
         self._received = self._messages(workers, owned)
@@ -178,13 +200,14 @@ class _Bucket:
 
     def _residual(self, stage: int, rows: list[list[int]]) -> Tensor:
         names = [each.name for each in self._layout.gradients]
-        return self._residuals[stage].of_bucket(names, rows, self.flat.device)
+        self._used.append(self._residuals[stage].of_bucket(names, rows, self.flat.device))
+        return self._used[-1]
 
     def send(self, reduced: Pending, across: PointToPoint) -> Pending:
         """Encode the shard once the node has averaged it, and send each owner its slice."""
         reduced.wait()
         residual = self._residual(0, self._layout.rows)
-        self._layout.codec.encode(self.flat, residual, self._own, self._sums)
+        self._layout.codec.encode(self.flat, residual, self._own, self.sums)
         if self._workers == 2:
             return across.start_all_to_all([self._own] * 2, self._received.unbind())
         slices = torch.split(self._own, self._slices)
@@ -223,7 +246,7 @@ class _Bucket:
         codec, (rows,) = self._layout.codec, self._layout.rows
         residuals = self._residual(0, [rows] * self._workers).tensor_split(self._workers)
         for values, residual, message in zip(self.flat, residuals, self._received, strict=True):
-            codec.encode(values, residual, message, self._sums)
+            codec.encode(values, residual, message, self.sums)
         if self._workers > 2:
             self._average(rows, self._result[0])
         codec.decode(self._result, self.flat[0])

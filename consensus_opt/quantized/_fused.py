@@ -16,7 +16,7 @@ from torch import Tensor
 from consensus_opt.quantized._codec import BLOCK, Codec, mean_factors
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.fused import OPTIONS
-from consensus_opt.transports.tensors import start_copy_to_device
+from consensus_opt.transports.tensors import is_capturing, start_copy_to_device
 
 ROWS = 16
 """The blocks of a program, which has 128 threads: 8 values for each."""
@@ -64,6 +64,8 @@ class FusedCodec(Codec):
             inputs = _gradients(flat) | {"exponents": flat.new_zeros(count, dtype=torch.int32)}
             if count:
                 self._gradients.launch("find_exponents", inputs)
+            else:
+                self._gradients.copy()  # a CUDA graph will need it, and cannot make it
             sums = self._no_sums if sums is None else sums
             outputs = {"residual": residual, "message": message, "sums": sums}
             self._launch("encode", **inputs, **outputs, count=len(sums))
@@ -103,12 +105,14 @@ class _Table:
 
     def launch(self, name: str, arguments: dict[str, Any]) -> None:
         if self._tiles:
-            table = {"table": self._copy(), "runs": len(self.entries)}
+            table = {"table": self.copy(), "runs": len(self.entries)}
             launch(name, self._tiles, table | arguments)
 
-    def _copy(self) -> Tensor:
+    def copy(self) -> Tensor:
         """Each stream has its own copy, so none reads one that is unwritten or has been freed."""
         stream = torch.get_device_module(self._device).current_stream(self._device)
+        if is_capturing(self._device):  # a capture begins when all copies are written
+            stream = next(iter(self._copies))
         if stream not in self._copies:
             entries = np.array(self.entries, np.int64)
             self._copies[stream] = start_copy_to_device(entries, self._device)

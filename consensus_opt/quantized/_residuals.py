@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK
+from consensus_opt.transports.tensors import is_capturing
 
 
 class _Buffer:
@@ -36,7 +37,8 @@ class Residuals:
         self._buffers: dict[str, _Buffer] = {}
         for text, values in saved:
             names, rows, held = json.loads(text)
-            self._buffers |= dict.fromkeys(held, _Buffer(names, rows, values.clone()))
+            own = values.to("cpu", copy=True)  # the stream that uses them has to allocate them
+            self._buffers |= dict.fromkeys(held, _Buffer(names, rows, own))
 
     @torch.inference_mode(False)
     def of_bucket(self, names: list[str], rows: list[list[int]], device: torch.device) -> Tensor:
@@ -45,6 +47,11 @@ class Residuals:
         same = self._buffers.get(names[0]) if len(earlier) == 1 else None
         if same and (same.names, same.rows, same.values.device) == (names, rows, device):
             return same.values
+        if is_capturing(device):
+            raise RuntimeError(
+                "a CUDA graph is captured with new buckets, and each replay would reset their "
+                "residuals; train a few steps before the capture, also after loading a checkpoint"
+            )
         values = torch.zeros(sum(map(sum, rows)), BLOCK, dtype=torch.float32, device=device)
         buffer = _Buffer(names, rows, values)
         sources = {each: each.by_name() for each in earlier if each is not None}

@@ -200,6 +200,8 @@ class GradientSteps(Keeper):
     def _record(self) -> RoundRecord:
         exchange = self.exchange
         self._steps += 1
+        if exchange.count == self._before[0]:
+            exchange.count_replay()
         self._measure_error()
         now = exchange.count, exchange.bytes_sent, exchange.wait_seconds, exchange.plain_bytes
         before, self._before = self._before, now

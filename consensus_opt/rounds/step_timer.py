@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from consensus_opt.transports.tensors import is_capturing
+
 
 class StepTimer:
     """On a GPU it uses events, which are read a round later, so that the host does not wait.
@@ -55,9 +57,10 @@ class StepTimer:
     @contextmanager
     def waiting(self, device: torch.device) -> Iterator[None]:
         """Time how long a GPU stands still for what the block waits for."""
-        begun = _now(device)
+        is_timed = device.type == "cuda" and not is_capturing(device)  # no graph can be timed
+        begun = _now(device) if is_timed else None
         yield
-        if device.type == "cuda":
+        if is_timed:
             self._read_waits()
             self._waits.append((begun, _now(device)))
 

@@ -71,6 +71,11 @@ def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
     return found
 
 
+def is_capturing(device: torch.device) -> bool:
+    """Tell whether kernels now go into a CUDA graph, whose replays run no Python."""
+    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+
 def start_copy_to_host(tensor: Tensor) -> Callable[[], Tensor]:
     """Copy to the CPU without waiting for a GPU; return what waits for the copy, in any thread."""
     if not tensor.is_cuda:

@@ -102,6 +102,7 @@ class Transport(ABC):
         self.wait_seconds = 0.0
         self._scratch: list[Tensor] = []
         self._running: list[_Running] = []
+        self._captured: list[object] = []
 
     @property
     def serves_ddp(self) -> bool:
@@ -157,6 +158,16 @@ class Transport(ABC):
     def leave_running(self, pending: Pending) -> Pending:
         """Keep an operation until a later round waits for it, or the next blocking call does."""
         return _Running(pending, self._running)
+
+    def keep_for_replays(self, *used: object) -> None:
+        """Keep the memory of an operation in a CUDA graph; raise if it needs the host."""
+        if not self.waits_on_device:
+            raise RuntimeError(
+                f"a CUDA graph is captured, and {self!r} sends gradients from the host, which no "
+                "replay would repeat; use torch.distributed with NCCL, or capture only the model, "
+                "with torch.cuda.make_graphed_callables()"
+            )
+        self._captured += used
 
     def levels(self) -> list[Transport]:
         """Return transports that together reach every rank; the last one connects the workers."""

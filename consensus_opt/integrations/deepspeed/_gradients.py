@@ -59,6 +59,8 @@ def prepare(engine: Any, exchange: Exchange, transport: Transport) -> None:
     _refuse(engine)
     if engine.zero_optimization():
         require("deepspeed", engine.optimizer, "averaged_gradients dp_process_group")
+        if engine.zero_optimization_stage() == 3:
+            require("deepspeed", engine.optimizer, "reduce_and_partition_stream")
     else:
         require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
         require("deepspeed", engine, "buffered_allreduce_fallback")
