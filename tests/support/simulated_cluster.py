@@ -55,6 +55,7 @@ class Cluster:
     ) -> None:
         self.gpu, self.bandwidth, self._last_start = gpu, bandwidth, 0.0
         self._communicators: dict[Any, tuple[Stream, float, float]] = {}
+        self._held: dict[Stream, list[Tensor]] = {}
         self._has_nccl = "nccl" in backend
         os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
         dist.Backend.register_backend(backend, _create_fake_pg, extended_api=True, devices=["cuda"])
@@ -84,17 +85,18 @@ class Cluster:
     def nccl(self, stream: Stream, seconds: float, reads: Any = (), writes: Any = ()) -> Any:
         """Queue a kernel of NCCL, and return its ``Work``.
 
-        As in torch, the work holds its tensors only until ``wait()``, which blocks no host.
+        As in torch, its tensors are held until ``wait()``, which blocks no host, and no longer. If
+        nobody waits, torch's watchdog holds them until the kernel has ended.
         """
         gpu = self.gpu
         stream.wait_stream(gpu.current_stream(DEVICE))
         stream.time = self._last_start = max(stream.time, gpu.host.time, self._last_start)
         gpu.run(seconds, reads, writes, stream)
-        end, held = stream.record_event(), [*reads, *writes]
+        self._held[end := stream.record_event()] = [*reads, *writes]
 
         def wait() -> None:
             gpu.current_stream(DEVICE).wait_event(end)
-            held.clear()
+            self._held.pop(end, None)
 
         return SimpleNamespace(wait=wait)
 
@@ -135,6 +137,7 @@ class Cluster:
     def _all_to_all(self, received: Any, sent: Any, group: Any, async_op: bool) -> Any:
         assert self._has_nccl, "gloo has no all-to-all of lists"
         assert async_op
+        self.gpu.count("all-to-all")
         assert len(received) == len(sent) == group.size()
         assert all(each.is_cuda and each.is_contiguous() for each in (*received, *sent))
         sent, received = ([t for t in each if t.numel()] for each in (sent, received))

@@ -30,6 +30,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from consensus_opt.quantized import _fused as quantized_fused
 from consensus_opt.quantized import _self_check as quantized_check
 from consensus_opt.quantized import _stages as stages
+from consensus_opt.quantized import _steps as steps
 from consensus_opt.rounds._agreement import check
 from consensus_opt.transports import pipeline
 from consensus_opt.transports.compressors import fused, self_check
@@ -132,6 +133,7 @@ class SimulatedGPU:
         vars(self_check)["has_kernels"] = lambda _: self.has_kernels
         vars(fused)["launch"] = self._launch_fused
         vars(quantized_check)["has_kernels"] = lambda _: self.has_kernels
+        vars(steps)["has_kernels"] = lambda _: self.has_kernels
         vars(quantized_fused)["launch"] = self._launch_quantized
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor

@@ -130,6 +130,7 @@ class Graph:
         self._seconds = origin.time - begun
         self._calls = sum(n for (_, kind, _), n in (gpu.log - log).items() if kind == "NCCL call")
         gpu.host.follow(origin)
+        gpu.allocator.complete.follow(origin)
 
     def join(self, stream: Stream) -> None:
         stream.graph = self

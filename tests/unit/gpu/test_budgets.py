@@ -147,8 +147,8 @@ class Job(Cluster):
             optimizer.step()
             size = optimizer.transport.size
             del optimizer
-            gc.collect()
             self.gpu.run_threads()
+            gc.collect()
             self.ddp()
             steps.races |= self.gpu.races
             found[f"{name} in {self.dtype} on {size} nodes"] = steps

@@ -1,0 +1,138 @@
+"""Both kinds of methods on the simulated GPU, beside the streams that DDP, FSDP and ZeRO-3 use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from consensus_opt import ConsensusOptimizer, Method
+from consensus_opt.integrations.deepspeed._gradients import average_shard
+from consensus_opt.quantized._buckets import HookedAverager
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._layout import Gradient
+from consensus_opt.quantized._steps import ReducingEngine
+from consensus_opt.transports import Transport
+from tests.support.simulated_cluster import Cluster, model_and_optimizer
+from tests.support.simulated_streams import Stream
+
+LAYER_SECONDS = 0.002
+
+
+class _Engine(ReducingEngine):
+    """Leaves it to the training what to do with the exchange."""
+
+    def __init__(self, optimizer: Any, hook: Callable[[Exchange, Transport], None]) -> None:
+        super().__init__(optimizer)
+        self._hook = hook
+
+    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
+        self._hook(exchange, transport)
+
+
+class DDP:
+    """Nodes of 8 ranks. Each layer has a bucket, which the compute stream fills.
+
+    Attributes:
+        records: What the optimizer has logged.
+    """
+
+    is_sharded = False
+    exchange: Exchange | None = None
+
+    def __init__(
+        self, cluster: Cluster, method: Method, dtype: Any = None, layers: int = 3
+    ) -> None:
+        self.cluster, self.gpu, self.records = cluster, cluster.gpu, list[Any]()
+        self.model, self.inner = model_and_optimizer(self.gpu, [(256, 256)] * layers, dtype=dtype)
+        self.inner.step = self.update
+        for parameter in self.model:
+            parameter.grad = torch.empty_like(parameter)
+        self.stream, self.nccl = Stream(self.gpu), Stream(self.gpu)
+        options: dict[str, Any] = {"transport": (transport := cluster.by_node())}
+        if self.is_sharded:
+            options = {"transport": transport.across, "shards": transport.inside}
+        options |= {"model": self.model, "broadcast": False, "total_steps": 100}
+        options |= {"engine": _Engine(self.inner, self.hook), "telemetry": self.records.append}
+        self.optimizer = ConsensusOptimizer(self.inner, method, **options)
+
+    def hook(self, exchange: Exchange, transport: Transport) -> None:
+        self.exchange = exchange
+
+    def passes(self) -> None:
+        self.gpu.run(LAYER_SECONDS, self.model)
+        started = []
+        for number, parameter in enumerate(self.model):
+            self.gpu.run(LAYER_SECONDS, [parameter], [flat := parameter.grad.view(-1)])
+            if self.exchange is None:
+                started.append(self.cluster.nccl(self.nccl, 0.0, writes=[flat]))
+            else:
+                started.append(self.exchange.start(flat, [Gradient.of(str(number), parameter)]))
+        while started:
+            started.pop(0).wait()
+
+    def update(self) -> None:
+        self.gpu.run(0.0, [p.grad for p in self.model], self.model)
+
+    def train(self, steps: int) -> None:
+        for _ in range(steps):
+            self.passes()
+            self.optimizer.step()
+
+
+class FSDP(DDP):
+    """It all-gathers on one stream. On another it makes the gradients, and runs their hooks."""
+
+    is_sharded = True
+
+    def hook(self, exchange: Exchange, transport: Transport) -> None:
+        self._averager = HookedAverager(self.model, exchange, transport)
+
+    def before_all_gather(self) -> None:
+        self.nccl.wait_stream(self.gpu.current_stream())
+
+    def passes(self) -> None:
+        self.before_all_gather()
+        self.gpu.run(0.0, self.model, stream=self.nccl)
+        self.gpu.current_stream().wait_stream(self.nccl)
+        loss = torch.zeros((), requires_grad=True)  # on the CPU, so that autograd runs
+        loss.register_hook(lambda _: self._backward())
+        loss.backward()
+
+    @torch.no_grad()
+    def _backward(self) -> None:
+        current = self.gpu.current_stream()
+        for parameter in reversed(self.model):
+            self.gpu.run(LAYER_SECONDS)
+            self.stream.wait_stream(current)
+            with torch.cuda.stream(self.stream):
+                parameter.grad = torch.ones_like(parameter)
+                for hook in (parameter._post_accumulate_grad_hooks or {}).values():
+                    hook(parameter)
+        current.wait_stream(self.stream)
+
+
+class ZeRO3(DDP):
+    """It reduces on a stream of its own, and there looks for an overflow without waiting again."""
+
+    is_sharded = True
+
+    def passes(self) -> None:
+        self.gpu.run(LAYER_SECONDS, self.model)
+        self.stream.wait_stream(self.gpu.current_stream())
+        self.gpu.run(0.0, writes=[p.grad for p in self.model], stream=self.stream)
+        self.stream.synchronize()
+
+    def update(self) -> None:
+        gradients = [p.grad.view(-1) for p in self.model]
+        if self.exchange is not None:
+            whole = [SimpleNamespace(ds_numel=8 * p.numel(), shape=p.shape) for p in self.model]
+            zero = SimpleNamespace(averaged_gradients={0: gradients}, fp16_groups=[whole])
+            zero.dp_process_group, zero.reduce_and_partition_stream = None, self.stream
+            stage = SimpleNamespace(optimizer=zero, zero_optimization_stage=lambda: 3)
+            average_shard(stage, self.exchange)
+        self.gpu.run(0.0, gradients, stream=self.stream)
+        self.gpu.current_stream().wait_stream(self.stream)
+        super().update()
