@@ -98,7 +98,7 @@ def default_method(options: argparse.Namespace, keys: set[str]) -> str:
     """The method that we recommend for the recipe, unless --period or --set belongs to another."""
     if options.period:
         return "local_sgd"
-    if choose(options).optimizer is sgd and keys <= {"bits"}:
+    if choose(options).optimizer is sgd and keys <= {"bits", "column_scales"}:
         return "quantized_gradients"
     return "controlled_streaming"
 

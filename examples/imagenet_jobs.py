@@ -46,9 +46,10 @@ class Job:
     def prepare(self, model: nn.Module, optimizer: Any, method: Method | None, steps: int) -> None:
         self.model = self.forward = model
         self.optimizer = optimizer
-        sends_gradients = not method or method.name == "quantized_gradients"
+        sends_gradients = not method or method.keeps_workers_identical
         if dist.is_initialized() and (self.replica_size or sends_gradients):
             self.forward = DistributedDataParallel(model)
+            self.forward.broadcast_buffers = not method  # averaged() averages them instead
             if self.fp16_allreduce:
                 self.forward.register_comm_hook(None, fp16_compress_hook)
         if method:

@@ -3,7 +3,8 @@
     python -m benchmarks.nodes.jobs --json benchmarks/results/jobs.json [--kept]
 
 The page's short commands for two nodes run in two network namespaces. The recipe's step is first
-timed without a network, and the link is set so that an all-reduce of the fp32 gradients takes two.
+timed without a network. The link is then set so that an all-reduce of the fp32 gradients takes two
+steps, or for ResNet-50 also one.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ JOBS = {
     "deepspeed": "runs/deepspeed-nodes\n",
 }
 """What finds the command of each launcher on the page."""
-LINK = 2
+LINKS = {"horovodrun": (1, 2), "mpirun": (1, 2), "torchrun": (2,), "deepspeed": (2,)}
 _MODELS = {"resnet50_short": "ResNet-50", "vit_short": "ViT-S"}
 _TIMED_STEPS = 3
 
@@ -46,14 +47,14 @@ def step_alone(recipe: str, batch: int) -> tuple[float, int]:
     return min(seconds for _, seconds in recipes.epochs_of(run)) / _TIMED_STEPS, size
 
 
-def measure(launcher: str, images: int, held_out: int) -> list[store.Run]:
+def measure(launcher: str, link: int, images: int, held_out: int) -> list[store.Run]:
     """Run a launcher's job, and then its baseline, in fp16 if the launcher has that."""
     with tempfile.TemporaryDirectory() as name:
         recipes.write_images(folder := Path(name), f"--train {images} --val {held_out}")
         block = recipes.commands(JOBS[launcher], folder).strip()
         ((recipe, batch),) = re.findall(r"--recipe (\w+) --batch-size (\d+)", block)
         alone, size = step_alone(recipe, int(batch))
-        bandwidth = network.bandwidth_for(size, LINK * alone)
+        bandwidth = network.bandwidth_for(size, link * alone)
         baseline = f"--baseline --checkpoints {folder}/baseline"
         other = ("fp32", baseline)
         if launcher != "mpirun":
@@ -64,19 +65,20 @@ def measure(launcher: str, images: int, held_out: int) -> list[store.Run]:
                 run = recipes.on_nodes(f"{block} {flags}", folder, write_ssh(folder, nodes))
             accuracies, seconds = zip(*recipes.epochs_of(run.checked()), strict=True)
             steps = len(seconds) * (images // (2 * int(batch)))
-            found = {"launcher": launcher, "recipe": recipe, "sent": sent, "steps": steps}
-            found |= {"bandwidth": round(bandwidth), "accuracy": accuracies[-1]}
+            found = {"launcher": launcher, "recipe": recipe, "link": link, "sent": sent}
+            found |= {"steps": steps, "bandwidth": round(bandwidth), "accuracy": accuracies[-1]}
             times = {"alone": alone, "step": sum(seconds) / steps, "job": run.seconds}
             runs.append(found | {key: round(value, 3) for key, value in times.items()})
         return runs
 
 
 def table(runs: Sequence[store.Run]) -> str:
-    headings = ["model", "launcher", "gradients", "accuracy, %"]
+    headings = ["model", "launcher", "link", "gradients", "accuracy, %"]
     rows = [
         [
             _MODELS[run["recipe"]],
             run["launcher"],
+            str(run["link"]),
             run["sent"],
             f"{run['accuracy']:.1f}",
             f"{run['step']:.2f} s",
@@ -95,13 +97,14 @@ def main() -> None:
     parser.add_argument("--val", type=store.positive_int, default=1000, help="validation images")
     options = store.parse(parser)
     runs = store.read(options.json)
-    missing = [each for each in options.only if not store.select(runs, launcher=each)]
+    wanted = [(launcher, link) for launcher in options.only for link in LINKS[launcher]]
+    missing = [each for each in wanted if not store.select(runs, launcher=each[0], link=each[1])]
     if missing and not options.kept:
         if obstacle := network.obstacle():
             sys.exit(obstacle)
         recipes.shell(recipes.commands("hf download", Path())).checked()
-    calls = [(launcher, options.train, options.val) for launcher in missing]
-    print(table(store.extend(options, measure, calls, "{launcher}, {sent}: {job:.0f} s")))
+    calls = [(*each, options.train, options.val) for each in missing]
+    print(table(store.extend(options, measure, calls, "{launcher}, link {link}, {sent}: {job:.0f} s")))
 
 
 if __name__ == "__main__":
