@@ -104,7 +104,9 @@ def main() -> None:
             sys.exit(obstacle)
         recipes.shell(recipes.commands("hf download", Path())).checked()
     calls = [(*each, options.train, options.val) for each in missing]
-    print(table(store.extend(options, measure, calls, "{launcher}, link {link}, {sent}: {job:.0f} s")))
+    print(
+        table(store.extend(options, measure, calls, "{launcher}, link {link}, {sent}: {job:.0f} s"))
+    )
 
 
 if __name__ == "__main__":

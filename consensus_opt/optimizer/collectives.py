@@ -85,7 +85,8 @@ class Collectives(Connection):
         ``train()`` (Schedule-Free), they are called too. Until ``train()`` you can save
         ``model.state_dict()`` on rank 0 alone and call ``optimizer.state_dict()``, and a copy of
         the optimizer holds the mean model. Calls that need this worker's own model, such as
-        ``step()``, raise.
+        ``step()``, raise. Under ``quantized_gradients()``, a Schedule-Free optimizer of a model
+        without BatchNorm has nothing to average, and so one rank may call this alone.
         """
         self.connect()
         self.mean_model.eval(buffers)

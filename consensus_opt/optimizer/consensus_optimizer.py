@@ -48,7 +48,7 @@ from consensus_opt.transports.transport import Transport
 
 
 class ConsensusOptimizer(Collectives):
-    """Wraps an optimizer so that its worker takes local steps and averages periodically.
+    """Wraps an optimizer so that its worker sends few bits to the other workers.
 
     ::
 
@@ -56,15 +56,17 @@ class ConsensusOptimizer(Collectives):
             optimizer, controlled_streaming(), model=model, replica_size="node"
         )
 
-    When a round is due, worker m moves its parameters toward the average x_C, and with DPPF away
-    from the mean x_A: ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``.
+    Under ``quantized_gradients()`` the workers average their gradients in each backward pass. Under
+    any other method they take local steps. When a round is due, worker m moves its parameters
+    toward the average x_C, and with DPPF away from the mean x_A:
+    ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``.
 
     Constructing it is a collective call: all ranks construct it with the same method and the same
     model. With a single worker, results are bitwise identical to the inner optimizer's.
 
     Args:
-        optimizer: Any optimizer; its ``step`` stays local. Do not average gradients as well.
-        method: ``controlled_streaming()``, or another method such as ``dppf()``.
+        optimizer: Any optimizer. With local steps, do not average gradients as well.
+        method: ``quantized_gradients()``, ``controlled_streaming()``, or one such as ``dppf()``.
         model: The module. Ranks match parameters by its names. Its buffers (BatchNorm statistics)
             are local in training; ``averaged()`` and ``synchronize()`` average them. A
             DistributedDataParallel around it, made before the first step, averages gradients only

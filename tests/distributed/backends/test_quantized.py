@@ -522,7 +522,9 @@ def results() -> list[dict[str, tuple[bool, Any]]]:
 
 
 @pytest.mark.parametrize("name", CHECKS)
-def test_R270_quantized_gradients(results: list[dict[str, tuple[bool, Any]]], name: str) -> None:
+def test_R270_R275_R276_quantized_gradients(
+    results: list[dict[str, tuple[bool, Any]]], name: str
+) -> None:
     for passed, error in (each[name] for each in results):
         assert passed, error
 

@@ -278,6 +278,6 @@ def results() -> list[dict[str, tuple[bool, Any]]]:
 
 
 @pytest.mark.parametrize("name", CHECKS)
-def test_quantized_gradients(results: list[dict[str, tuple[bool, Any]]], name: str) -> None:
+def test_R274_quantized_gradients(results: list[dict[str, tuple[bool, Any]]], name: str) -> None:
     for passed, error in (each[name] for each in results):
         assert passed, error
