@@ -24,6 +24,7 @@ from consensus_opt.quantized._exchange import Exchange
 
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
+WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
 QUANTIZED = FOUR_BITS.removesuffix(")")
 """How the methods of the second table begin."""
 
@@ -51,8 +52,8 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
         elif ablation := ABLATIONS.get(method):
             with ablation.change():
                 found = _with_method(training, workers, recipe(ablation.method), seed)
-        elif bits := recipe(method).gradient_bits:
-            found = _quantized(training, workers, bits, seed)
+        elif recipe(method).gradient_bits:
+            found = _quantized(training, workers, recipe(method), seed)
         else:
             found = _with_method(training, workers, recipe(method), seed)
     if not math.isfinite(found["loss"]):
@@ -67,10 +68,10 @@ def _as_ddp(training: Training, n: int, seed: int) -> Run:
     return score(training, workers.result())
 
 
-def _quantized(training: Training, n: int, bits: int, seed: int) -> Run:
+def _quantized(training: Training, n: int, method: Method, seed: int) -> Run:
     """The exchange comes before clipping, as in a real backward pass."""
     workers = Stacked(training, training.model(), n)
-    workers.exchange = exchange = Exchange(bits)
+    workers.exchange = exchange = Exchange(method.gradient_bits, method.column_scales is not False)
     exchange.connect(StackedTransport(n))
     list(fit(workers, workers.optimizers(), training.batches(seed, n)))
     of_ddp = 2 * (n - 1) * sum(p.nbytes for p in workers.parameters.values()) // n

@@ -40,14 +40,14 @@ class Gradient(NamedTuple):
     def of(cls, name: str, like: Tensor) -> Gradient:
         """Describe a gradient that lies in its bucket with the shape and strides of ``like``.
 
-        In a narrow matrix a block spans several rows, which may differ in size as columns do. As
+        In a narrow matrix a block spans many rows, which may differ in size as columns do. As
         one row it has a scale for each value, but twice the bytes.
         """
         reals, size = 1 + like.is_complex(), like.numel()
         lengths = [(like.stride(dim), n) for dim, n in enumerate(like.shape) if n > 1]
         columns = size // max(lengths)[1] if len(lengths) > 1 else 0
         is_row = like.dim() > 1 and like.shape[-1] == size
-        if is_row or (columns < BLOCK and size <= _ONE_ROW):
+        if is_row or (columns < BLOCK // 2 and size <= _ONE_ROW):
             columns = size
         return cls(name, reals * size, reals * columns)
 

@@ -75,7 +75,7 @@ ONE_BIT = _FIRST_ONE_BIT | {
     "target": OneBit(co.controlled_streaming(target=0.33), False, 2),
 }
 QUANTIZED = {
-    "gradients_two": OneBit(co.quantized_gradients(), True, 2, width=90),
+    "gradients_two": OneBit(co.quantized_gradients(column_scales=False), True, 2, width=90),
     "gradients_three": OneBit(co.quantized_gradients(8), False, 3, width=90),
 }
 """They have the fields of a training in one bit, and DDP around the model."""

@@ -8,12 +8,19 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 import torch
 from torch import Tensor
 
-from consensus_opt import ConsensusOptimizer, RoundRecord, checkpoint, gossip_sgd
+from consensus_opt import (
+    ConsensusOptimizer,
+    RoundRecord,
+    checkpoint,
+    gossip_sgd,
+    quantized_gradients,
+)
 from tests.released import states
 from tests.released.released_rule import released_rule
 from tests.support.harness import run_ranks
@@ -72,6 +79,8 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
             except Exception as error:
                 raise AssertionError(f"{name} of {release} does not resume from {form}") from error
             found[release, name, form] = Resumed(reached, released, is_whole)
+            if name == "gradients_two" and form in ("checkpoint", "state_dict"):
+                found[release, form, "column scales"] = with_column_scales(place, form, released)
             if name in states.ONE_BIT and form == "state_dict" and (release, name, form) in EXACT:
                 run = states.load(place, name, form)
                 run.optimizer.reset_memory()
@@ -79,6 +88,19 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
                     reached = run.train(states.END).numbers()
                 found[release, name, "reset"] = Resumed(reached, released)
     return found
+
+
+def with_column_scales(folder: Path, form: str, released: Tensor) -> Resumed:
+    """Resume as a script does that has not changed, and so has today's default."""
+    name = "gradients_two"
+    training = states.QUANTIZED[name]._replace(method=quantized_gradients())
+    with mock.patch.dict(states.QUANTIZED, {name: training}):
+        run = states.load(folder, name, form)
+    saved = torch.load(folder / name / f"state-{states.own_rank()}.pt")["optimizer"]
+    both = saved, run.optimizer.state_dict()
+    before, now = (each["consensus"]["history"]["residuals"] for each in both)
+    is_whole = bool(before) and same(before, now) and same(*(each["state"] for each in both))
+    return Resumed(run.train(states.END).numbers(), released, is_whole)
 
 
 def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
@@ -159,6 +181,17 @@ def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], case: Any)
     """A plain optimizer has loaded the state, and has dropped them."""
     without, whole = (resumed[(*case, f)][0] for f in ("before_wrapping", "state_dict"))
     assert (without.reached - whole.released).abs().max() > 1e-5
+
+
+@pytest.mark.parametrize("form", ["checkpoint", "state_dict"])
+def test_a_state_without_column_scales_opens_whole_with_them(
+    resumed: dict[Any, list[Resumed]], form: str
+) -> None:
+    first, second = resumed["0.4.0", form, "column scales"]
+    assert first.is_as_saved
+    assert second.is_as_saved
+    assert torch.equal(first.reached, second.reached)
+    assert 0 < first.reached.dist(first.released) < 0.03 * first.released[:-2].norm()
 
 
 @pytest.mark.parametrize("release", states.RELEASES)

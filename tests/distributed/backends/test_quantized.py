@@ -78,7 +78,8 @@ def four_nodes_of_one_rank_follow_the_reference(rank: int) -> None:
     follows_the_reference(partial(wrap, method=quantized_gradients(8)), rank, 4, 1, bits=8)
     summary = follows_the_reference(wrap, rank, 4, 1).summary()
     dist.all_reduce(sent := torch.tensor(summary["bytes_sent"]))
-    assert 7 < 4 * summary["ddp_bytes"] / sent < 7.6
+    blocks, headers = 9 + 2 + 57 + 1 + 2 + 1, 9 + 2 + 4 * 2 + 1 + 2 + 1  # Linear(6, 90) is one row
+    assert sent == 4 * 2 * 3 * (blocks + headers) * 34  # steps, phases, peers, rows and their bytes
 
 
 @CHECKS.add
@@ -507,6 +508,8 @@ def mistakes_are_named(rank: int) -> None:
     (ddp := DDP(model)).register_comm_hook(None, fp16_compress_hook)
     with pytest.raises(RuntimeError, match=r"leave register_comm_hook\(\) out"):
         ConsensusOptimizer(inner, FOUR_BITS, model=ddp)
+    with pytest.raises(ValueError, match=r"another method than rank"):
+        start(partial(wrap, method=quantized_gradients(column_scales=rank != 2)))
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
         ddp = DDP(network())
     with pytest.raises(ValueError, match=r"python_reducer.*at its default"):

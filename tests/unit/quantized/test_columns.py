@@ -144,6 +144,7 @@ def test_tiny_gradients_decode_to_normal_numbers() -> None:
         (torch.empty(100, 70, dtype=torch.complex64), 140),
         (torch.empty(1, 5000), 5000),
         (torch.empty(100, 4), 400),
+        (torch.empty(100, 32), 32),
         (torch.empty(2000, 4), 4),
         (torch.empty(4096), 4096),
         (torch.empty(4097), 0),
