@@ -31,6 +31,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt import (
     ConsensusOptimizer,
     PeerError,
+    RankMismatchError,
     checkpoint,
     controlled_streaming,
     quantized_gradients,
@@ -508,7 +509,7 @@ def mistakes_are_named(rank: int) -> None:
     (ddp := DDP(model)).register_comm_hook(None, fp16_compress_hook)
     with pytest.raises(RuntimeError, match=r"leave register_comm_hook\(\) out"):
         ConsensusOptimizer(inner, FOUR_BITS, model=ddp)
-    with pytest.raises(ValueError, match=r"another method than rank"):
+    with pytest.raises(RankMismatchError, match=r"rank 2 has .method.s column_scales: False"):
         start(partial(wrap, method=quantized_gradients(column_scales=rank != 2)))
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
         ddp = DDP(network())
