@@ -16,7 +16,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus_opt.quantized._cpu_codec import SOURCE
+from consensus_opt.quantized import _cpu_codec
+from consensus_opt.transports.compressors import _cpu_signs
 from consensus_opt.transports.compressors._cpu import is_built
 
 BACKENDS = {
@@ -47,8 +48,9 @@ BACKENDS = {
 """By package: code that imports it, an expression for its build options, and its installation."""
 _CHECK_KERNELS = """import torch, warnings
 from consensus_opt.quantized import _self_check as gradients
+from consensus_opt.transports.compressors import self_check as one_bit
 warnings.simplefilter("error", UserWarning)
-found = gradients.has_kernels(torch.device("cpu"))"""
+found = all(each.has_kernels(torch.device("cpu")) for each in (gradients, one_bit))"""
 _BUILD_KERNELS = "install GCC or Clang, and then: pip install --force-reinstall --no-deps ."
 _PREFIX = "consensus-opt found "
 
@@ -79,7 +81,7 @@ def examine(timeout: float = 60.0) -> Iterator[Status]:
 def cpu_kernels(timeout: float = 60.0) -> Status:
     """Tell whether the codecs use their kernels on this CPU; they may also be turned "off"."""
     name, plain = "cpu-kernels", "the codecs use plain operations"
-    if not is_built(SOURCE):
+    if not (is_built(_cpu_codec.SOURCE) and is_built(_cpu_signs.SOURCE)):
         return Status(name, "missing", f"{plain}; {_BUILD_KERNELS}")
     works, details = run(_CHECK_KERNELS, timeout)
     if not works:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK, Codec, mean_factors, row_bytes
-from consensus_opt.transports.compressors._cpu import call, is_dense
+from consensus_opt.transports.compressors._cpu import call, is_array
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 
 SOURCE = Path(__file__).with_suffix(".c")
@@ -26,7 +26,7 @@ class CpuCodec(Codec):
     def encode(
         self, flat: Tensor, residual: Tensor, message: Tensor, sums: Tensor | None = None
     ) -> None:
-        has_room = sums is None or is_dense(sums, torch.float64, 2)
+        has_room = sums is None or is_array(sums, torch.float64, 2)
         if has_room and self._holds_runs(flat) and self._are_outputs(residual, message):
             self._call("encode", 2, flat, ADDRESSABLE.index(flat.dtype), residual, message, sums)
         else:
@@ -47,14 +47,14 @@ class CpuCodec(Codec):
             super().decode(received, flat)
 
     def _holds_runs(self, flat: Tensor) -> bool:
-        is_array = flat.dtype in ADDRESSABLE and is_dense(flat, flat.dtype, flat.numel())
-        return is_array and all(0 <= edge <= len(flat) for edge in self._extent)
+        is_whole = flat.dtype in ADDRESSABLE and is_array(flat, flat.dtype, flat.numel())
+        return is_whole and all(0 <= edge <= len(flat) for edge in self._extent)
 
     def _is_message(self, message: Tensor) -> bool:
-        return is_dense(message, torch.uint8, self.rows, row_bytes(self.bits))
+        return is_array(message, torch.uint8, self.rows, row_bytes(self.bits))
 
     def _are_outputs(self, residual: Tensor, message: Tensor) -> bool:
-        return is_dense(residual, torch.float32, self.blocks, BLOCK) and self._is_message(message)
+        return is_array(residual, torch.float32, self.blocks, BLOCK) and self._is_message(message)
 
     def _call(self, kernel: str, tables: int, *arguments: Tensor | float | None) -> None:
         """Run a kernel with scratch space for so many tables of factors, and two rows more."""

@@ -21,7 +21,7 @@ def is_built(source: Path) -> bool:
     return source.exists() and _library(source).exists()
 
 
-def is_dense(tensor: Tensor, dtype: torch.dtype, *shape: int) -> bool:
+def is_array(tensor: Tensor, dtype: torch.dtype, *shape: int) -> bool:
     """Tell whether a tensor's address leads to exactly such a C array."""
     is_in_memory = type(tensor) is Tensor and tensor.is_cpu and tensor.is_contiguous()
     return is_in_memory and (tensor.dtype, tensor.shape) == (dtype, shape)

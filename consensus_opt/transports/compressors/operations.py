@@ -24,6 +24,16 @@ class MeanFactors(NamedTuple):
     strength: float
 
 
+def advance(reference: Tensor, own: Tensor, theirs: Tensor, is_pair: bool, factor: float) -> Tensor:
+    """Move r by their message, in a pair by the sum of both, and return theirs less our own."""
+    bits = own.shape[-2] // reference.shape[-2]
+    own, theirs = decode(own, bits), decode(theirs, bits)
+    mean = torch.add(theirs, own) if is_pair else theirs
+    change = torch.sub(theirs, own, out=own)
+    reference.add_(mean.mul_(factor))
+    return change
+
+
 class Operations:
     """Makes and applies the messages of a part, chunk by chunk.
 
@@ -34,6 +44,8 @@ class Operations:
         blocks: The parameters, as blocks.
         rows: The number of rows in a worker's message.
     """
+
+    _encode, _advance = staticmethod(encode), staticmethod(advance)
 
     def __init__(self, blocks: Blocks, part: Part) -> None:
         self.blocks = blocks
@@ -48,7 +60,7 @@ class Operations:
         """Write ``Q(x - r)`` to the message."""
         for chunk in self._chunks:
             values = self.blocks.difference(chunk, reference)
-            encode(values, self.blocks.lengths[chunk.at], gain, message[..., chunk.sent, :])
+            self._encode(values, self.blocks.lengths[chunk.at], gain, message[..., chunk.sent, :])
 
     def average(
         self,
@@ -70,7 +82,7 @@ class Operations:
             mean = decode(received[..., sent, :], chunk.bits).mean(-3)
             clear_padding(mean.add_(state[..., chunk.groups, :]), lengths)
             dense = is_dense(received[..., first, :]).any(-2)
-            encode(mean, lengths, gain, message[..., sent, :], dense)
+            self._encode(mean, lengths, gain, message[..., sent, :], dense)
             residual[..., first, :] = mean.sub_(decode(message[..., sent, :], chunk.bits))
 
     def keep(self, residual: Tensor, state: Tensor) -> None:
@@ -92,14 +104,12 @@ class Operations:
         difference take the place of ``mean`` and ``mean - q``.
         """
         for chunk in self._chunks:
-            own = decode(message[..., chunk.sent, :], chunk.bits)
             by_owner = received[..., self._rows(chunk, chunk.bits), :]
-            theirs = decode(by_owner.transpose(-2, -3).flatten(-3, -2), chunk.bits)
-            mean = torch.add(theirs, own) if self.blocks.group == 1 else theirs
-            change = torch.sub(theirs, own, out=own)
-            reference[..., chunk.at, :].add_(mean.mul_(factors.advance))
+            own, theirs = message[..., chunk.sent, :], by_owner.transpose(-2, -3).flatten(-3, -2)
+            moved, is_pair = reference[..., chunk.at, :], self.blocks.group == 1
+            change = self._advance(moved, own, theirs, is_pair, factors.advance)
             self.blocks.add(chunk, change if gate is None else change * gate, factors.strength)
-            del own, theirs, mean, change  # the next chunk takes their memory, in the cache
+            del change  # the next chunk takes its memory, in the cache
 
     def apply_gossip(
         self,

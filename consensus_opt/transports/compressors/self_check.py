@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors._cpu import is_built
+from consensus_opt.transports.compressors._cpu_signs import SOURCE, CpuOperations
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE, Blocks, is_addressable
 from consensus_opt.transports.compressors.fused import FusedOperations, FusedSample
 from consensus_opt.transports.compressors.model import Runs
@@ -29,13 +31,19 @@ _PARTS = Part(number=5, total=8, size=7), Part(bits=3)
 
 def operations_for(blocks: Blocks, part: Part) -> Operations:
     """Return the fused kernels if they can serve these parameters, or else the plain operations."""
-    is_fused = blocks.is_addressable and _is_served(blocks.x.device)
+    if _has_library(device := blocks.x.device) and has_kernels(device):
+        return CpuOperations(blocks, part)
+    is_fused = blocks.is_addressable and _is_served(device)
     return (FusedOperations if is_fused else Operations)(blocks, part)
 
 
 def sample_for(x: Buckets, runs: Runs, weights: Tensor) -> Sample:
     """Return a sample that a fused kernel reads if it can, or else the plain operations."""
     return (FusedSample if is_addressable(x) and _is_served(x.device) else Sample)(x, runs, weights)
+
+
+def _has_library(device: torch.device) -> bool:
+    return device.type == "cpu" != DEVICE_TYPE and is_built(SOURCE)
 
 
 def _is_served(device: torch.device) -> bool:
@@ -85,8 +93,9 @@ def check_kernels(
 
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
+    kinds = (CpuOperations, Sample) if _has_library(device) else (FusedOperations, FusedSample)
     for group, part in product(_GROUPS, _PARTS):
-        fused = _results(FusedOperations, FusedSample, device, group, part)
+        fused = _results(*kinds, device, group, part)
         for name, expected in _results(Operations, Sample, device, group, part).items():
             if not torch.equal(fused[name], expected):
                 return name

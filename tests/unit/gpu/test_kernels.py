@@ -87,6 +87,7 @@ def bytes_for_a_value() -> dict[str, float]:
 
 def interpret(_: int, folder: Path) -> dict[str, float]:
     use_triton(folder, is_interpreted=True)
+    self_check.DEVICE_TYPE = "cpu"  # or it would check the CPU kernels
     assert self_check._difference(CPU) == ""
     return bytes_for_a_value()
 

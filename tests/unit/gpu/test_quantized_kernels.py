@@ -127,6 +127,7 @@ def compare_far_offsets(folder: Path) -> None:
 
 def interpret(_: int, folder: Path, scratch: Path) -> None:
     use_triton(folder, is_interpreted=True)
+    self_check.DEVICE_TYPE = "cpu"  # or it would check the CPU kernels
     assert self_check._difference(CPU) == ""
     compare_sums()
     compare_far_offsets(scratch)

@@ -1,0 +1,84 @@
+/* The one-bit quantizer of signs.py, a block at a time. _cpu_signs.py checks all sizes. */
+#include "_cpu.h"
+
+enum { BLOCK = 256, BLOCK_BYTES = 34, LANES = 8 };
+
+/* The two sums add in the order in which torch does on x86-64, so that they round alike. */
+INLINE float sum_in(const float *values, int vectors) {
+    float sums[4 * LANES] = {0}, total = 0;
+    EACH(j, BLOCK / LANES / vectors) EACH(i, vectors * LANES) sums[i] += *values++;
+    EACH(j, vectors - 1) EACH(i, LANES) sums[i] += sums[(j + 1) * LANES + i];
+    EACH(i, LANES) total += sums[i];
+    return total;
+}
+
+/* Write or add what a row stands for, times 1 or -1. */
+INLINE void decode_row(const uint8_t *row, int adds, float sign, float *restrict values) {
+    static const int32_t masks[] = {1, 2, 4, 8, 16, 32, 64, 128};
+    int code = word_at(row + BLOCK / 8);
+    float set = from_bf16(code & -2) * sign, unset = set * ((code & 1) - 1);
+    EACH(j, BLOCK / 8) {
+        int32_t byte = row[j];
+#pragma omp simd
+        EACH(i, 8) {
+            float level = byte & masks[i] ? set : unset;
+            values[8 * j + i] = adds ? values[8 * j + i] + level : level;
+        }
+    }
+}
+
+INLINE void decode(const uint8_t *row, int64_t blocks, int bits, float *values) {
+    decode_row(row, 0, 1, values);
+    EACH(_, bits - 1) decode_row(row += blocks * BLOCK_BYTES, 1, 1, values);
+}
+
+INLINE void encode_row(const float *values, float length, float gain, int is_dense, uint8_t *row) {
+    float sizes[BLOCK], squares[BLOCK], signed_squares[BLOCK];
+    int32_t others = 0;
+    EACH(i, BLOCK) {
+        sizes[i] = fabsf(values[i]), others += values[i] != 0;
+        squares[i] = values[i] * values[i], signed_squares[i] = sizes[i] * values[i];
+    }
+    float total = sum_in(sizes, 4), norm = sqrtf(sum_in(squares, 1)), mean = total / MAX(length, 1);
+    float typical = MIN(MIN(norm * norm / total, total), 1e36f); /* 0 / 0 is not less */
+    int is_negative = sum_in(signed_squares, 4) < 0;
+    int is_one_sided = (others < length && !is_dense) || mean <= 0.3f * typical || typical == 1e36f;
+    float scale = (is_one_sided ? typical : mean * gain) * (is_negative ? -1 : 1);
+    float threshold = scale * is_one_sided * 0.5f;
+    union { uint8_t bytes[BLOCK]; uint64_t words[BLOCK / 8]; } is_set;
+    EACH(i, BLOCK) is_set.bytes[i] = (values[i] > threshold) ^ is_negative;
+    EACH(j, BLOCK / 8) row[j] = is_set.words[j] * 0x0102040810204080 >> 56; /* a bit of each byte */
+    uint16_t code = (to_bf16(scale) & -2) + is_one_sided;
+    memcpy(row + BLOCK / 8, &code, 2);
+}
+
+KERNEL encode(
+    const float *values, const float *lengths, float gain, uint8_t *message,
+    const uint8_t *is_dense, int64_t blocks, int64_t bits
+) {
+    float left[BLOCK];
+    EACH(b, blocks) {
+        memcpy(left, values + b * BLOCK, sizeof left);
+        EACH(bit, bits) {
+            uint8_t *row = message + (bit * blocks + b) * BLOCK_BYTES;
+            encode_row(left, lengths[b], bit ? 1 : gain, is_dense && is_dense[b], row);
+            if (bit + 1 == bits) break;
+            decode_row(row, 1, -1, left);
+            for (int i = MAX((int)lengths[b], 0); i < BLOCK; i++) left[i] *= 0;
+        }
+    }
+}
+
+KERNEL advance(
+    float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
+    float factor, float *restrict change, int64_t blocks, int64_t bits
+) {
+    float ours[BLOCK], mean[BLOCK];
+    for (int64_t b = 0; b < blocks; b++, reference += BLOCK, change += BLOCK) {
+        decode(own + b * BLOCK_BYTES, blocks, bits, ours);
+        decode(theirs + b * BLOCK_BYTES, blocks, bits, mean);
+        EACH(i, BLOCK) change[i] = mean[i] - ours[i];
+        if (is_pair) EACH(i, BLOCK) mean[i] += ours[i];
+        EACH(i, BLOCK) reference[i] += mean[i] * factor;
+    }
+}

@@ -1,0 +1,92 @@
+"""The CPU kernels of one-bit messages, against the plain operations."""
+
+from __future__ import annotations
+
+import platform
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor
+
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import _cpu_signs as kernels
+from consensus_opt.transports.compressors import self_check
+from consensus_opt.transports.compressors.blocks import Blocks
+from consensus_opt.transports.compressors.operations import advance
+from consensus_opt.transports.compressors.plain import Part
+from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES, clear_padding, encode
+from tests.support.cpu_kernels import build_portable, flushing_subnormals, needs_kernels
+
+pytestmark = needs_kernels
+
+
+def hard_blocks() -> tuple[Tensor, Tensor]:
+    """Return blocks of all magnitudes, with zeros, outliers and padding, and their lengths."""
+    values = torch.randn(4, 276, BLOCK)
+    values[1, :, ::7], values[1, ::2, 1::7], values[1, ::9] = 0.0, -0.0, 0.0
+    values[2] **= 5
+    if platform.machine() == "x86_64":  # only the order of the sum decides their sign
+        values[3, :, 128:] = -values[3, :, torch.randperm(128)]
+    values = (values * 2.0 ** torch.arange(-150.0, 126)[:, None]).nan_to_num_().view(-1, BLOCK)
+    lengths = torch.full((len(values),), float(BLOCK))
+    lengths[::5] = torch.arange(len(lengths[::5]))
+    return clear_padding(values, lengths), lengths
+
+
+def compare(bits: int) -> None:
+    values, lengths = hard_blocks()
+    is_dense, reference = torch.rand(len(values)) < 0.5, torch.randn_like(values)
+    results = []
+    for write, move in (kernels._encode, kernels._advance), (encode, advance):
+        messages = torch.zeros(2, bits * len(values), BLOCK_BYTES, dtype=torch.uint8)
+        write(values, lengths, 1.3, messages[0])
+        write(values.flip(0), lengths.flip(0), 1, messages[1], is_dense)
+        moved = reference * values
+        changes = [move(moved, *messages, is_pair, 0.3) for is_pair in (True, False)]
+        results.append([messages, torch.stack([moved, *changes]).view(torch.int32)])
+    for found, expected in zip(*results, strict=True):
+        assert torch.equal(found, expected)
+
+
+@pytest.fixture
+def no_fallback(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
+    monkeypatch.setattr(kernels, "encode", None)
+    monkeypatch.setattr(kernels, "advance", None)
+    return monkeypatch
+
+
+@pytest.mark.usefixtures("no_fallback")
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize("bits", [1, 2, 3, 4])
+def test_the_kernels_have_the_bits_of_the_plain_operations(bits: int, flushes: bool) -> None:
+    with flushing_subnormals(flushes):
+        compare(bits)
+
+
+def test_cpus_without_avx2_get_the_same_bits(
+    tmp_path: Path, no_fallback: pytest.MonkeyPatch
+) -> None:
+    no_fallback.setattr(kernels, "SOURCE", build_portable(kernels.SOURCE, tmp_path))
+    compare(2)
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="elsewhere torch adds in another order")
+def test_scales_round_as_those_of_the_plain_operations() -> None:
+    """Another order of a sum would change about one scale in 50,000."""
+    lengths = torch.full((20_000,), float(BLOCK))
+    messages = torch.empty(2, len(lengths), BLOCK_BYTES, dtype=torch.uint8)
+    values = torch.randn(len(lengths), BLOCK)
+    values[::2, 0] = 0
+    for _ in range(40):
+        kernels._encode(values.mul_(1.01), lengths, 1.0, messages[0])
+        encode(values, lengths, 1.0, messages[1])
+        assert torch.equal(*messages)
+
+
+@pytest.mark.filterwarnings("error")
+def test_they_pass_the_self_check_and_serve_all_of_a_round(no_fallback: pytest.MonkeyPatch) -> None:
+    no_fallback.delenv("CONSENSUS_OPT_KERNELS", raising=False)
+    self_check.has_kernels.cache_clear()
+    blocks = Blocks(Buckets([torch.zeros(9)]), 1)
+    assert type(self_check.operations_for(blocks, Part())) is kernels.CpuOperations
