@@ -11,7 +11,8 @@ backward pass through a model that computes nothing; its memory includes DDP's b
 
 With ``--bandwidth 1Gbit``, as root, each rank is in a network namespace of its own and behind a
 link of that speed (see :mod:`benchmarks.network`), as if it were a machine; otherwise all of them
-share this one's loopback.
+share this one's loopback. Without that option, ``--only`` and ``--against``, the tables of
+:mod:`benchmarks.rounds.cpu_time` follow.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from benchmarks.common import report
 from benchmarks.common.measuring import among_ranks, be_a_rank, command_line, write_json
 from benchmarks.common.shapes import resnet50
 from benchmarks.common.store import positive_int
-from benchmarks.rounds import against, runs
+from benchmarks.rounds import against, cpu_time, runs
 from consensus_opt.cli import units
 
 TIMEOUT = 3600.0
@@ -93,6 +94,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             against.export(options.against, folder)
             line.append(f"--against={folder}")
         found = {n: measure(n, line, options.bandwidth, model) for n in ranks}
+    if not (options.against or options.only or options.bandwidth):
+        found["cpu_time"] = cpu_time.measure(len(shapes), repetitions)
     write_json(options.json, found)
 
 

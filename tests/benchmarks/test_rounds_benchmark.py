@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rounds import against, runs
+from benchmarks.rounds import against, cpu_time, runs
 from benchmarks.rounds.__main__ import main
 
 COUNTING = """
@@ -35,6 +35,9 @@ def test_the_recommended_method_comes_first_and_all_send_the_bytes_of_their_form
     assert list(rows)[:3] == [runs.BACKGROUND, runs.WAITING, "streaming()"]
     for name in runs.RECIPES:  # one-bit messages pad the last block of each tensor
         assert rows[name]["bytes"] == pytest.approx(rows[name]["formula"], rel=0.02), name
+    times = json.loads(file.read_text())["cpu_time"]
+    assert {cpu_time.MEMORY, "4 bits", "4 bits, plain operations"} < {*times["codecs"]}
+    assert list(times["steps"]["torchrun"]) == [cpu_time.QUANTIZED, cpu_time.FP16]
 
 
 def test_half_of_the_rounds_are_those_of_the_commit(
