@@ -8,7 +8,8 @@ from typing import Any
 
 from consensus_opt import Method, controlled_streaming
 from consensus_opt.methods.default_rule import DefaultRule
-from consensus_opt.methods.steering import Reading, Steering, SteeringState
+from consensus_opt.methods.steering import Steering
+from consensus_opt.methods.steering_state import Reading, SteeringState
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from consensus_opt.methods import tuning
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_rules import Rule, first_level, peak_of, toward
-from consensus_opt.methods.steering_state import Decision, Gains, Reading, SteeringState
+from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 
 
 @dataclass(frozen=True)
@@ -56,12 +56,12 @@ class DefaultRule(Rule):
         multiple = tuning.TARGET_OVER_GRAPH if reading.is_gossip else tuning.TARGET
         return rounded(self.tolerance * multiple * peak * (now / peak) ** tuning.TARGET_DECAY)
 
-    def decide(self, reading: Reading, state: SteeringState) -> Decision:
-        """Return what the level means: the step waits for ``ceil(level - 1)`` bits a parameter."""
+    def decide(self, reading: Reading, state: SteeringState) -> SteeringState:
+        """Return the state in which the next step waits for ``ceil(level - 1)`` bits instead."""
         repeated = super().decide(reading, state)
         if not repeated.exchanges or reading.is_gossip:
             return repeated
-        return Decision(exchanges=1, bits=repeated.exchanges)
+        return repeated._replace(exchanges=1, bits=repeated.exchanges)
 
     def gains(self, state: SteeringState, usual_pull: float) -> Gains:
         """Return those of the next exchange: the more momentum there is, the larger they are."""

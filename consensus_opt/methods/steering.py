@@ -13,10 +13,8 @@ from consensus_opt.errors import integer_field, positive, switch_fields
 from consensus_opt.methods.control import Control
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering_rules import FixedShare, Rule, StepTarget
-from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
+from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.topology.mixing_matrix import check_limit
-
-__all__ = ["Reading", "Steering", "SteeringState"]
 
 
 @dataclass(frozen=True)
@@ -63,17 +61,12 @@ class Steering(Control):
                 "wait is True and share is None, with which control decides when a step waits; "
                 "write controlled_streaming(share=1, wait=True), or leave wait out"
             )
-        if self.tolerance != 1 and not self.is_automatic:
+        if self.tolerance != 1 and (self.target is not None or self.share is not None):
             other = "share" if self.target is None else "target"
             raise ValueError(
                 f"tolerance is {self.tolerance:g}, a factor on the default target, which {other}= "
                 f"replaces; write controlled_streaming(tolerance={self.tolerance:g}) alone"
             )
-
-    @property
-    def is_automatic(self) -> bool:
-        """Whether the target, and how the optimizer is served, follow from measurements."""
-        return self.target is None and self.share is None
 
     @property
     def rule(self) -> Rule:
@@ -87,20 +80,6 @@ class Steering(Control):
     def size(self, state: SteeringState, parts: int) -> int:
         """Return how many of the model's parts the next exchange sends; one before any reading."""
         return max(1, min(parts, math.floor((state.level or 0.0) * parts)))
-
-    def gains(self, state: SteeringState, usual: float) -> Gains:
-        """Return the pull of the next exchange over all workers, and the gain of a shard's mean."""
-        return self.rule.gains(state, usual)
-
-    def observe(
-        self, reading: Reading, state: SteeringState, parts: int, decay: float
-    ) -> SteeringState:
-        """Return the state after an exchange, at ``decay`` times the peak learning rate.
-
-        Raises:
-            ValueError: If ``max_bytes`` does not allow for one of the model's ``parts``.
-        """
-        return self.rule.observe(reading, state, parts, decay)
 
     def is_capped_by_bytes(self, reading: Reading) -> bool:
         """Tell whether ``max_bytes`` is the tighter of the two limits."""

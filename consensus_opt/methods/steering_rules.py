@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from consensus_opt.methods.motion import rounded
-from consensus_opt.methods.steering_state import Decision, Gains, Reading, SteeringState
+from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 
 _FIRST_LEVEL_LOOSE, _FIRST_LEVEL_TIGHT = 0.5, 3.0
 """About where the level settles under a target above one step, as with Adam, and under less."""
@@ -46,7 +46,11 @@ class Rule(ABC):
     def observe(
         self, reading: Reading, state: SteeringState, parts: int, decay: float
     ) -> SteeringState:
-        """Return the state after an exchange; see ``Steering.observe``."""
+        """Return the state after an exchange, at ``decay`` times the peak learning rate.
+
+        Raises:
+            ValueError: If ``max_bytes`` does not allow for one of the model's ``parts``.
+        """
         state = _with_rms(state, reading.norm / math.sqrt(reading.values or 1))
         if not state.made:
             most = self.max_level(reading, parts)
@@ -54,7 +58,7 @@ class Rule(ABC):
             state = state._replace(level=min(state.level or 0.0, most))
         if state.made + 1 < state.exchanges:
             return state._replace(made=state.made + 1)
-        return state._replace(made=0, **self.decide(reading, state)._asdict())
+        return self.decide(reading, state._replace(made=0))
 
     def measured(self, reading: Reading, state: SteeringState) -> SteeringState:
         """Return the state with the moving averages after the workers' last update."""
@@ -70,9 +74,9 @@ class Rule(ABC):
     ) -> SteeringState:
         """Return the state with the level that the next step needs, which may exceed ``most``."""
 
-    def decide(self, reading: Reading, state: SteeringState) -> Decision:
-        """Return what the level means: the step waits for ``ceil(level - 1)`` exchanges."""
-        return Decision(exchanges=max(0, math.ceil((state.level or 0.0) - 1)))
+    def decide(self, reading: Reading, state: SteeringState) -> SteeringState:
+        """Return the state in which the next step waits for ``ceil(level - 1)`` exchanges."""
+        return state._replace(exchanges=max(0, math.ceil((state.level or 0.0) - 1)), bits=1)
 
     def gains(self, state: SteeringState, usual_pull: float) -> Gains:
         """Return those of the next exchange. Several exchanges approach as in a binary search."""

@@ -89,18 +89,6 @@ class SteeringState(NamedTuple):
     bits: int = 1
 
 
-class Decision(NamedTuple):
-    """How the next step communicates; ``SteeringState`` keeps it in fields of the same names.
-
-    Attributes:
-        exchanges: The number of exchanges that the step waits for; 0 overlaps it with the next.
-        bits: The bits per parameter in each exchange that the step waits for.
-    """
-
-    exchanges: int
-    bits: int = 1
-
-
 class Gains(NamedTuple):
     """The factors by which an exchange among all workers overshoots, to keep up with momentum.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from consensus_opt.methods.steering import SteeringState
+from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.state import NO_STEPS, State

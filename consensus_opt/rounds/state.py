@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.drift import Drift
-from consensus_opt.methods.steering import SteeringState
+from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.compressors import AnyCompressor, ModelCompressor

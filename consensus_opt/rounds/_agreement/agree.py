@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from consensus_opt.methods.steering import SteeringState
+from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds._agreement import alignment
 from consensus_opt.rounds._agreement.check import Check, neighbourhood
 from consensus_opt.rounds._agreement.handshake import (

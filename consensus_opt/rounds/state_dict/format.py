@@ -18,7 +18,7 @@ import torch
 
 from consensus_opt.methods import Method
 from consensus_opt.methods.drift import Drift
-from consensus_opt.methods.steering import SteeringState
+from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds._agreement.handshake import fingerprint
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context

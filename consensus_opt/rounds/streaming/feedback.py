@@ -62,7 +62,7 @@ def _steered(context: Context, state: State, plan: Plan) -> State:
     steering = state.steering
     if method.steering is not None:
         decay = plan.lr / plan.changes["peak_lr"] if plan.changes["peak_lr"] else 0.0
-        steering = method.steering.observe(reading, steering, plan.part.total, decay)
+        steering = method.steering.rule.observe(reading, steering, plan.part.total, decay)
     if method.pushes:
         context.diagnostics.check_radius(method.force, plan.push, reading.norm)
         radius = reading.radius if reading.radius > reading.rounding else 0.0

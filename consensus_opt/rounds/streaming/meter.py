@@ -17,7 +17,7 @@ from torch import Tensor
 
 from consensus_opt.methods import Method
 from consensus_opt.methods.motion import rounded
-from consensus_opt.methods.steering import Reading
+from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds._agreement.handshake import Agreement
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets

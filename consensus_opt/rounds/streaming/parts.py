@@ -35,7 +35,7 @@ def part_of(context: Context, state: State) -> Part:
     size = steering.size(state.steering, parts.number) if steering else 1
     pull, mean_gain = parts.pull, 1.0
     if steering and method.topology is None:
-        pull, mean_gain = steering.gains(state.steering, pull)
+        pull, mean_gain = steering.rule.gains(state.steering, pull)
     in_flight = state.model_compressor.in_flight() if state.model_compressor else []
     waits = is_awaited(context, state)
     return Part(
