@@ -73,6 +73,7 @@ MOVED = {
     "rounds.monitoring.waits": "rounds.monitoring.prices",
     "rounds.pace": "rounds.step_timer",
     "rounds.places": "rounds.state_dict.keys",
+    "rounds.resets": "rounds.keeper",
     "rounds.saved": "rounds.state_dict.format",
     "rounds.streaming.energies": "rounds.streaming.meter",
     "rounds.strays": "rounds.monitoring.unaveraged",

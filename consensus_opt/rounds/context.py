@@ -109,12 +109,7 @@ class Context:
         same = {"worker": self.transport.rank, "method": repr(self.method), "join": self.join}
         return describe(same)
 
-    @cached_property
-    def write_back(self) -> type[WriteBack]:
-        """How the method's rounds write their result, outside of ``join()``."""
-        return self.write_back_of(self.method.overlap or self.method.delay > 0)
-
-    def write_back_of(self, background: bool) -> type[WriteBack]:
+    def write_back(self, background: bool) -> type[WriteBack]:
         """Return how a round of the method writes its result."""
         if self.method.adds_differences:
             return AddDecoded if model_compressor(self.method.compress) else AddDifference

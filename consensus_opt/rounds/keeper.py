@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods import Method
-from consensus_opt.rounds import resets, statistics
+from consensus_opt.methods.steering_state import SteeringState
+from consensus_opt.rounds import statistics
 from consensus_opt.rounds._agreement.agree import Checks
 from consensus_opt.rounds._agreement.check import Check
 from consensus_opt.rounds._agreement.handshake import Call
@@ -32,7 +33,7 @@ from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
-from consensus_opt.rounds.state import Period, State
+from consensus_opt.rounds.state import NO_STEPS, Period, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.call_counter import CallCounter, call_counter
@@ -237,7 +238,11 @@ class Keeper(ABC):
     def drop_flight(self) -> None:
         """Drop the background round and the last sketches: parameters were replaced."""
         self._flight = None
-        self.state = resets.without_flight(self.context, self.state)
+        if (compressor := self.state.model_compressor) is not None:
+            compressor.drop_transfers()
+            if self.context.method.topology is not None:
+                self.assign(compressors=())  # the neighbours' references would pull the old way
+        self.assign(launched=None, drift=self.state.drift._replace(rows=None))
         self.checks.has_agreed &= not self.context.method.adds_differences  # a part is skipped
 
     # ------------------------------------------------------------------ the ranks of a node
@@ -329,8 +334,25 @@ class Keeper(ABC):
         self.checks.has_agreed = False
 
     def _reset_workers(self, why: str) -> None:
-        self.state = resets.for_other_workers(self.context, self.state, why)
+        """Reset all that refers to the earlier workers, and warn."""
+        self.reset_shared_state(why, drops_flight=self.state.launched is not None)
+        control_variates.reset(self.context.engine.state)
+        self.assign(launched=None, exchanges=0, gradients=NO_STEPS, loss=NO_STEPS, update=None)
         self._flight = self.checks.deferred = None
+
+    def reset_shared_state(self, why: str, drops_flight: bool = False) -> None:
+        """Reset state that is invalid after the workers change, and warn."""
+        state, method = self.state, self.context.method
+        lost = {
+            "the state of the control": state.control or state.steering != SteeringState(),
+            "the error-feedback state": any(each.buffers for each in state.compressors),
+            "the control variates": method.state == "control_variates" and state.has_averaged,
+            "the round in flight": drops_flight,
+        }
+        names = [name for name, is_there in lost.items() if is_there]
+        if names and not self.context.is_elastic:  # there it happens at every change of members
+            warn_of_loss(" and ".join(names), why)
+        self.state = state.reset()
 
 
 def _turn(state: State) -> list[float]:

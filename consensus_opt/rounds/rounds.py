@@ -62,7 +62,7 @@ class Rounds(Keeper):
         self.checks.start(values)
 
     def add_parameters(self, parameters: list[Tensor]) -> None:
-        self.checks.broadcast_later(parameters)
+        self.checks.to_broadcast = [*self.checks.to_broadcast, *parameters]
 
     # ------------------------------------------------------------------ a step
 
@@ -167,7 +167,6 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ a round
 
     def sends(self, at: State) -> list[list[Tensor]]:
-        """Return what the extensions send with each parameter."""
         return list(chain(*(each.sends(self.context, at) for each in self._extensions)))
 
     @contextmanager
@@ -216,7 +215,7 @@ class Rounds(Keeper):
         """Plan the round that begins from ``at``, and send its first buckets."""
         context = self.context
         agreed, x, sends, check = start
-        write_back = context.write_back_of(background)(x, snapshot, self._scratch)
+        write_back = context.write_back(background)(x, snapshot, self._scratch)
         if context.is_elastic and not write_back.in_background:
             self._back_up(x, sends)
         sent = context.traffic()[0]
@@ -256,7 +255,6 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ a round in flight
 
     def apply_flight(self, before_step: bool = False) -> None:
-        """Apply the background round now, if there is one; a collective call."""
         timer = self.context.timer
         if self._flight and self.context.method.overlap:
             timer.stop(self.state.clock + 1)

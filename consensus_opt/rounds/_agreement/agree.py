@@ -27,7 +27,6 @@ from consensus_opt.rounds._agreement.handshake import (
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.resets import without_shared_state
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.streaming import ahead
 from consensus_opt.transports.buckets import Buckets
@@ -51,6 +50,7 @@ class Owner(Protocol):
     def sends(self, at: State) -> Sends: ...
     def gather_in_node(self) -> None: ...
     def drop_flight(self) -> None: ...
+    def reset_shared_state(self, why: str) -> None: ...
     def begin_call(self) -> None: ...
     def open_call_counter(self) -> None: ...
 
@@ -107,10 +107,6 @@ class Checks:
             if not context.transport.batch and context.has_rounds:
                 context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
             context.refresh()
-
-    def broadcast_later(self, tensors: Iterable[Tensor]) -> None:
-        """Give all ranks rank 0's values of new parameters in the next round."""
-        self.to_broadcast = [*self.to_broadcast, *tensors]
 
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Agree on a call other than a round; ``extra`` describes what else must be identical."""
@@ -244,7 +240,7 @@ class Checks:
         owner.assign(clock=owner.state.clock + agreed.clock - clock, exchanges=agreed.exchanges)
         if not agreed.clocks_match:
             why = "ranks have loaded different steps, or the state of another worker"
-            owner.state = without_shared_state(owner.context, owner.state, why)
+            owner.reset_shared_state(why)
         if not agreed.extras_match:
             owner.assign(compressors=(), steering=SteeringState())
 

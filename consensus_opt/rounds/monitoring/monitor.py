@@ -22,7 +22,6 @@ from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.parts import repeats
-from consensus_opt.rounds.write_back import WriteBack
 
 _PATIENCE = 20
 """Steps for which a limit keeps the distance above its target before the warning."""
@@ -70,7 +69,7 @@ class Monitor:
         self.saves.are_workers_equal = False
         has_peers = context.transport.size > 1 and not context.transport.batch
         earlier_steps = state.clock - context.method.mix_first  # mix_first has counted this step
-        if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers and context.has_rounds:
+        if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
     def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
@@ -81,7 +80,7 @@ class Monitor:
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
-        limit = _limit(flight, state, state.steering.limited > self._limited)
+        limit = _limit(flight, state.steering.limited > self._limited)
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
         if self._heterogeneity and flight.plan.measured and context.is_rank_0:
@@ -132,7 +131,7 @@ def _above_target(context: Context, record: RoundRecord) -> str:
     )
 
 
-def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | None:
+def _limit(flight: Flight, is_steering_limited: bool) -> str | None:
     """Return the argument that has kept control from sending more, as the user writes it."""
     method = flight.context.method
     spell = flight.context.engine.spell
@@ -199,7 +198,7 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         slowest_rank=max(step_times, key=step_times.__getitem__, default=None),
         due_step=plan.clock,
         share=plan.part.size / plan.part.total,
-        is_awaited=plan.part.is_awaited or context.write_back is WriteBack,
+        is_awaited=plan.part.is_awaited or not (context.method.overlap or context.method.delay),
         limit=limit,
         bits=_bits(flight),
     )

@@ -61,7 +61,7 @@ def send_filler(context: Context, headers: Sequence[Header]) -> None:
     method, x, compressors = context.transport.agreed
     context = replace(context, method=method)
     state = State(BufferStore(), exchanges=int(ahead.exchanges), compressors=compressors)
-    write_back = context.write_back(x, None, BufferStore())
+    write_back = context.write_back(background=True)(x, None, BufferStore())
     part = parts.part_of(context, state)
     part = part._replace(size=int(ahead.parts), steps=1, bits=int(ahead.bits))
     flight = Flight(context, state, plan(context, state, x, part), write_back)
