@@ -58,6 +58,7 @@ MOVED = {
     "optimizer.batch_norm": "optimizer.mean_model.batch_norm",
     "optimizer.buffers": "optimizer.mean_model.buffers",
     "methods.allocation": "methods.default_rule",
+    "optimizer.join": "optimizer.collectives",
     "optimizer.modes": "optimizer.mean_model.modes",
     "optimizer.snapshot": "optimizer.mean_model.snapshot",
     "optimizer.writes": "optimizer.mean_model.writes",

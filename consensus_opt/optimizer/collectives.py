@@ -3,29 +3,32 @@
 from __future__ import annotations
 
 import math
-from abc import abstractmethod
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from torch import Tensor
 
+from consensus_opt.errors import EndOfDataError
 from consensus_opt.optimizer import means
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.optimizer.join import answer_others, joined
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.steps import steps
+from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.plan import is_due
+from consensus_opt.rounds.streaming.parts import is_awaited
+
+_JOIN_MODES = ("continue", "stop")
+_OPEN = threading.local()
+"""Whether this thread is in a ``block`` of ``join()``."""
 
 
 class Collectives(Connection):
     """The loop, the mean model, means of numbers, exact distances, and ``join()``."""
 
     mean_model: MeanModel
-
-    @abstractmethod
-    def expect_steps(self, steps: int) -> None:
-        """Pass the expected number of training steps."""
 
     def steps(
         self, stop: int, *stateful: Any, by_time: bool | float = False, every: int | None = None
@@ -53,9 +56,7 @@ class Collectives(Connection):
             RankMismatchError: If the elastic job has another name, model or method.
             PeerError: If that job has ended, or its store does not answer in time.
         """
-        clocks = steps(self._rounds, self, stop, stateful, by_time, every)
-        self.expect_steps(stop)
-        return clocks
+        return steps(self._rounds, self, stop, stateful, by_time, every)
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
@@ -175,7 +176,52 @@ class Collectives(Connection):
             ValueError: If ``uneven`` is something else.
             RuntimeError: If a ``join()`` of this or another optimizer is already open.
         """
-        with joined(self._rounds, uneven):
-            yield
-            self.connect()
-            answer_others(self._rounds, self.mean_model)
+        rounds = self._rounds
+        if uneven not in _JOIN_MODES:
+            raise ValueError(
+                f"uneven is {uneven!r}; it must be one of {_JOIN_MODES}; write "
+                "optimizer.join('continue') to go on without the workers that have run out of data"
+            )
+        if getattr(_OPEN, "block", False):
+            raise RuntimeError(
+                "join() was entered inside 'with optimizer.join():'; write one block around the "
+                "whole loop. With several optimizers a rank without data would not know whose "
+                "round is next: give all ranks equally many batches, "
+                "DistributedSampler(dataset, drop_last=True)"
+            )
+        if rounds.context.method.keeps_workers_identical and rounds.context.transport.size > 1:
+            raise RuntimeError(
+                "join() lets a worker without data take part in rounds, and quantized_gradients() "
+                "has none; write 'with ddp_model.join():', or give all ranks equally many batches"
+            )
+        rounds.workers.check(Call.ENDED)
+        _OPEN.block = True
+        rounds.configure(join=uneven)
+        try:
+            with suppress(EndOfDataError):
+                yield
+                self._answer_others()
+        finally:
+            _OPEN.block = False
+            rounds.configure(join=None)
+
+    def _answer_others(self) -> None:
+        """Shadow the collective calls of workers with more data, until all have finished."""
+        self.connect()
+        call = None
+        while self.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
+            call = self._rounds.answer()
+            self.mean_model.answer(call)
+
+    def _stop_with_others(self) -> None:
+        """Before a step with a round, raise ``EndOfDataError`` if a worker has no more data."""
+        rounds = self._rounds
+        if not (is_due(rounds.context, rounds.state) or is_awaited(rounds.context, rounds.state)):
+            return
+        with rounds.context.guard.hold():
+            ended = list(rounds.checks.before_call(Call.ASK).ended)
+        if ended:
+            raise EndOfDataError(
+                f"ranks {ended} have run out of data before step {rounds.state.clock + 1}, and "
+                "join('stop') ends the loop on all ranks"
+            )

@@ -30,7 +30,6 @@ from consensus_opt.optimizer.arguments import (
 )
 from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import scalers_of
-from consensus_opt.optimizer.join import stop_with_others
 from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.snapshot import Overwritten
@@ -314,7 +313,7 @@ class ConsensusOptimizer(Collectives):
             if self._scaled:  # the workers may have computed these gradients at different scales
                 self._scaled.skip()
         if self._rounds.context.join == "stop":
-            stop_with_others(self._rounds)
+            self._stop_with_others()
         self._overwritten.values.clear()
         vars(self)["_last"] = step = self._scaled or Step(self._inner.step)
         step.has_gradients &= not has_closure  # a closure computes them in the inner step

@@ -35,14 +35,11 @@ class Loads:
         self._loaded_at = -math.inf
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-                module.register_load_state_dict_pre_hook(WeakHook(self._before_load))
+                module.register_load_state_dict_pre_hook(WeakHook(self.note))
         optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_load_state_dict_post_hook(lambda _: setattr(self, "_has_state", True))
 
-    def _before_load(self, *_: Any) -> None:
-        self.note()
-
-    def note(self) -> None:
+    def note(self, *_: Any) -> None:
         """Remember the weights before the first load since a step."""
         if self._weights is None and self._mean_model.in_place is None:
             self._weights = self._checksums()

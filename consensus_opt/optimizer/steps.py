@@ -41,15 +41,17 @@ def steps(
                 "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
             )
     clocks = rounds.workers.loop(optimizer, stop, stateful)
-    if by_time is False:
-        return clocks
-    seconds = None if by_time is True else positive(by_time, "by_time", "by_time=True, or seconds")
-    if getattr(timing := rounds.context.method.timing, "period", 4) < 4:
-        raise ValueError(
-            f"by_time lets slow workers skip steps between rounds, and the method has {timing}; "
-            "the period must be at least 4; write local_sgd(period=16) or diloco()"
-        )
-    return _ByTime(rounds, stateful, seconds, stop, every).loop(clocks)
+    if by_time is not False:
+        example = "by_time=True, or seconds"
+        seconds = None if by_time is True else positive(by_time, "by_time", example)
+        if getattr(timing := rounds.context.method.timing, "period", 4) < 4:
+            raise ValueError(
+                "by_time lets slow workers skip steps between rounds, and the method has "
+                f"{timing}; the period must be at least 4; write local_sgd(period=16) or diloco()"
+            )
+        clocks = _ByTime(rounds, stateful, seconds, stop, every).loop(clocks)
+    optimizer.expect_steps(stop)
+    return clocks
 
 
 def _epoch(scheduler: Any) -> Any:

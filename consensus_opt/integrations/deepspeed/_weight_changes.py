@@ -40,7 +40,7 @@ class LoadedWeights(Loads):
         """Whether weights were loaded since the last step."""
         return self._weights is not None
 
-    def note(self) -> None:
+    def note(self, *_: Any) -> None:
         if self._weights is None:
             self._masters = checksums(self._engine.parameters())
         super().note()
