@@ -101,7 +101,10 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
         return _plain_engine(arguments, config)
     _check_version()
     method, options = block.consensus(config)
-    engine = _worker_engine(_checked(arguments, config), config, options.pop("replica_size", None))
+    arguments = _checked(arguments, config)
+    if method.keeps_workers_identical:
+        configuration.check_quantized(config, arguments["model"])
+    engine = _worker_engine(arguments, config, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
     dist.barrier()  # a rank that raises below would close groups to which others still connect

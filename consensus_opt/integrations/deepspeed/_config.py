@@ -35,14 +35,23 @@ _OFFLOAD = (
     '{"device": "cpu"} alone'
 )
 
+_OFFLOADS = (
+    "offload_optimizer",
+    "cpu_offload",
+    "offload_param",
+    "cpu_offload_param",
+    "zenflow",
+    "reflow",
+)
+
 _REFUSED = {
     "tensor_parallel.autotp_size": _SPLIT,
     "sequence_parallel_size": _SPLIT,
     "expert_parallel": _SPLIT,
     "zero_optimization.zero_hpz_partition_size": _SPLIT,
     "zero_optimization.zero_quantized_gradients": (
-        "it reduces gradients over all ranks, and workers keep theirs; leave it out, and write "
-        '"compress": "int8" in the block'
+        "it reduces gradients over all ranks, and here the method decides what is sent between "
+        "workers; leave it out"
     ),
     "zero_optimization.offload_optimizer.super_offload": _OFFLOAD,
     "zero_optimization.zenflow": _OFFLOAD,
@@ -163,11 +172,36 @@ def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]
         )
 
 
+def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
+    """Raise ``ValueError`` for what ``quantized_gradients()`` refuses, ahead of other advice."""
+    zero = config.get("zero_optimization") or {}
+    offloads = [
+        key for key in _OFFLOADS if _is_on(zero.get(key)) or _has_defaults(key, zero.get(key))
+    ]
+    if offloads:
+        given = " and ".join(map(repr, offloads))
+        raise ValueError(
+            f'"method": "quantized_gradients" cannot be combined with {given}; leave out all '
+            'offloading, or write "method": "controlled_streaming" with "offload_optimizer": '
+            '{"device": "cpu"} alone'
+        )
+    if expert_sizes(model):
+        raise ValueError(
+            '"method": "quantized_gradients" cannot be combined with MoE layers; use a dense '
+            'model, or write "method": "controlled_streaming"'
+        )
+
+
+def _has_defaults(path: str, value: Any) -> bool:
+    """Tell whether an empty object turns a feature on."""
+    return path.endswith("flow") and value == {}
+
+
 def _refuse(config: Mapping[str, Any]) -> None:
     for path, reason in _REFUSED.items():
         splits_nothing = path.endswith("_size") and str(at(config, path)) == "1"
-        has_defaults = path.endswith("flow") and at(config, path) == {}
-        if (has_defaults or _is_on(at(config, path))) and not splits_nothing:
+        value = at(config, path)
+        if (_has_defaults(path, value) or _is_on(value)) and not splits_nothing:
             raise ValueError(f"{path!r} cannot be combined with {BLOCK!r}: {reason}")
     offload = at(config, "zero_optimization.offload_optimizer")
     is_partial = at(offload, "ratio") is not None and float(offload["ratio"]) < 1
@@ -178,8 +212,8 @@ def _refuse(config: Mapping[str, Any]) -> None:
     kind = str(at(config, "optimizer.type"))
     if _COMPRESSED.search(kind):
         raise ValueError(
-            f"the optimizer {kind!r} compresses an all-reduce of gradients, and workers that "
-            'average parameters have none; write "optimizer": {"type": "AdamW", ...}'
+            f"the optimizer {kind!r} compresses an all-reduce of gradients, and here the method "
+            'decides what is sent between workers; write "optimizer": {"type": "AdamW", ...}'
         )
 
 

@@ -16,7 +16,6 @@ import torch.distributed as dist
 from torch import nn
 
 from consensus_opt.backends.gradients.autograd import after_node
-from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.patching import require
 from consensus_opt.quantized._buckets import HookedAverager, Named, Shapes, divide, start_bucket
 from consensus_opt.quantized._exchange import Exchange
@@ -112,12 +111,7 @@ def _refuse(engine: Any) -> None:
     model = engine.module
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
-    if configuration.offloads_optimizer(engine.config):
-        given = "'offload_optimizer', which takes the norm of the gradients in the backward pass"
-        instead = "leave it out"
-    elif configuration.expert_sizes(model):
-        given, instead = "MoE layers", "use a dense model"
-    elif any(table.sparse for table in tables):
+    if any(table.sparse for table in tables):
         given, instead = "sparse gradients", "make the embeddings with sparse=False"
     elif has_muon and engine.zero_optimization():
         given = "Muon under ZeRO, which orthogonalizes the gradients before the step"

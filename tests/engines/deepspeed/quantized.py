@@ -205,7 +205,7 @@ def quantized_refuses(folder: Path) -> None:
     muon[0].weight.use_muon = True
     for stage, more, text in freeing(
         [
-            (2, OFFLOAD, "'offload_optimizer'.*; leave it out"),
+            (2, OFFLOAD, "'offload_optimizer'.*; leave out all offloading"),
             (0, {"model": experts}, "MoE layers"),
             (0, {"model": embedding()}, "sparse=False"),
             (1, {"model": muon}, 'Muon under ZeRO.*"stage": 0'),

@@ -233,7 +233,7 @@ def test_a_key_beside_the_block_is_warned_of() -> None:
         ({"tensor_parallel": {"autotp_size": 2}}, "several ranks"),
         ({"sequence_parallel_size": 2, "data_parallel_size": 2}, "several ranks"),
         ({"optimizer": {"type": "OneBitAdam"}}, "AdamW"),
-        ({"zero_optimization": {"zero_quantized_gradients": "true"}}, '"compress"'),
+        ({"zero_optimization": {"zero_quantized_gradients": "true"}}, "leave it out"),
         ({"train_batch_size": 6}, "a multiple of 4"),
     ],
 )
@@ -241,6 +241,35 @@ def test_what_cannot_work_is_refused_with_the_reason(more: dict[str, Any], said:
     with pytest.raises(ValueError, match=re.escape(said)) as caught:
         configuration.engine_config(more, 4, None)
     assert next(iter(more)) in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "offloads",
+    [
+        {"offload_param": {"device": "cpu"}, "offload_optimizer": {"device": "cpu"}},
+        {"offload_param": {"device": "nvme"}},
+        {"offload_optimizer": {"device": "nvme"}},
+        {"offload_optimizer": {"device": "cpu", "ratio": 0.5}},
+        {"offload_optimizer": {"device": "cpu", "super_offload": True}},
+        {"cpu_offload": True, "cpu_offload_param": True},
+        {"zenflow": {}},
+    ],
+    ids=str,
+)
+def test_quantized_gradients_refuse_offloading_once_with_advice_that_works(
+    offloads: dict[str, Any],
+) -> None:
+    model = torch.nn.Linear(1, 1)
+    with pytest.raises(ValueError, match="leave out all offloading") as caught:
+        configuration.check_quantized({"zero_optimization": {"stage": 3, **offloads}}, model)
+    assert all(repr(key) in str(caught.value) for key in offloads)
+    without = {
+        "zero_optimization": {key: {"device": "none"} for key in offloads if "flow" not in key}
+    }
+    configuration.check_quantized(without, model)
+    configuration.engine_config(without, 2, None)
+    (advised,) = re.findall(r'"controlled_streaming" with (.*) alone', str(caught.value))
+    configuration.engine_config({"zero_optimization": json.loads(f"{{{advised}}}")}, 2, None)
 
 
 def test_the_engine_sees_a_configuration_without_the_block() -> None:
