@@ -9,14 +9,14 @@ and call ``save_model`` inside ``with accelerator.averaged():``. ``save_state`` 
 model and each worker's local state. Call ``prepare``, ``averaged`` and ``save_state`` on all ranks.
 
 With ``replica_size``, models are wrapped in DDP over the ranks of one worker, and with
-``quantized_gradients()`` over all ranks. Under DeepSpeed, the DeepSpeed engine runs the rounds and
-saves the workers.
+``quantized_gradients()`` over all ranks. Its workers stay identical, so rank 0 may save alone.
+Under DeepSpeed, the DeepSpeed engine runs the rounds and saves the workers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from math import ceil
 from types import MappingProxyType, SimpleNamespace
@@ -29,6 +29,7 @@ from consensus_opt.checkpoint.files import allowing_numpy, read
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.autopatch.block import BLOCK, OPTIONS, deepspeed_config, is_disabled
 from consensus_opt.integrations.deepspeed import consensus_of
+from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
 from consensus_opt.integrations.from_json.values import tidied
 from consensus_opt.integrations.replicas import Replicas, averaged
 from consensus_opt.methods import Method
@@ -61,8 +62,9 @@ class Accelerator(accelerate.Accelerator):
 
     Args:
         *args: Passed to ``accelerate.Accelerator``.
-        method: The consensus method of each optimizer that ``prepare`` wraps. Omit it if the
-            DeepSpeed configuration has a ``"consensus"`` block.
+        method: The consensus method of each optimizer that ``prepare`` wraps. It may be given
+            as in a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``. Omit it
+            if the DeepSpeed configuration has a ``"consensus"`` block.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
             The length of a prepared scheduler goes to ``optimizer.expect_steps``.
         **kwargs: Passed to ``accelerate.Accelerator``.
@@ -81,7 +83,7 @@ class Accelerator(accelerate.Accelerator):
     def __init__(
         self,
         *args: Any,
-        method: Method | None = None,
+        method: MethodLike | None = None,
         consensus: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
@@ -90,7 +92,7 @@ class Accelerator(accelerate.Accelerator):
 
     @staticmethod
     def adopt(
-        other: Any, method: Method | None, consensus: Mapping[str, Any] | None = None
+        other: Any, method: MethodLike | None, consensus: Mapping[str, Any] | None = None
     ) -> None:
         """Convert an existing ``accelerate.Accelerator`` to this class; collective."""
         require("accelerate", other, "_models _optimizers ddp_handler register_load_state_pre_hook")
@@ -109,9 +111,9 @@ class Accelerator(accelerate.Accelerator):
                 f"use (distributed_type is {kind}); pass method=local_sgd(period=4)"
             )
         extend(other, Accelerator)
-        other.method = method
+        other.method = None if method is None else as_method(method)
         other.consensus = dict(consensus or {})
-        other._replicas = Replicas({}) if config else Replicas(other.consensus, method)
+        other._replicas = Replicas({}) if config else Replicas(other.consensus, other.method)
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:
         """Prepare as Accelerate does, but average gradients only within a worker."""
@@ -219,13 +221,15 @@ class Accelerator(accelerate.Accelerator):
             optimizer.synchronize()
 
     def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Save as Accelerate does, plus each worker's local state; collective."""
+        """Save as Accelerate does, plus each worker's local state; collective if workers differ."""
+        differing = worker_checkpoints.needing_mean(self.consensus_optimizers)
         with self._local_models("save_state()"):
-            worker_checkpoints.begin_save(self.consensus_optimizers)
-            with nullcontext() if deepspeed_config(self) else self.averaged():
+            worker_checkpoints.begin_save(differing)
+            with averaged([] if deepspeed_config(self) else differing):
                 folder = super().save_state(output_dir, *args, **kwargs)
             self._save_all_workers(folder)
-        self.wait_for_everyone()
+        if differing:
+            self.wait_for_everyone()
         return folder
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -246,7 +250,7 @@ class Accelerator(accelerate.Accelerator):
                 self._write_workers(folder, transport, self._stateful())
 
     def _save_all_workers(self, folder: Any) -> None:
-        """Save the workers without the frozen tensors that the checkpoint holds; collective."""
+        """Save the workers without the tensors that the checkpoint holds."""
         with patched(self, _write_workers=worker_checkpoints.save_all):
             self.save_workers(folder)  # a subclass may override it
 

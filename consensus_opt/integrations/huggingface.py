@@ -29,9 +29,10 @@ import torch
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations.accelerate import Accelerator, extend
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
-from consensus_opt.integrations.replicas import averaged, metrics
-from consensus_opt.methods import Method
-from consensus_opt.patching import importing, require
+from consensus_opt.integrations.from_json._spellings import MethodLike
+from consensus_opt.integrations.replicas import averaged, end_training, metrics
+from consensus_opt.integrations.worker_checkpoints import needing_mean
+from consensus_opt.patching import importing, patched, require
 
 with importing("transformers", "pip install 'consensus-opt[huggingface]'"):
     from transformers import PreTrainedModel, Trainer, TrainerCallback
@@ -47,7 +48,8 @@ class ConsensusTrainer(Trainer):
 
     Args:
         *args: Passed to Trainer.
-        method: The consensus method, for example ``controlled_streaming()``. Omit it if the
+        method: The consensus method, for example ``controlled_streaming()``. It may be given as in
+            a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``. Omit it if the
             DeepSpeed configuration has a ``"consensus"`` block.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
             ``total_steps`` defaults to Trainer's number of steps.
@@ -61,7 +63,7 @@ class ConsensusTrainer(Trainer):
     def __init__(
         self,
         *args: Any,
-        method: Method | None = None,
+        method: MethodLike | None = None,
         consensus: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
@@ -93,7 +95,9 @@ class ConsensusTrainer(Trainer):
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the mean model."""
-        with self.accelerator.averaged():  # Trainer's call of optimizer.eval() is a no-op in here
+        differing = needing_mean(self.accelerator.consensus_optimizers)
+        # Trainer calls optimizer.eval(), which would average the buffers of identical workers too.
+        with averaged(differing), patched(self.optimizer, eval=lambda: None):
             return super().evaluation_loop(*args, **kwargs)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
@@ -104,9 +108,9 @@ class ConsensusTrainer(Trainer):
         super().log(logs, *args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save the mean model from rank 0; collective until training has ended."""
+        """Save the mean model from rank 0; collective while the workers differ."""
         skip_averaging = self.workers_are_equal or self._saves_shards()
-        optimizers = [] if skip_averaging else self.accelerator.consensus_optimizers
+        optimizers = [] if skip_averaging else needing_mean(self.accelerator.consensus_optimizers)
         with averaged(optimizers, to_save=True):
             super().save_model(*args, **kwargs)
 
@@ -200,9 +204,7 @@ class _BeginAndEnd(TrainerCallback):
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         """Give every worker the mean model, and print the summary."""
-        self._trainer.accelerator.synchronize()
-        for optimizer in self._trainer.accelerator.consensus_optimizers:
-            optimizer.log_summary()
+        end_training(self._trainer.accelerator.consensus_optimizers)
         self._trainer.workers_are_equal = True
 
 
@@ -225,7 +227,7 @@ class _StopTogether(JITCheckpointCallback):
         accelerator = self.trainer.accelerator
         manager = self.jit_manager
         for optimizer in accelerator.consensus_optimizers:
-            has_rounds = optimizer.transport.size > 1 and not optimizer.method.gradient_bits
+            has_rounds = optimizer.transport.size > 1 and not optimizer.workers.are_identical
             if has_rounds and optimizer.rounds == self._rounds:
                 return
             self._rounds = optimizer.rounds

@@ -23,8 +23,9 @@ import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
-from consensus_opt.integrations.replicas import Replicas, averaged, metrics
-from consensus_opt.methods import Method
+from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
+from consensus_opt.integrations.replicas import Replicas, averaged, end_training, metrics
+from consensus_opt.integrations.worker_checkpoints import needing_mean
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, require
 from consensus_opt.rounds._agreement.handshake import Call
@@ -33,6 +34,8 @@ with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.plugins import MixedPrecision, Precision
     from lightning.pytorch.strategies import DDPStrategy
 
+_AVERAGING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
+"""The modules of torch whose communication hooks compress a mean."""
 _WORKERS = "consensus_workers"
 """Key that ties worker files to their checkpoint: its original file name, and a random ID."""
 
@@ -41,7 +44,8 @@ class ConsensusStrategy(DDPStrategy):
     """A ``DDPStrategy`` for workers that take local steps.
 
     Args:
-        method: The consensus method, for example ``controlled_streaming()``.
+        method: The consensus method, for example ``controlled_streaming()``. It may be given as in
+            a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
             ``total_steps`` defaults to the Trainer's number of steps.
         **kwargs: Passed to DDPStrategy. Its ``timeout`` applies to rounds too.
@@ -53,7 +57,7 @@ class ConsensusStrategy(DDPStrategy):
     _ddp_kwargs: dict[str, Any]
 
     def __init__(
-        self, method: Method, consensus: Mapping[str, Any] | None = None, **kwargs: Any
+        self, method: MethodLike, consensus: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(**kwargs)
         # An override that Lightning no longer calls would lose the workers' state without a word.
@@ -61,7 +65,9 @@ class ConsensusStrategy(DDPStrategy):
         require("lightning", DDPStrategy, "configure_ddp on_validation_start on_validation_end")
         require("lightning", Precision, "_after_closure")
         require("lightning", self, "_ddp_comm_hook _ddp_kwargs _setup_model _precision_plugin")
-        self._method = method
+        self._method = None if method is None else as_method(method)  # None, if all are wrapped
+        if self._ddp_comm_hook and self._method and self._method.keeps_workers_identical:
+            _check_hook(self._ddp_comm_hook)
         self._consensus = dict(consensus or {})
         self._evaluation = ExitStack()
         self._loaded_from: Any = None
@@ -123,7 +129,7 @@ class ConsensusStrategy(DDPStrategy):
 
     def on_validation_start(self) -> None:
         """Validate the mean model."""
-        self._evaluation.enter_context(self.averaged())
+        self._evaluation.enter_context(averaged(needing_mean(self._wrapped())))
 
     def on_validation_end(self) -> None:
         """Restore this worker's local model."""
@@ -137,14 +143,12 @@ class ConsensusStrategy(DDPStrategy):
     def on_train_end(self) -> None:
         """Give every worker the mean model, and print the summary."""
         super().on_train_end()
-        for each in self._wrapped():
-            each.synchronize()
-            each.log_summary()
+        end_training(self._wrapped())
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Return the mean model; collective, as Lightning calls it on all ranks."""
+        """Return the mean model; collective if the workers differ."""
         self._evaluation.close()  # a checkpoint during validation needs the local models too
-        with averaged(self._wrapped(), to_save=True):
+        with averaged(needing_mean(self._wrapped()), to_save=True):
             state: dict[str, Any] = super().lightning_module_state_dict()
             return copy.deepcopy(state)  # tied weights stay one tensor
 
@@ -182,7 +186,11 @@ class ConsensusStrategy(DDPStrategy):
         own = self._read_worker_file(checkpoint.get(_WORKERS)) if self._wrapped() else None
         if own is not None:
             model = self.lightning_module
-            worker_checkpoints.load_own_state(model, own["state_dict"], strict=model.strict_loading)
+            if worker_checkpoints.has_only_residuals(own["optimizer_states"]):
+                worker_checkpoints.load_local_tensors(model, own["state_dict"])
+            else:
+                strict = model.strict_loading
+                worker_checkpoints.load_own_state(model, own["state_dict"], strict=strict)
             if own["precision"] and not worker_checkpoints.are_identical(self.optimizers):
                 self.precision_plugin.load_state_dict(own["precision"])
             states = zip(checkpoint["optimizer_states"], own["optimizer_states"], strict=True)
@@ -213,6 +221,17 @@ class ConsensusStrategy(DDPStrategy):
     def _worker_file(self, filepath: Any) -> str:
         file = worker_checkpoints.own_file(self._wrapped()[0].transport, self.optimizers)
         return f"{filepath}.workers/{file.name}"
+
+
+def _check_hook(hook: Any) -> None:
+    """Raise for a communication hook that may compute something other than the job's mean."""
+    name = f"{getattr(hook, '__module__', '')}.{getattr(hook, '__name__', type(hook).__name__)}"
+    if not any(f"ddp_comm_hooks.{module}." in name for module in _AVERAGING_HOOKS):
+        raise ValueError(
+            f"ddp_comm_hook is {name}, and quantized_gradients() replaces it by a hook that takes "
+            "the mean over all ranks; leave it out, and for a sum multiply the loss by "
+            "trainer.world_size"
+        )
 
 
 def _calls_closure_once(optimizer: Any) -> bool:

@@ -20,7 +20,7 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.errors import seconds
-from consensus_opt.integrations.worker_checkpoints import begin_save
+from consensus_opt.integrations.worker_checkpoints import begin_save, needing_mean
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.rounds.engine import Engine
@@ -47,7 +47,7 @@ class Replicas:
         self._timeout = options.get("timeout")
         given = options.get("replica_size")
         world = dist.get_world_size() if dist.is_initialized() else 1
-        self._ddp_spans_job = world > 1 and bool(getattr(method, "gradient_bits", None))
+        self._ddp_spans_job = world > 1 and getattr(method, "keeps_workers_identical", False)
         if world == 1 and isinstance(given, Integral) and int(given) > 1:
             return  # a script for a cluster is tried on one rank
         size = ranks_per_worker(given, world, 'consensus={"replica_size": {}}')
@@ -75,7 +75,9 @@ class Replicas:
 
     def wrap(self, optimizer: Any, method: Any, options: Mapping[str, Any]) -> ConsensusOptimizer:
         """Wrap an optimizer in a ConsensusOptimizer over these workers; collective."""
-        options = {"engine": _FrameworkEngine(optimizer), **options, "replica_size": None}
+        # A DDP over the whole job broadcasts the tensors that it keeps identical.
+        defaults = {"engine": _FrameworkEngine(optimizer), "broadcast": not self._ddp_spans_job}
+        options = {**defaults, **options, "replica_size": None}
         is_wrapped = isinstance(optimizer, ConsensusOptimizer)
         if self.group is None:
             return optimizer if is_wrapped else ConsensusOptimizer(optimizer, method, **options)
@@ -98,6 +100,14 @@ def averaged(optimizers: Sequence[ConsensusOptimizer], to_save: bool = False) ->
         for optimizer in optimizers:
             stack.enter_context(optimizer.averaged())
         yield
+
+
+def end_training(optimizers: Sequence[ConsensusOptimizer]) -> None:
+    """Give every worker the mean model, and print the summaries."""
+    for optimizer in needing_mean(optimizers):
+        optimizer.synchronize()
+    for optimizer in optimizers:
+        optimizer.log_summary()
 
 
 def metrics(optimizer: ConsensusOptimizer, index: int) -> dict[str, float]:

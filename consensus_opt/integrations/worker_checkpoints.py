@@ -5,7 +5,8 @@ number of workers resumes bitwise identically; any other starts from the mean. F
 are identical on all workers are omitted: the framework's checkpoint or the base model has them.
 
 With ``quantized_gradients()`` the framework's checkpoint holds the weights and the optimizer of
-every worker. Each rank's file then adds only its residuals and buffers, and may be missing.
+every worker. Each rank's file then adds only its residuals and buffers. It is written without
+communication, and may be missing: a script may save on rank 0 alone.
 
 Sharded replicas are saved in one folder each, with a file that records their number: folders of an
 older run with more workers may still be there.
@@ -15,16 +16,15 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from torch import nn
+from torch import Tensor, nn
 
 from consensus_opt.checkpoint import model_state, read, worker_name, write
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
-from consensus_opt.transports import Transport
+from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 
@@ -62,23 +62,33 @@ def own_file(transport: Transport, parts: Iterable[object]) -> File:
 def are_identical(parts: Iterable[object]) -> bool:
     """Return whether the optimizers among these parts keep all workers identical."""
     methods = [part.method for part in parts if isinstance(part, ConsensusOptimizer)]
-    return bool(methods) and all(method.gradient_bits for method in methods)
+    return bool(methods) and all(method.keeps_workers_identical for method in methods)
 
 
-def _is_saved_by_framework(part: object) -> bool:
-    """A schedule-free optimizer is excluded: the framework saves only its evaluation weights."""
-    return are_identical([part]) and not hasattr(getattr(part, "inner", None), "eval")
+def needing_mean(optimizers: Iterable[ConsensusOptimizer]) -> list[ConsensusOptimizer]:
+    """Return the optimizers whose ranks do not hold the model to evaluate and save.
+
+    For the others the framework does what it does under DDP. A schedule-free optimizer is always
+    among these, because it evaluates other weights than it trains.
+    """
+    return [o for o in optimizers if not o.workers.are_identical or hasattr(o.inner, "eval")]
 
 
 def own_part(part: Stateful) -> Any:
     """Return a state dict, without the state of an inner optimizer that all ranks have."""
     state = part.state_dict()
-    return {KEY: state[KEY]} if _is_saved_by_framework(part) else state
+    is_shared = isinstance(part, ConsensusOptimizer) and not needing_mean([part])
+    return {KEY: state[KEY]} if is_shared else state
+
+
+def has_only_residuals(states: Sequence[dict[str, Any]]) -> bool:
+    """Tell whether :func:`own_part` has left the inner optimizer out of all these state dicts."""
+    return bool(states) and all(state.keys() == {KEY} for state in states)
 
 
 def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
     """Raise ``RankMismatchError`` on all ranks unless all of them are saving; collective."""
-    for optimizer in optimizers[:1]:
+    for optimizer in needing_mean(optimizers)[:1]:
         optimizer.connect()
         optimizer.workers.handshake(Call.SAVE)
 
@@ -90,7 +100,7 @@ def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -
 
 
 def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
-    """Write each worker's file, without frozen tensors that all workers share; collective."""
+    """Write each worker's file, without tensors that all share; collective if workers differ."""
     optimizers = [part for part in parts.values() if isinstance(part, ConsensusOptimizer)]
     begin_save(optimizers)
     state = {
@@ -100,7 +110,8 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
         for key, part in parts.items()
     }
     own = own_file(transport, optimizers)
-    with raise_on_all_ranks(transport, f"write {folder}"):
+    writers = SoloTransport() if optimizers and not needing_mean(optimizers) else transport
+    with raise_on_all_ranks(writers, f"write {folder}"):
         _write(folder, own, state)
         for file in Path(folder).glob("worker-*-of-*.pt"):
             if not file.match(f"*-of-{own.total}.pt"):  # left by a run of another size
@@ -133,8 +144,15 @@ def load(
         load_mean()
         return False
     state = reader(file)
+    optimizers = {key: part for key, part in parts.items() if isinstance(part, ConsensusOptimizer)}
+    if is_addition := has_only_residuals([state[key] for key in optimizers]):
+        load_mean()
+        if any(state[key][KEY]["clock"] != each.clock for key, each in optimizers.items()):
+            return False  # rank 0 alone has saved over an earlier checkpoint
     for key, part in parts.items():
-        if isinstance(part, nn.Module):
+        if isinstance(part, nn.Module) and is_addition:
+            load_local_tensors(part, state[key])
+        elif isinstance(part, nn.Module):
             load_own_state(part, state[key], load_mean)
         elif isinstance(part, ConsensusOptimizer) or (key in state and not is_mean):
             part.load_state_dict(state[key])  # a scaler may be new; identical workers share one
@@ -144,14 +162,35 @@ def load(
 def own_state(
     model: nn.Module, optimizers: Iterable[ConsensusOptimizer], transport: Transport
 ) -> dict[str, Any]:
-    """Return a model's state dict without frozen tensors that all workers share; collective."""
-    begin_save(optimizers := list(optimizers))
+    """Return a model's state dict without tensors that all share; collective if workers differ."""
+    if not (optimizers := needing_mean(optimizers)):
+        state = model.state_dict()
+        return {name: state[name] for name in _local_names(model)}
+    begin_save(optimizers)
     keep = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
-    for optimizer in filterfalse(_is_saved_by_framework, optimizers):
+    for optimizer in optimizers:
         held = (p for group in optimizer.param_groups for p in group["params"])
         keep += [p for p in held if p.requires_grad or p in optimizer.state]
     state = model.state_dict()
     return model_state.omit(state, model_state.common(state, transport, keep))
+
+
+def _local_names(model: nn.Module) -> list[str]:
+    """Name the entries of a state dict in which the ranks of DDP may differ."""
+    buffers = {id(buffer) for buffer in model.buffers()}
+    return [
+        name
+        for name, value in model.state_dict(keep_vars=True).items()
+        if id(value) in buffers or hasattr(value, "_ddp_ignored") or not isinstance(value, Tensor)
+    ]
+
+
+def load_local_tensors(model: nn.Module, state: dict[str, Any]) -> None:
+    """Load this rank's buffers, and the parameters that DDP ignores; the rest stays as it is."""
+    model_state.resize_buffers(model, state)
+    state = model_state.renamed(state, model)
+    names = (state.keys() & _local_names(model)) - set(model_state.omitted(state))
+    model.load_state_dict({name: state[name] for name in names}, strict=False)
 
 
 def load_own_state(

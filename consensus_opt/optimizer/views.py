@@ -60,6 +60,11 @@ class Workers:
         known |= state._asdict() | {"is_left_out": self._rounds.workers.is_left_out}
         return known[name] if name in known else getattr(context, name)
 
+    @property
+    def are_identical(self) -> bool:
+        """Whether all workers are known to hold the same parameters and optimizer state."""
+        return self._rounds.are_identical
+
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
         return self._rounds.workers.atomically(call)

@@ -212,6 +212,17 @@ def zero_other_blocks(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
+def zero_quantized(folder: Path) -> dict[str, Any]:
+    def train(place: Path, resume: str | None = None) -> Any:
+        file, model = config(folder, 2, {"method": "quantized_gradients", **PAIRS}), Net()
+        Trainer(model, arguments(place, deepspeed=file), None, data(), data(1)).train(resume)
+        return model.head.seen
+
+    found = {"whole": train(folder), "again": train(folder / "again", str(folder / SAVED))}
+    return found | {"exported": load_file(folder / SAVED / "model.safetensors")["head.weight"]}
+
+
+@CHECKS.add
 def zero_dropped_names(folder: Path) -> list[dict[str, Any]]:
     return [dropped_names.patches(folder, config(folder, 1, block)) for block in (None, BLOCK)]
 

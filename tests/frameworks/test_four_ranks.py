@@ -39,7 +39,7 @@ def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
     checks += ["dropped_names", *(f"quantized_{name}_{size}" for name, size in QUANTIZED)]
     checks += ["quantized_vit"]
     if find_spec("deepspeed"):
-        checks += ["zero_dropped_names"]
+        checks += ["zero_dropped_names", "zero_quantized"]
         checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
     folder = str(tmp_path_factory.mktemp("four"))
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
@@ -140,6 +140,13 @@ def test_quantized_gradients_stop_together_and_resume_from_small_files(four: Any
         assert torch.equal(rank["again"], rank["whole"])
         own, of_optimizer = rank["sizes"]
         assert own < of_optimizer
+
+
+@pytest.mark.deepspeed
+def test_quantized_gradients_under_zero_export_what_is_evaluated_and_resume(four: Any) -> None:
+    for rank in results(four, "zero_quantized"):
+        assert torch.equal(rank["exported"], rank["whole"]["evaluated"][0])
+        assert_resumed(rank["again"], rank["whole"])
 
 
 def test_a_framework_that_has_dropped_a_name_is_refused_at_the_start(four: Any) -> None:

@@ -1,6 +1,6 @@
 """Hugging Face Trainer, Accelerate and Lightning: a tiny ViT trained with each on two real ranks.
 
-All checks run in one job (worker.py, resuming.py, saving.py): the imports take seconds.
+All checks run in one job (worker.py and the modules that it imports): imports take seconds.
 The oracle is what the workers held after each step: checkpoints and evaluations are of their mean,
 and a resumed run is bitwise identical.
 """
@@ -44,6 +44,10 @@ CHECKS = (
     "bin_file",
     "sharded_experts",
     "saving_alone",
+    "own_tensors_stay",
+    "released_residuals",
+    "rank_0_saves_alone",
+    "rank_0_exports_alone",
 )
 
 Results = dict[str, list[Any]]
@@ -105,6 +109,32 @@ def test_trainer_loads_what_the_files_hold_and_keeps_the_rest(two: Results, name
 def test_a_rank_that_saves_or_resumes_alone_raises_on_all_ranks(two: Results, call: str) -> None:
     for rank in results(two, "saving_alone"):
         assert "RankMismatchError: ranks are in different calls" in rank[call]
+
+
+def test_with_identical_workers_tensors_that_ddp_ignores_stay_and_resume(two: Results) -> None:
+    for rank, found in enumerate(results(two, "own_tensors_stay")):
+        assert all(
+            each == [rank, rank] for each in (*found["seen"], found["end"], found["resumed"])
+        )
+
+
+def test_with_identical_workers_rank_0_may_save_alone_over_older_files(two: Results) -> None:
+    ranks = results(two, "rank_0_saves_alone")
+    for rank in ranks:
+        assert rank["clock"] == 4
+        assert same(rank["loaded"], rank["saved"])
+        assert same(rank["again"], ranks[0]["again"])
+        torch.testing.assert_close(rank["again"], rank["whole"], rtol=0, atol=1e-3)  # one step's lr
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_quantized_gradients_resume_from_a_checkpoint_of_0_4_0(two: Results, name: str) -> None:
+    for rank in results(two, "released_residuals"):
+        assert_resumed(*rank[name], atol=1e-6)
+
+
+def test_with_identical_workers_rank_0_may_export_alone(two: Results) -> None:
+    assert {"model.safetensors", "pl"} <= set(results(two, "rank_0_exports_alone")[0])
 
 
 def test_trainer_logs_the_summary_with_the_training_loss(two: Results) -> None:

@@ -23,12 +23,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt import Method, dppf, local_sgd
-from tests.frameworks import resuming, saving
+from tests.frameworks import identical, resuming, saving
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
 from tests.support.vit import HALF, PERIOD, STEPS, Images, loss_on, vit
 
-CHECKS = Checks(resuming.CHECKS | saving.CHECKS)
+CHECKS = Checks(identical.CHECKS | resuming.CHECKS | saving.CHECKS)
 RANK = int(os.environ["RANK"])
 METHODS: dict[str, Method] = {
     "local_sgd": local_sgd(PERIOD),
