@@ -25,7 +25,7 @@ MOVED = {
     "integrations.deepspeed_checkpoints": "integrations.deepspeed._checkpoints",
     "integrations.deepspeed_config": "integrations.deepspeed._config",
     "integrations.deepspeed_engine": "integrations.deepspeed._engine",
-    "integrations.deepspeed_export": "integrations.deepspeed._export",
+    "integrations.deepspeed_export": "integrations.deepspeed._checkpoints",
     "integrations.deepspeed_gathered": "integrations.deepspeed._patches",
     "integrations.deepspeed_hook": "integrations.autopatch.deepspeed",
     "integrations.deepspeed_layout": "integrations.deepspeed._layout",

@@ -15,18 +15,17 @@ import importlib
 import re
 import warnings
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import _patches as patches
 from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
-from consensus_opt.integrations.deepspeed._export import mean_weights
+from consensus_opt.integrations.deepspeed._checkpoints import mean_state_dict as mean_state_dict
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.optimizer.schedulers import scheduled_steps
@@ -139,23 +138,6 @@ def consensus_of(engine: Any) -> EngineOptimizer:
             'deepspeed.initialize(...) returned for a configuration with a "consensus" block'
         )
     return found
-
-
-def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:
-    """Return the mean of all workers' weights in a checkpoint; ``zero_to_fp32`` gives worker 0's.
-
-    It runs in one process, without an engine, and needs the memory of two models in fp32. Like
-    DeepSpeed's own tools it unpickles the files: use it on checkpoints that you trust.
-
-    Args:
-        checkpoint_dir: What ``engine.save_checkpoint`` was given.
-        tag: Which checkpoint; the latest by default.
-
-    Raises:
-        FileNotFoundError: If there is no such checkpoint, or a worker's files are missing.
-        ValueError: If the model has experts, which ``zero_to_fp32`` cannot consolidate either.
-    """
-    return mean_weights(Path(checkpoint_dir), tag)
 
 
 def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Saving and loading the checkpoints of DeepSpeed engines that are workers.
+"""The checkpoints of DeepSpeed engines that are workers: saving, loading, and their mean model.
 
 Workers differ between rounds, so each engine saves its own files; ``_layout`` says where.
 """
@@ -12,7 +12,9 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from consensus_opt.checkpoint.files import read, write
 from consensus_opt.integrations.deepspeed import _layout as layout
@@ -215,3 +217,63 @@ def _all_gather(value: Any) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
+
+
+@torch.no_grad()
+def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:
+    """Return the mean of all workers' weights in a checkpoint; ``zero_to_fp32`` gives worker 0's.
+
+    It runs in one process, without an engine, and needs the memory of two models in fp32. Like
+    DeepSpeed's own tools it unpickles the files: use it on checkpoints that you trust.
+
+    Args:
+        checkpoint_dir: What ``engine.save_checkpoint`` was given.
+        tag: Which checkpoint; the latest by default.
+
+    Raises:
+        FileNotFoundError: If there is no such checkpoint, or a worker's files are missing.
+        ValueError: If the model has experts, which ``zero_to_fp32`` cannot consolidate either.
+    """
+    root = Path(checkpoint_dir)
+    tag = layout.latest(root) if tag is None else str(tag)
+    if tag is None:
+        raise FileNotFoundError(
+            f"there is no {root / 'latest'}; pass the folder that save_checkpoint() got, and tag="
+        )
+    first, *others = layout.worker_folders(root, tag)
+    mean = {
+        name: value.to(torch.float32, copy=True) if _has_mean(value) else value
+        for name, value in _weights(first).items()
+    }
+    for count, folder in enumerate(others, 2):
+        for name, value in _weights(folder).items():
+            if _has_mean(value) and not torch.equal(mean[name], value):  # masks hold infinities
+                mean[name].lerp_(value.float(), 1 / count)
+    return mean
+
+
+def _has_mean(value: object) -> bool:
+    return isinstance(value, Tensor) and value.is_floating_point()
+
+
+def _weights(folder: Path) -> Any:
+    """Return the state dict of one worker's model."""
+    layout.check_present(folder)
+    if any(folder.glob("*expert_*_model_states.pt")):
+        raise ValueError(
+            f"{folder} holds a model with experts, whose files only an engine can load; for the "
+            "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
+        )
+    with layout.without_prefixes(folder) as plain:
+        return _consolidated(plain)
+
+
+def _consolidated(folder: Path) -> Any:
+    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+
+    unsharded, weights = folder / "mp_rank_00_model_states.pt", {}
+    if unsharded.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
+        weights = torch.load(unsharded, map_location="cpu", weights_only=False)["module"]
+    if any(folder.glob("*zero_pp_rank_*_optim_states.pt")):
+        weights |= get_fp32_state_dict_from_zero_checkpoint(str(folder), tag="")
+    return weights

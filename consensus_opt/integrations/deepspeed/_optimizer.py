@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
-from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights, WrittenWeights
+from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights
 from consensus_opt.integrations.from_json.values import open_sinks
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -27,6 +27,8 @@ class EngineOptimizer(ConsensusOptimizer):
         backward_losses: The losses of ``engine.backward`` since the last step, for methods that
             weigh workers by their loss; None once the script calls ``report_loss`` itself.
     """
+
+    _inner: Masters
 
     def __init__(
         self,
@@ -59,10 +61,9 @@ class EngineOptimizer(ConsensusOptimizer):
         masters.written.note_rebuilt()
 
     def _before_step(self, *_: Any) -> None:
-        inner: Any = self.inner
         if self.total_steps is None:
             _check_without_total_steps(self.method)
-        while self.backward_losses and inner.steps_next:
+        while self.backward_losses and self._inner.steps_next:
             super().report_loss(self.backward_losses.pop())
 
     def report_loss(self, loss: float | Tensor) -> None:
@@ -71,8 +72,8 @@ class EngineOptimizer(ConsensusOptimizer):
 
     def _model_in_masters(self, keep: bool) -> AbstractContextManager[Any]:
         """Return a context in which the masters hold what a script has loaded or written."""
-        inner: Any = self.inner
-        offloaded = getattr(inner.engine.optimizer, "offloaded_states", ())
+        engine, written = self._inner.engine, self._inner.written
+        offloaded = getattr(engine.optimizer, "offloaded_states", ())
         if any(each.name.endswith("_params") for each in offloaded):
             raise RuntimeError(
                 "engine.offload_states() has offloaded the weights that the mean is made of; "
@@ -81,8 +82,7 @@ class EngineOptimizer(ConsensusOptimizer):
         self.loaded_weights.before_mean()
         if self.mean_model.in_place is not None:
             return ExitStack()
-        written: WrittenWeights = inner.written
-        dtypes = {weight.dtype for weight in inner.engine.parameters() if weight.requires_grad}
+        dtypes = {weight.dtype for weight in engine.parameters() if weight.requires_grad}
         writes = written.find(min(dtypes or [torch.float32], key=lambda dtype: dtype.itemsize))
         if self.method.delay:  # applied later, the round would be undone with the writes
             self._rounds.begin_call()
@@ -96,9 +96,7 @@ class EngineOptimizer(ConsensusOptimizer):
 
     @property
     def step_applied(self) -> bool:
-        """Whether the last step changed parameters: False after an overflow."""
-        inner: Any = self.inner
-        return bool(inner.applied)
+        return self._inner.applied
 
 
 def _check_without_total_steps(method: Method) -> None:
