@@ -11,7 +11,6 @@ from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.gradients.averager import remove_hooks_across_workers
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.optimizer.wrapper import Wrapper
-from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.transport import Transport
 
@@ -81,9 +80,8 @@ class Connection(Wrapper):
         context = self._rounds.context
         if context.transport.size == 1 or not isinstance(self._inner, Optimizer):
             return
-        if isinstance(self._rounds, GradientSteps):
-            self._rounds.is_apart = self._inner in _HAS_ROUNDS
-            _HAS_ROUNDS.pop(self._inner, None)
+        if context.method.keeps_workers_identical:
+            self._rounds.are_identical = not _HAS_ROUNDS.pop(self._inner, False)
         else:
             remove_hooks_across_workers(context.engine.parameters())
             _HAS_ROUNDS[self._inner] = True

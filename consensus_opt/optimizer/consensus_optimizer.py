@@ -138,7 +138,8 @@ class ConsensusOptimizer(Collectives):
         self._connect(transport or self._find_transport(), shards, is_default=transport is None)
         self._follow_earlier_method()
         context = self._rounds.context
-        if self._shards > 1 or (transport is not None and not context.inventory.shared()):
+        holds_only_private = transport is not None and not context.inventory.shared()
+        if self._shards > 1 or (holds_only_private and self._rounds.ddp is None):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
@@ -148,12 +149,13 @@ class ConsensusOptimizer(Collectives):
         if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
         if context.ranks_per_node > 1 and not context.is_elastic:
-            self._rounds.start(None)  # so the node can tell whether all its ranks have loaded
+            self._rounds.checks.start([])  # so the node can tell whether all its ranks have loaded
         if (carried := state_dicts.take_carried(optimizer)) is not None:
             self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._rounds)
             warn_of_lost_state(self._rounds.context, carried["worker"])
-        self._rounds.start(self._untrained(self.models) if broadcast else None)
+        start = self._rounds.start_values(self._untrained(self.models))
+        self._rounds.checks.start(start if broadcast else [])
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
@@ -307,7 +309,7 @@ class ConsensusOptimizer(Collectives):
         self._connect()
         if self._rounds.ddp is not None:
             self._rounds.ddp.before_step()
-        if isinstance(self._rounds, GradientSteps) and self._rounds.is_apart:
+        if isinstance(self._rounds, GradientSteps) and not self._rounds.are_identical:
             self.mean_model.synchronize("average")
             self._rounds.make_state_identical(scalers_of(self) if self._scaled else [])
             if self._scaled:  # the workers may have computed these gradients at different scales

@@ -55,12 +55,7 @@ class ReducingEngine(Engine, ABC):
 
 
 class GradientSteps(Keeper):
-    """The steps of a worker that stays identical to the others.
-
-    Attributes:
-        exchange: Averages the gradients, and holds the residuals.
-        is_apart: Whether an earlier method has left the workers apart.
-    """
+    """The steps of a worker whose ``exchange`` keeps it identical to the others."""
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
@@ -68,7 +63,7 @@ class GradientSteps(Keeper):
         self.exchange = Exchange(method.gradient_bits, method.column_scales is not False)
         self.exchange.timing = self.context.timer.waiting
         self.exchange.sums = []
-        self.is_apart = False
+        self.are_identical = True  # unless an earlier method has left the workers apart
         self._before = 0, 0, 0.0, 0  # the exchange's totals at the end of the last step
         self._steps = 0
         self._copied: tuple[Tensor, Any] | None = None  # with the event that ends the copy
@@ -100,28 +95,21 @@ class GradientSteps(Keeper):
 
             hook = partial(hook_ddp, self.exchange)
             self.ddp = DDPWatch(None, engine.parameters, self.context.inventory.models, hook)
+            self.begin_call()
 
-    def start(self, untrained: list[Tensor] | None) -> None:
-        """Compare the ranks. DDP has broadcast its parameters, so usually none of them differs."""
-        engine = self.context.engine
-        self._find_local_parameters()
-        if untrained is None:
-            self.checks.start([])
-            return
+    def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
+        """Leave out what the plain library does not make identical."""
         if self.ddp is not None:
             untrained = [each for each in untrained if isinstance(each, nn.Parameter)]
-        elif isinstance(engine, ReducingEngine):
+        elif isinstance(self.context.engine, ReducingEngine):
             untrained = [each for each in untrained if hasattr(each, "placements")]  # FSDP's
-        self.checks.start([*engine.start_values(), *untrained])
+        return super().start_values(untrained)
 
     def add_parameters(self, parameters: list[Tensor]) -> None:
         if self.ddp is None:
             self.checks.start(parameters)
 
     def begin_call(self) -> None:
-        self._find_local_parameters()
-
-    def _find_local_parameters(self) -> None:
         """Let each rank keep the parameters outside of DDP, such as its shard of a classifier."""
         if self.ddp is not None:
             self.context.inventory.keep_local(self.ddp.parameters_outside())
@@ -129,13 +117,9 @@ class GradientSteps(Keeper):
     def open_call_counter(self) -> None:
         """Do nothing: the ranks of a node share no state, and so each may load alone."""
 
-    @property
-    def are_identical(self) -> bool:
-        return not self.is_apart
-
     def make_state_identical(self, scalers: Sequence[Any]) -> None:
         """Let all that enters an update agree, after the parameters were averaged; collective."""
-        self.is_apart = False
+        self.are_identical = True
         _identical.make_identical(self.context, self.context.trained(self.state.moved), scalers)
 
     def answer(self) -> Call:
@@ -147,7 +131,7 @@ class GradientSteps(Keeper):
 
     def save(self) -> dict[str, Any]:
         saved = super().save()
-        if not self.is_apart:
+        if self.are_identical:
             saved["history"][RESIDUALS] = self.exchange.save()
         return saved
 
@@ -155,7 +139,7 @@ class GradientSteps(Keeper):
         """Load the residuals and the clock; the state of rounds means nothing here."""
         saved = upgrade(saved)
         self.exchange.load(saved["history"].get(RESIDUALS))
-        self.is_apart = RESIDUALS not in saved["history"] and saved["clock"] > 0
+        self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
         return State(BufferStore(), saved["clock"])
 
     # ------------------------------------------------------------------ a step
@@ -166,7 +150,7 @@ class GradientSteps(Keeper):
         self.monitor.log.note_gradients(context)
         if not self._has_stepped:
             self._has_stepped = True
-            self._find_local_parameters()
+            self.begin_call()
             self.monitor.log.start(context, self.state, self._advice())
             idle_settings.check_workers(context)
         if isinstance(context.engine, ReducingEngine):

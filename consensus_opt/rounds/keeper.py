@@ -70,7 +70,10 @@ class Keeper(ABC):
         workers: Runs each collective call; an elastic job substitutes its own implementation.
         monitor: Writes records, log lines and warnings.
         ddp: Finds the DistributedDataParallel around the parameters, if there may be one.
+        are_identical: Whether all workers are known to hold the same parameters and state.
     """
+
+    are_identical = False
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         solo = SoloTransport()
@@ -100,14 +103,6 @@ class Keeper(ABC):
         """Decide which ranks average their gradients, after :meth:`connect`."""
 
     @abstractmethod
-    def start(self, untrained: list[Tensor] | None) -> None:
-        """Compare the ranks, and start from rank 0's model unless ``untrained`` is None."""
-
-    @abstractmethod
-    def add_parameters(self, parameters: list[Tensor]) -> None:
-        """Give all ranks rank 0's values of the parameters of a new group."""
-
-    @abstractmethod
     def before_update(self, step: Step) -> None:
         """Do what precedes the inner optimizer's update."""
 
@@ -119,10 +114,13 @@ class Keeper(ABC):
     def answer(self) -> Call:
         """Shadow the other ranks' next handshake, on a rank without data; return their call."""
 
-    @property
-    def are_identical(self) -> bool:
-        """Whether all workers are known to hold the same parameters and optimizer state."""
-        return False
+    def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
+        """Return what all ranks take from rank 0, given the tensors that the engine lacks."""
+        return [*self.context.engine.start_values(), *untrained]
+
+    def add_parameters(self, parameters: list[Tensor]) -> None:
+        """Give all ranks rank 0's values of the parameters of a new group, in the next round."""
+        self.checks.to_broadcast = [*self.checks.to_broadcast, *parameters]
 
     def sends(self, at: State) -> list[list[Tensor]]:
         """Return what a round sends with each parameter."""

@@ -57,13 +57,6 @@ class Rounds(Keeper):
             models = context.inventory.models
             self.ddp = watch(context.transport, is_default, context.engine.parameters, models)
 
-    def start(self, untrained: list[Tensor] | None) -> None:
-        values = [] if untrained is None else [*self.context.engine.start_values(), *untrained]
-        self.checks.start(values)
-
-    def add_parameters(self, parameters: list[Tensor]) -> None:
-        self.checks.to_broadcast = [*self.checks.to_broadcast, *parameters]
-
     # ------------------------------------------------------------------ a step
 
     @without_autocast()
