@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -15,7 +14,6 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.torch_distributed import TorchTransport, Works
 from consensus_opt.transports import Pending
-from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
 _NO_TIMEOUT = timedelta(days=20)
@@ -89,18 +87,6 @@ class GlooTransport(TorchTransport):
             )
         works.wait()
         host.copy_back()
-
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        """Call the group itself: torch's functions look its ranks up in the default group."""
-        host = HostStaging.of_messages(sends, receives, self._needs_host)
-        started = Works(self, [])
-        for peer, target in receives:
-            with self.naming(peer):
-                started.works.append((self._group.recv([host[target]], peer, 0), peer))
-        for peer, data in sends:
-            with self.naming(peer):
-                started.works.append((self._group.send([host[data]], peer, 0), peer))
-        return Then(started, host.copy_back)
 
     def _needs_host(self, tensor: Tensor) -> bool:
         return not tensor.is_cpu

@@ -11,7 +11,7 @@ import atexit
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 from weakref import WeakSet
@@ -116,20 +116,27 @@ class TorchTransport(BackendTransport):
         return super().start_exchange(flat, mixing, out)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        """On the host, call the group itself: torch's functions need a default group."""
+        if any(not (data.is_cpu or self._needs_host(data)) for _, data in (*sends, *receives)):
+            return self._post_on_device(sends, receives)
         host = HostStaging.of_messages(sends, receives, self._needs_host)
-        operations = [self._message(dist.irecv, peer, host[target]) for peer, target in receives]
-        operations += [self._message(dist.isend, peer, host[data]) for peer, data in sends]
-        if not operations:
-            return Works(self, [])
-        peers: list[int | None] = [peer for peer, _ in (*receives, *sends)]
-        with self.naming(peers[0]):
-            works = dist.batch_isend_irecv(operations)
-        if len(works) != len(peers):  # NCCL coalesces them into one
-            peers = [None] * len(works)
-        return Then(Works(self, list(zip(works, peers, strict=True))), host.copy_back)
+        started = Works(self, [])
+        for peer, target in receives:
+            with self.naming(peer):
+                started.works.append((self._group.recv([host[target]], peer, 0), peer))
+        for peer, data in sends:
+            with self.naming(peer):
+                started.works.append((self._group.send([host[data]], peer, 0), peer))
+        return Then(started, host.copy_back)
+
+    def _post_on_device(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        calls = [(dist.irecv, *each) for each in receives] + [(dist.isend, *each) for each in sends]
+        with self.naming():
+            batch = [dist.P2POp(call, t, self.job_ranks[m], self._group) for call, m, t in calls]
+            return Works(self, [(work, None) for work in dist.batch_isend_irecv(batch)])
 
     def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
-        """With NCCL, make one call. gloo has only two collectives in flight, but any messages."""
+        """With NCCL, make one call. gloo runs only two collectives at once, so it gets messages."""
         if not sends[0].is_cuda or self._needs_host(sends[0]):
             return super().start_all_to_all(sends, receives)
         inputs, outputs = list(sends), list(receives)
@@ -162,9 +169,6 @@ class TorchTransport(BackendTransport):
         with self.naming():
             work = dist.all_to_all_single(out, copies, group=self._group, async_op=True)
         return Works(self, [(work, None)])
-
-    def _message(self, operation: Callable[..., Any], peer: int, data: Tensor) -> dist.P2POp:
-        return dist.P2POp(operation, data, self.job_ranks[peer], self._group)
 
     @contextmanager
     def naming(self, peer: int | None = None) -> Iterator[None]:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import zip_longest
 from types import SimpleNamespace
 from typing import Any
 
@@ -63,7 +62,8 @@ class Cluster:
         gathers = "all_gather_single", "all_gather_into_tensor"
         for name in "all_reduce", "broadcast", *filter(partial(hasattr, dist), gathers):
             setattr(dist, name, partial(self._collective, name, getattr(dist, name)))
-        vars(dist)["batch_isend_irecv"] = partial(self._batch, dist.batch_isend_irecv)
+        vars(dist)["batch_isend_irecv"] = self._batch
+        _echo_on_host()
         vars(dist)["all_to_all"] = self._all_to_all
 
     def transports(self) -> tuple[TorchTransport, TorchTransport]:
@@ -120,14 +120,9 @@ class Cluster:
         work = self._call(group, share * tensor.nbytes, hops, [], [tensor])
         return work if kwargs.get("async_op") else work.wait()
 
-    def _batch(self, real: Any, operations: list[Any]) -> list[Any]:
+    def _batch(self, operations: list[Any]) -> list[Any]:
         sent = [each.tensor for each in operations if each.op is dist.isend]
         received = [each.tensor for each in operations if each.op is dist.irecv]
-        if operations[0].tensor.is_cpu:
-            for target, source in zip_longest(received, sent[: len(received)]):
-                is_echoed = source is not None and target.shape == source.shape
-                target.copy_(source) if is_echoed else target.zero_()
-            return list(real(operations))
         assert self._has_nccl, "gloo sends no GPU tensors"
         group = operations[0].group
         for tensor in *sent, *received:  # torch does so for these calls, and for no collective
@@ -142,6 +137,29 @@ class Cluster:
         assert all(each.is_cuda and each.is_contiguous() for each in (*received, *sent))
         sent, received = ([t for t in each if t.numel()] for each in (sent, received))
         return self._call(group, sum(t.nbytes for t in sent), 1, sent, received)
+
+
+def _echo_on_host() -> None:
+    """Answer each receive with the send that has its position, or else with zeros."""
+    group: Any = dist.ProcessGroup
+    targets, real_post = deque[Tensor](), TorchTransport.post
+    done = SimpleNamespace(wait=list, is_completed=lambda: True)
+
+    def recv(_: Any, tensors: list[Tensor], *__: Any) -> Any:
+        targets.append(tensors[0].zero_())
+        return done
+
+    def send(_: Any, tensors: list[Tensor], *__: Any) -> Any:
+        assert tensors[0].is_cpu, "gloo sends no GPU tensors"
+        if targets and (target := targets.popleft()).shape == tensors[0].shape:
+            target.copy_(tensors[0])
+        return done
+
+    def post(*arguments: Any) -> Pending:
+        targets.clear()
+        return real_post(*arguments)
+
+    group.recv, group.send, TorchTransport.post = recv, send, post
 
 
 def time_host_messages(
