@@ -40,6 +40,7 @@ def test_a_step_that_waits_pays_for_bytes_latency_and_the_hosts_time() -> None:
     assert [run["background"] / SMALL.seconds for run in runs] == pytest.approx([1] * 4, 0.01)
     assert [run["fp32"] > run.get("fp16", 0) > 0 for run in runs] == [True, True, False, True]
     transfer *= 4  # one bucket in 4 bits, which starts when the backward pass has ended
+    transfer *= 1 + 16 / 512  # the blocks of each slice follow the shifts of its columns
     added = [run["quantized"] - run["one node"] - transfer for run in runs]
     assert added == pytest.approx([2 * 0.002, on_host, on_host, 3 * cycle + on_host], abs=0.002)
 
