@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 import consensus_opt
 from benchmarks.common.measuring import Action, medians
 from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.quantized._layout import Gradient
 
 Shapes = Sequence[tuple[int, ...]]
 BACKGROUND = "controlled_streaming(), in the background"
@@ -74,8 +76,13 @@ def make_parameters(shapes: Shapes, with_gradients: bool = False) -> list[nn.Par
     return parameters
 
 
-def formula(name: str, size: int, values: int) -> float:
+def formula(name: str, size: int, shapes: Shapes) -> float:
     """Return the payload bytes that a rank sends in a step."""
+    values = sum(map(math.prod, shapes))
+    if name == QUANTIZED:  # each owner's slice has a shift of 4 bits for each column in it
+        owners = size if size > 2 else 1
+        gradients = [Gradient.of("", torch.empty(shape, device="meta")) for shape in shapes]
+        values += sum(min(each.size, owners * each.columns) for each in gradients)
     bytes_per_value = {BACKGROUND: 0.25 * 34 / 256, WAITING: 2 * 34 / 256, "streaming()": 1}
     bytes_per_value[QUANTIZED] = 34 / 64
     messages = {"one-peer gossip": 1, "ring gossip": min(2, size - 1)}
@@ -166,7 +173,7 @@ def measure(
             "seconds": seconds[name],
             "ratio": seconds[name] / seconds["bare all-reduce"],
             "bytes": (ours[name].bytes_sent - before[name]) / repetitions if name in ours else None,
-            "formula": formula(name, dist.get_world_size(), values) if name in ours else None,
+            "formula": formula(name, dist.get_world_size(), shapes) if name in ours else None,
             "memory": memory[name] / (4 * values),
         }
         for name in actions
