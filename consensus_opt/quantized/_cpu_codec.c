@@ -51,6 +51,11 @@ INLINE const float *load(const void *flat, int kind, int64_t at, int64_t left, f
     return copy;
 }
 
+/* This never faults, so the block may lie beyond the end. */
+INLINE void prefetch(const void *flat, int kind, int64_t at) {
+    EACH(i, 4) __builtin_prefetch((void *)((uintptr_t)flat + (at + 16 * i) * (kind ? 2 : 4)), 0, 1);
+}
+
 INLINE void store(const float *values, void *flat, int kind, int64_t at, int count) {
     uint16_t *half = (uint16_t *)flat + at;
     if (kind == FP32) memcpy((float *)flat + at, values, count * sizeof *values);
@@ -204,12 +209,12 @@ KERNEL encode(
     const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
     uint8_t *message, double *sums
 ) {
-    float *factors = scratch, *measured = scratch + layout->pitch, copies[2][BLOCK];
-    int32_t *exponents = (int32_t *)(scratch + 2 * layout->pitch);
-    int64_t known = -1, top = 0;
+    int64_t pitch = layout->pitch, known = -1, top = 0;
+    float *factors = scratch, *measured = scratch + pitch, copies[2][BLOCK];
+    int32_t *exponents = (int32_t *)(scratch + 2 * pitch);
     EACH_RUN {
         uint8_t *header = message + run->header * HEADER_BYTES;
-        if (!layout->column_scales) header = (uint8_t *)(scratch + 3 * layout->pitch);
+        if (!layout->column_scales) header = (uint8_t *)(scratch + 3 * pitch);
         if (run->width && (layout->column_scales || sums)) {
             if (known != run->origin) top = find_exponents(flat, kind, run, exponents);
             known = run->origin;
@@ -221,11 +226,14 @@ KERNEL encode(
         EACH_BLOCK(run->length + BLOCK, run->width) {
             int64_t left = run->length - at, last = at - BLOCK;
             float *copy = copies[at / BLOCK % 2];
-            if (left > 0)
-                next = scaled(layout, load(flat, kind, run->start + at, left, copy), factors + column);
+            prefetch(flat, kind, run->start + run->size + at); /* for the next exponents */
+            if (left > 0) {
+                const float *values = load(flat, kind, run->start + at, left, copy);
+                next = scaled(layout, values, factors + column);
+            }
             if (last >= 0)
                 encode_block(layout, block, residual + run->block * BLOCK + last,
-                             message + row_at(layout, run, last), block.factors + layout->pitch, sums);
+                             message + row_at(layout, run, last), block.factors + pitch, sums);
             block = next;
         }
     }

@@ -58,13 +58,17 @@ class CpuCodec(Codec):
 
     def _call(self, kernel: str, tables: int, *arguments: Tensor | float | None) -> None:
         """Run a kernel with scratch space for so many tables of factors, and two rows more."""
-        scratch = self._layout.new_empty(tables + 2, int(self._layout[3]), dtype=torch.float32)
+        scratch = self._layout.new_empty(tables + 2, self._pitch, dtype=torch.float32)
         call(SOURCE, kernel, self._layout, scratch, *arguments)
 
     @cached_property
     def _extent(self) -> tuple[int, int]:
         edges = [(*run, run.start + run.length, run.origin + run.size) for run in self.runs]
         return min(chain([0], *edges)), max(chain([0], *edges))
+
+    @cached_property
+    def _pitch(self) -> int:
+        return (max((run.columns for run in self.runs), default=0) // BLOCK + 2) * BLOCK
 
     @cached_property
     def _layout(self) -> Tensor:
@@ -74,8 +78,7 @@ class CpuCodec(Codec):
             first = row + self.column_scales * run.header_rows
             entries.append((*run, run.width, run.header_rows, row, first, block))
             row, block = first + run.blocks, block + run.blocks
-        pitch = (max((run.columns for run in self.runs), default=0) // BLOCK + 2) * BLOCK
-        numbers = self.bits, self.column_scales, self.kept_levels, pitch, len(entries)
+        numbers = self.bits, self.column_scales, self.kept_levels, self._pitch, len(entries)
         return torch.tensor([*chain(numbers, *sorted(entries))], dtype=torch.int64, device="cpu")
 
 

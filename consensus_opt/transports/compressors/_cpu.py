@@ -29,7 +29,7 @@ def is_array(tensor: Tensor, dtype: torch.dtype, *shape: int) -> bool:
 
 def call(source: Path, kernel: str, *arguments: Tensor | float | None) -> None:
     """Run a kernel. It gets a tensor or None as a pointer, an int in 64 bits and a float in 32."""
-    _load(source)[kernel](*map(_in_c, arguments))
+    getattr(_load(source), kernel)(*map(_in_c, arguments))
 
 
 def _library(source: Path) -> Path:
