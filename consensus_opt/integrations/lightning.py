@@ -45,7 +45,8 @@ class ConsensusStrategy(DDPStrategy):
 
     Args:
         method: The consensus method, for example ``controlled_streaming()``. It may be given as in
-            a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``.
+            a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``. Pass None if
+            the module wraps its optimizers itself.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
             ``total_steps`` defaults to the Trainer's number of steps.
         **kwargs: Passed to DDPStrategy. Its ``timeout`` applies to rounds too.
@@ -57,7 +58,7 @@ class ConsensusStrategy(DDPStrategy):
     _ddp_kwargs: dict[str, Any]
 
     def __init__(
-        self, method: MethodLike, consensus: Mapping[str, Any] | None = None, **kwargs: Any
+        self, method: MethodLike | None, consensus: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(**kwargs)
         # An override that Lightning no longer calls would lose the workers' state without a word.
@@ -65,8 +66,8 @@ class ConsensusStrategy(DDPStrategy):
         require("lightning", DDPStrategy, "configure_ddp on_validation_start on_validation_end")
         require("lightning", Precision, "_after_closure")
         require("lightning", self, "_ddp_comm_hook _ddp_kwargs _setup_model _precision_plugin")
-        self._method = None if method is None else as_method(method)  # None, if all are wrapped
-        if self._ddp_comm_hook and self._method and self._method.keeps_workers_identical:
+        self._method = None if method is None else as_method(method)
+        if self._ddp_comm_hook and getattr(self._method, "keeps_workers_identical", False):
             _check_hook(self._ddp_comm_hook)
         self._consensus = dict(consensus or {})
         self._evaluation = ExitStack()

@@ -40,7 +40,8 @@ def as_method(given: object) -> Method:
         )
     settings = tidied(_parsed(given) if isinstance(given, str) else given)
     names = [settings.pop(key) for key in _NAMES if key in settings]
-    if not names and len(settings) == 1 and isinstance(*settings.values(), Mapping | None):
+    has_only_mappings = all(isinstance(each, Mapping | None) for each in settings.values())
+    if not names and len(settings) == 1 and has_only_mappings:
         name, arguments = settings.popitem()
         names, settings = [name], arguments or {}
     for key in _ARGUMENTS:
