@@ -34,6 +34,8 @@ Model = TypeVar("Model", bound=nn.Module)
 
 _RANKS: WeakKeyDictionary[DDP, list[int] | None] = WeakKeyDictionary()
 """For each DDP, the ranks over which our hook averages. Several optimizers may share a DDP."""
+SPARE_STEPS: WeakKeyDictionary[DDP, int] = WeakKeyDictionary()
+"""For each DDP in its ``join()``, the steps that other ranks can still take without a round."""
 JOIN_ADVICE = (
     "in join() of DistributedDataParallel a rank without data takes part in no round, and at the "
     "end one rank's model replaces those of all workers; write 'with optimizer.join():' in its "
@@ -203,8 +205,10 @@ def _average_in_worker(state: _HookState, bucket: Any) -> Any:
     """A pickled DDP names this function, so it has to keep its name and its module."""
     is_in_join = (ddp := state.ddp()) is not None and ddp._join_config.enable
     is_out_of_data = is_in_join and torch._C._current_graph_task_id() < 0  # no backward pass runs
-    if is_out_of_data and has_other_workers(ddp):
-        raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
+    if is_out_of_data and has_other_workers(ddp) and bucket.index() == 0:
+        SPARE_STEPS[ddp] = SPARE_STEPS.get(ddp, 0) - 1
+        if SPARE_STEPS[ddp] < 0:  # the others would wait for this rank in their round
+            raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
     return noop_hook(None, bucket) if state.group is None else allreduce_hook(state.group, bucket)
 
 

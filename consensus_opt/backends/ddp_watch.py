@@ -166,6 +166,11 @@ class DDPWatch:
                 each.require_backward_grad_sync = True  # so that a rank without data raises
                 warnings.warn(ddp.JOIN_ADVICE, stacklevel=4)
 
+    def after_step(self, spare_steps: Callable[[], int]) -> None:
+        """Inside DDP's ``join()``, note how many steps may follow before the next round."""
+        if self._has_warned:
+            ddp.SPARE_STEPS.update(dict.fromkeys(self.found, spare_steps()))
+
     def _end_search(self) -> None:
         for module in list(self._pending):  # the script has called forward() itself, or not yet
             self._on_forward(module)

@@ -85,10 +85,18 @@ class Plan(NamedTuple):
 
 def is_due(context: Context, state: State) -> bool:
     """Tell whether a round comes with the next step."""
+    return state.clock + 1 >= _next_round(context, state) and context.has_rounds
+
+
+def steps_without_round(context: Context, state: State) -> int:
+    """Return how many steps follow that send nothing; an overlapped round starts a step early."""
+    return _next_round(context, state) - state.clock - 1 - context.method.overlap
+
+
+def _next_round(context: Context, state: State) -> int:
     timing = context.method.timing
     period = state.period.at(context.engine.lr()) if timing.uses_lr else state.period
-    due = timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
-    return state.clock + 1 >= due and context.has_rounds
+    return timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
 
 
 def plan(context: Context, state: State, x: Buckets, part: Part) -> Plan:

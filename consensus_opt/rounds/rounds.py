@@ -27,7 +27,7 @@ from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.parameters import Inventory
-from consensus_opt.rounds.plan import is_due, plan
+from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import ahead, feedback
 from consensus_opt.rounds.streaming.meter import Meter
@@ -117,6 +117,8 @@ class Rounds(Keeper):
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
         self._note_values()
+        if self.ddp is not None:
+            self.ddp.after_step(partial(steps_without_round, self.context, self.state))
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""

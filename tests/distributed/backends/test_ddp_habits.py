@@ -191,7 +191,7 @@ def run_out_of_data_in_join(rank: int, size: int) -> None:
     optimizer = wrap(model, local_sgd(4), model=model, replica_size=size)
     advice = r"write 'with optimizer\.join\(\):' in its place"
     with pytest.warns(UserWarning, match=advice), model.join():
-        train(model, optimizer, range(2), rank)
+        train(model, optimizer, range(5 if rank < size else 7), rank)  # step 8 has a round
     if rank < size:
         with (
             pytest.raises(RuntimeError, match=f"rank {rank} has run out of data.*{advice}"),
@@ -204,7 +204,7 @@ def run_out_of_data_in_join(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_rank_without_data_in_the_join_of_ddp_raises_at_once(size: int) -> None:
+def test_a_rank_without_data_in_the_join_of_ddp_raises_only_before_a_round(size: int) -> None:
     run_ranks(2 * size, run_out_of_data_in_join, size, timeout=60)
 
 
