@@ -31,11 +31,12 @@ fi
 
 say "installing the wheel into a new environment"
 "$VENV/bin/python" -m venv "$fresh"
-VENV=$fresh pip_install "$(pin torch)" dist/*.whl twine 'readme_renderer[md]' auditwheel patchelf
+VENV=$fresh pip_install "$(pin torch)" twine 'readme_renderer[md]' auditwheel patchelf
 # An index takes no wheel for plain "linux". Wherever this one does not fit, pip builds the sdist.
 for wheel in dist/*-linux_*.whl; do
     if [[ -e $wheel ]]; then PATH=$fresh/bin:$PATH auditwheel repair -w dist "$wheel" && rm "$wheel"; fi
 done
+VENV=$fresh pip_install dist/*.whl
 "$fresh/bin/twine" check --strict dist/*
 sed -n '/^```python/,/^```$/{//!p}' README.md >"$fresh/train.py"
 cd "$fresh"

@@ -45,6 +45,6 @@ def _load(source: Path) -> ctypes.CDLL:
 def _in_c(argument: Tensor | float | None) -> object:
     if isinstance(argument, Tensor):
         return ctypes.c_void_p(argument.data_ptr())
-    if isinstance(argument, int):
-        return ctypes.c_int64(argument)
-    return None if argument is None else ctypes.c_float(argument)
+    if argument is None:
+        return None
+    return ctypes.c_int64(argument) if isinstance(argument, int) else ctypes.c_float(argument)

@@ -93,9 +93,10 @@ def check_kernels(
 
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
-    kinds = (CpuOperations, Sample) if _has_library(device) else (FusedOperations, FusedSample)
+    is_cpu = _has_library(device)
+    kind, sample = (CpuOperations, Sample) if is_cpu else (FusedOperations, FusedSample)
     for group, part in product(_GROUPS, _PARTS):
-        fused = _results(*kinds, device, group, part)
+        fused = _results(kind, sample, device, group, part)
         for name, expected in _results(Operations, Sample, device, group, part).items():
             if not torch.equal(fused[name], expected):
                 return name
