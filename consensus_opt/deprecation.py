@@ -21,6 +21,8 @@ _PREFIX = "consensus_opt."
 
 MOVED = {
     "backends.gradient_buckets": "backends.gradients.buckets",
+    "backends.horovod_store": "backends.stores",
+    "cli.interfaces": "cli.meeting",
     "integrations.deepspeed_block": "integrations.autopatch.block",
     "integrations.deepspeed_checkpoints": "integrations.deepspeed._checkpoints",
     "integrations.deepspeed_config": "integrations.deepspeed._config",

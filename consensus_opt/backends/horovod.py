@@ -25,6 +25,7 @@ from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
+from consensus_opt.backends.stores import meet
 from consensus_opt.errors import PeerError
 from consensus_opt.patching import require
 from consensus_opt.transports import Pending
@@ -35,8 +36,6 @@ from consensus_opt.transports.transport import Then
 try:
     import horovod.torch as hvd
     from horovod.torch import mpi_ops
-
-    from consensus_opt.backends.horovod_store import meet  # it needs psutil, as Horovod does
 except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.horovod needs Horovod built for this torch, and it does not "

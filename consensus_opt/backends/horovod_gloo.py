@@ -28,10 +28,9 @@ from consensus_opt.backends.horovod import (
     initialization,
     is_running,
 )
-from consensus_opt.backends.horovod_store import CONNECT_SECONDS, meet
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
-from consensus_opt.backends.stores import Meeting, all_problems
+from consensus_opt.backends.stores import CONNECT_SECONDS, Meeting, all_problems, meet
 from consensus_opt.backends.torch_distributed import Works
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.pipeline import wait_until_awaited

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from ipaddress import ip_address
@@ -17,6 +18,7 @@ from consensus_opt.backends.process_groups import LOOPBACK as LOOPBACK
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _DIST: Any = dist
+CONNECT_SECONDS = 10.0
 INTERFACE_VARIABLES = (
     "GLOO_SOCKET_IFNAME",
     "HOROVOD_GLOO_IFACE",
@@ -78,6 +80,32 @@ def share_store(
         except (OSError, RuntimeError) as error:
             problem = f"cannot reach rank {world.job_ranks[ranks[0]]} at {there}: {error}"
     return Meeting(store, host, int(port), all_problems(world, problem))
+
+
+def meet(world: BackendTransport, ranks: Sequence[int]) -> Meeting:
+    """Call :func:`share_store` in a Horovod job, with the address by which these ranks meet."""
+    name = os.environ.get("HOROVOD_HOSTNAME") or socket.gethostname()
+    places = [each.split(" ", 1) for each in gather_texts(world, f"{name} {machine()}")]
+    far = [places[rank][0] for rank in ranks if places[rank][1] != places[world.rank][1]]
+    host = _own_address(far[0], name) if far else LOOPBACK
+    return share_store(world, ranks, host, CONNECT_SECONDS)
+
+
+def _own_address(*hosts: str) -> str:
+    """Return the address of the job's interface, or else of the route to one of these hosts."""
+    found = (ip_address(each) for each in _addresses(hosts))
+    return next((str(each) for each in found if not (each.is_loopback or each.is_link_local)), "")
+
+
+def _addresses(hosts: Sequence[str]) -> Iterator[str]:
+    import psutil  # it comes with Horovod
+
+    interfaces = psutil.net_if_addrs()
+    for variable in INTERFACE_VARIABLES:
+        for each in interfaces.get(os.getenv(variable, "").split(",")[0], ()):
+            if each.family in (socket.AF_INET, socket.AF_INET6):
+                yield each.address
+    yield from filter(None, map(own_address_toward, hosts))
 
 
 def all_problems(world: BackendTransport, problem: str) -> str:

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NoReturn
 
@@ -26,14 +26,18 @@ from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.launcher import LaunchInfo, local_rank
 from consensus_opt.backends.node import LOOPBACK_ADVICE, inside_workers
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
-from consensus_opt.backends.stores import own_address_toward
+from consensus_opt.backends.stores import INTERFACE_VARIABLES, own_address_toward
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.cli import interfaces
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _TORCH: Any = dist
 _GRACE = 3.0
 """Grace period in seconds for the backend's own error, which is more specific than the timer's."""
+_COMMANDS = {
+    "horovod": "horovodrun --network-interface {0}",
+    "mpi": "mpirun --mca btl_tcp_if_include {0}",
+}
+_SIOCGIFADDR = 0x8915
 
 
 def engine_of_launcher() -> str:
@@ -55,7 +59,7 @@ class Rendezvous:
         self._engine = engine
         self._uses_torch = engine not in ("horovod", "mpi")
         self._timeout = timeout
-        self.advice = interfaces.advice(engine)
+        self.advice = interface_advice(engine)
 
     def connect(self) -> BackendTransport:
         """Initialize the backend, and return a transport over all ranks."""
@@ -63,7 +67,7 @@ class Rendezvous:
             torch.cuda.set_device(local_rank() % gpus)
         if self._uses_torch and {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
             last = self._wait_for_ranks()
-            advice = self.advice = interfaces.advice(self._engine, last)
+            advice = self.advice = interface_advice(self._engine, last)
         else:
             advice = f"Either a rank has not started, or the network is wrong.\n{self.advice}"
         with self.stage("connect to the other ranks", advice):
@@ -172,3 +176,35 @@ class Rendezvous:
             sys.modules["horovod.torch"].barrier()
         elif dist.is_initialized():
             dist.destroy_process_group()
+
+
+def interface_advice(engine: str, peer: str = "") -> str:
+    """Say which interfaces there are, which one is chosen, and how to choose another.
+
+    The suggested one leads to rank 0 or to ``peer``: on rank 0's node, ``MASTER_ADDR`` often
+    resolves to the loopback address.
+    """
+    found, hosts = _addresses(), (os.environ.get("MASTER_ADDR"), peer)
+    listed = ", ".join(f"{name} ({address})" for address, name in found.items())
+    chosen = ", ".join(f"{n}={os.environ[n]}" for n in INTERFACE_VARIABLES if n in os.environ)
+    routes = (own_address_toward(host, socket.AF_INET) for host in hosts if host)
+    suggested = next((found[address] for address in routes if address in found), "NAME")
+    command = _COMMANDS.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
+    return (
+        f"Interfaces here: {listed or 'see ip -br address'}. Chosen: {chosen or 'none'}.\n"
+        f"Select the one that leads to the other nodes: {command.format(suggested)}\n"
+        "If it is selected already, look for a firewall: ranks connect on arbitrary TCP ports."
+    )
+
+
+def _addresses() -> dict[str, str]:
+    """Return the names of the interfaces by their IPv4 addresses, without the loopback."""
+    found: dict[str, str] = {}
+    if sys.platform == "linux":
+        from fcntl import ioctl
+
+        for _, name in socket.if_nameindex():
+            with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+                answer = ioctl(probe, _SIOCGIFADDR, name.encode().ljust(256, b"\0"))
+                found[socket.inet_ntoa(answer[20:24])] = name
+    return {address: name for address, name in found.items() if name != "lo"}

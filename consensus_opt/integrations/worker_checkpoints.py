@@ -229,14 +229,14 @@ def folder(parent: str | Path, worker: int) -> Path:
     return Path(parent, f"replica_{worker}")
 
 
-def note(parent: str | Path, workers: int, inside: str = "") -> None:
-    """Record the number of saved workers in worker 0's folder, or in its subfolder ``inside``."""
-    Path(folder(parent, 0), inside, "workers").write_text(f"{workers}\n")
+def note(parent: str | Path, workers: int) -> None:
+    """Record the number of saved workers in worker 0's folder."""
+    (folder(parent, 0) / "workers").write_text(f"{workers}\n")
 
 
-def saved(parent: str | Path, inside: str = "") -> int:
+def saved(parent: str | Path) -> int:
     """Return the number of saved workers; 0 if there is no checkpoint."""
-    record = Path(folder(parent, 0), inside, "workers")
+    record = folder(parent, 0) / "workers"
     if record.is_file():
         return int(record.read_text())
-    return len(list(Path(parent).glob(str(Path("replica_*", inside)))))
+    return len(list(Path(parent).glob("replica_*")))

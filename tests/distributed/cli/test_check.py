@@ -15,7 +15,7 @@ import pytest
 from benchmarks import network
 from benchmarks.common import launchers
 from consensus_opt.backends.stores import to_listen_on
-from consensus_opt.cli import interfaces, main, units
+from consensus_opt.cli import main, meeting, units
 from consensus_opt.cli.check import Findings, Rank
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
@@ -162,10 +162,10 @@ def test_a_peer_shows_the_interface_where_rank_0_has_a_name_of_the_loopback(
 ) -> None:
     """Debian and Ubuntu give a machine's own name the address 127.0.1.1."""
     monkeypatch.setenv("MASTER_ADDR", "127.0.1.1")
-    alone = interfaces.advice("torch")
+    alone = meeting.interface_advice("torch")
     assert "export GLOO_SOCKET_IFNAME=NAME " in alone
     for name, address in re.findall(r"(\S+) \(([\d.]+)\)", alone):
-        assert f"export GLOO_SOCKET_IFNAME={name} " in interfaces.advice("torch", address)
+        assert f"export GLOO_SOCKET_IFNAME={name} " in meeting.interface_advice("torch", address)
 
 
 def test_absent_ranks_are_named() -> None:
