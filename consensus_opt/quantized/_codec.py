@@ -114,7 +114,7 @@ class _Chunk(NamedTuple):
                 parts.append(factors.new_ones(*senders, count))
             else:
                 parts.append(repeated(factors[..., shifts], offset, count))
-        return (torch.cat(parts, -1) if len(parts) > 1 else parts[0]).unflatten(-1, (-1, BLOCK))
+        return (torch.cat(parts, -1) if len(parts) > 1 else parts[0]).view(*senders, -1, BLOCK)
 
     def _runs(self, flat: Tensor, values: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         in_flat = [flat[each.in_flat] for each in self.places]
