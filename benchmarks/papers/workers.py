@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from functools import cache
 from types import SimpleNamespace
@@ -17,7 +16,8 @@ from torch.optim import Optimizer
 from benchmarks.common.simulated import OneByOne
 from consensus_opt import StackedTransport, local_sgd
 from consensus_opt.optimizer.mean_model.batch_norm import batch_norms
-from consensus_opt.quantized._codec import BLOCK, row_bytes
+from consensus_opt.quantized._codec import row_bytes
+from consensus_opt.quantized._columns import Run
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
 
@@ -79,7 +79,7 @@ class Quantized(DataParallel):
     def __init__(self, model: nn.Module, ranks: int, optimizer: MakeOptimizer, bits: int) -> None:
         super().__init__(model, ranks, optimizer)
         self._ranks = ranks
-        self._bucket = [Gradient(name, p.numel()) for name, p in model.named_parameters()]
+        self._bucket = [Gradient.of(name, p) for name, p in model.named_parameters()]
         self._exchange = Exchange(bits)
         self._exchange.connect(StackedTransport(ranks))
 
@@ -89,8 +89,9 @@ class Quantized(DataParallel):
         return gradients[:1], losses.mean(0, keepdim=True)
 
     def bytes(self) -> float:
-        blocks = sum(math.ceil(p.numel() / BLOCK) for p in self.model.parameters())
-        return blocks * row_bytes(self._exchange.bits) / self.flat.nbytes
+        runs = [Run(0, size, columns) for _, size, columns in self._bucket]
+        rows = sum(run.blocks + self._exchange.column_scales * run.header_rows for run in runs)
+        return rows * row_bytes(self._exchange.bits) / self.flat.nbytes
 
     def state_dict(self) -> State:
         return super().state_dict() | {"residuals": self._exchange.save()}

@@ -9,7 +9,15 @@ from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.quality import ablations
 from benchmarks.quality.rows import ABLATED_ROWS, ROWS, SEEDS
-from benchmarks.quality.runs import DDP, LINE, QUANTIZED, ddp_workers, recipe
+from benchmarks.quality.runs import (
+    DDP,
+    FOUR_BITS,
+    LINE,
+    QUANTIZED,
+    WITHOUT_COLUMNS,
+    ddp_workers,
+    recipe,
+)
 from benchmarks.quality.tasks import HELD_OUT, TASKS
 
 MISSING, DIVERGED = "not run", "diverged"
@@ -78,16 +86,23 @@ def losses(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
 
 
 def quantized(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
-    """Return the runs of quantized gradients, each beside `LINE` on the same seeds."""
+    """Return the runs of quantized gradients, each beside `WITHOUT_COLUMNS` and `LINE`."""
     own = (run for run in runs if run["method"].startswith(QUANTIZED) and run["seed"] in seeds)
-    lines = {(run["task"], run["workers"], run["method"]) for run in own}
+    lines = {
+        (run["task"], run["workers"], run["method"].replace(WITHOUT_COLUMNS, FOUR_BITS))
+        for run in own
+    }
     rows = []
     for task, workers, method in sorted(lines, key=lambda line: ([*TASKS].index(line[0]), line)):
-        pairs = paired(runs, seeds, task, workers, method, False)
-        streamed = paired(runs, [run["seed"] for run, _ in pairs], task, workers, LINE, False)
+        pairs, without, streamed = (
+            paired(runs, seeds, task, workers, each, False)
+            for each in (method, WITHOUT_COLUMNS, LINE)
+        )
+        cells = _gap(pairs), _gap(without) * (method == FOUR_BITS), _gap(streamed)
         bits = str(recipe(method).gradient_bits)
-        rows.append([task, str(workers), bits, *map(_gap, (pairs, streamed)), str(len(pairs))])
-    headings = "task", "workers", "bits", "loss - DDP's", f"the same for `{LINE}`", "seeds"
+        rows.append([task, str(workers), bits, *cells, str(len(pairs))])
+    others = "the same with `column_scales=False`", f"the same for `{LINE}`"
+    headings = "task", "workers", "bits", "loss - DDP's", *others, "seeds"
     return report.markdown(headings, rows)
 
 

@@ -1,0 +1,1 @@
+"""What column scales do for quantized gradients, and what they cost."""
