@@ -92,7 +92,7 @@ def _sum(means: Named, exchange: Exchange) -> None:
 
 def _of_shard(engine: Any) -> tuple[Named, Shapes]:
     """Return this rank's slices, and the shapes of their parameters."""
-    optimizer, found, shapes = engine.optimizer, {}, {}
+    optimizer, found, shapes = engine.optimizer, dict[str, torch.Tensor](), {}
     rank = dist.get_rank(optimizer.dp_process_group)
     is_stage_3 = engine.zero_optimization_stage() == 3
     for i, group in sorted(optimizer.averaged_gradients.items()):
