@@ -99,6 +99,7 @@ def small_buckets() -> dict[str, int]:
     """The largest message of each kind, where a model of 19 kB travels in buckets of 1000 bytes."""
     Recorder.calls.clear()
     transport = MPITransport(Recorder(WORLD), bucket_bytes=1000, timeout=TIMEOUT)
+    torch.manual_seed(RANK)  # only a model in which the ranks differ is broadcast
     for method in (gossip_sgd("ring"), local_sgd(1)):
         ConsensusOptimizer(sgd(nn.Linear(80, 60)), method, transport=transport).step()
     largest: dict[str, int] = {}

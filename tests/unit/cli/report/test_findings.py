@@ -29,7 +29,8 @@ NOTHING, TWENTY = "Change: These figures suggest no change.", range(1, 21)
             co.gossip_sgd("ring"),
             ["These rounds did not measure the distance", "114% of"],
         ),  # 2 for 14 / 8
-        (co.quantized_gradients(), ["the same gradients", "Quantization changed", "13% of"]),
+        (co.quantized_gradients(), ["the same gradients", "Quantization changed"]),
+        (co.quantized_gradients(column_scales=False), ["Quantization changed", "13% of"]),
         (co.streaming(), ["No target was set", "25% of"]),
         (co.controlled_streaming(share=0.25), ["No target was set"]),
         (co.controlled_streaming(target=3), ["of the target"]),
