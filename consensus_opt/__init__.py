@@ -35,6 +35,7 @@ from consensus_opt.methods.recipes import (
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.optimizer import ConsensusOptimizer, Recompute
+from consensus_opt.quantized._hook import QuantizedState, quantized_hook
 from consensus_opt.rounds.monitoring.telemetry import JsonLines, RoundRecord, TensorBoard
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
@@ -64,6 +65,7 @@ __all__ = [
     "PeerError",
     "PostLocal",
     "QuadraticSync",
+    "QuantizedState",
     "RankMismatchError",
     "Recompute",
     "RoundRecord",
@@ -86,6 +88,7 @@ __all__ = [
     "post_local",
     "quadratic_sync",
     "quantized_gradients",
+    "quantized_hook",
     "sharpness",
     "slowmo",
     "streaming",

@@ -11,6 +11,15 @@ do nothing without a ``"consensus"`` block in a DeepSpeed configuration:
 
 The import also adds finders to ``sys.meta_path``, for these hooks and for old module paths.
 
+``consensus-opt run`` adds these (``autopatch/_switch.py``), in the processes that it starts:
+
+- ``Optimizer.__init__`` and torch's ``_update_default_pg`` import the package, as do the imports
+  of DeepSpeed and Horovod. For that, ``sitecustomize`` runs this file by itself.
+- ``DistributedDataParallel.__init__`` and ``__setstate__`` register a communication hook, to which
+  torch's ``_register_comm_hook`` and ``_register_builtin_comm_hook`` then hand the script's.
+- ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
+- torch's global hook for an optimizer's step says why nothing is quantized.
+
 Using an adapter or backend changes more:
 
 - Horovod: ``hvd.join`` shadows rounds, also for scripts that import only our optimizer.

@@ -1,4 +1,4 @@
-"""The ``consensus-opt`` command: checks a cluster or an installation, plans and reports a run.
+"""The ``consensus-opt`` command: starts, plans and reports a run, and checks a cluster.
 
 A usage error is reported in one line, with exit status 2.
 """
@@ -12,6 +12,7 @@ import click
 
 from consensus_opt import __version__
 from consensus_opt.cli import doctor, units
+from consensus_opt.cli._run import run
 from consensus_opt.cli.cluster_commands import show_check, show_plan
 from consensus_opt.cli.report.command import show_report
 from consensus_opt.errors import positive
@@ -32,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 2
 
 
-@click.group(commands=[show_check, show_plan, show_report], no_args_is_help=False)
+@click.group(commands=[run, show_check, show_plan, show_report], no_args_is_help=False)
 @click.version_option(__version__, message="consensus-opt %(version)s")
 @click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:

@@ -26,6 +26,8 @@ class Connection(Wrapper):
     _replica_size: ReplicaSize
     _is_connected = False
     _shards = 1
+    is_in_use = False
+    """Whether this process has connected any optimizer, to which ``consensus-opt run`` yields."""
 
     @property
     def transport(self) -> Transport:
@@ -59,7 +61,7 @@ class Connection(Wrapper):
         rounds = self._rounds
         if transport is not None:
             rounds.connect(transport, shards)
-            self._is_connected = True
+            self._is_connected = Connection.is_in_use = True
             self._shards = rounds.context.shards.size
             transport.attach(self)
             rounds.hook_gradients(self, is_default)

@@ -42,7 +42,7 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int = 0) -> None:
             "needs the buckets of DDP's own reducer; leave that setting at its default, True"
         )
     if ddp not in _HOOKS:
-        hook = _Hook(ddp)
+        hook = _Hook()
         try:
             ddp.register_comm_hook(hook, _average)
         except RuntimeError as error:
@@ -52,9 +52,7 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int = 0) -> None:
                 "gradients. To change the method of a running script, make a new DDP"
             ) from error
         _HOOKS[ddp] = hook
-    exchange.is_under_ddp = True
-    _HOOKS[ddp].exchange = exchange
-    _HOOKS[ddp].names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
+    _HOOKS[ddp].serve(ddp, exchange, number)
 
 
 def advice_on_buffers(found: Iterable[DDP]) -> str:
@@ -72,17 +70,20 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
 class _Hook:
     """The state of the communication hook. A copy of a DDP has no hook, and so needs none."""
 
-    exchange: Exchange
-    names: dict[int, str]
-
-    def __init__(self, ddp: DDP) -> None:
-        self._ddp: Any = ref(ddp)
+    def __init__(self) -> None:
+        self.ddp: Any = lambda: None
         self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
         self._index = -1  # of this pass's latest bucket
 
+    def serve(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
+        """From now on, give this exchange the buckets of its ``number``-th DDP."""
+        exchange.is_under_ddp = True
+        self.ddp, self.exchange = ref(ddp), exchange
+        self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
+
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
-        flat, ddp = bucket.buffer(), self._ddp()
+        flat, ddp = bucket.buffer(), self.ddp()
         if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
             flat.div_(_share_with_data(ddp, flat.device))
         if flat.is_sparse:

@@ -223,14 +223,19 @@ class GradientSteps(Keeper):
             self._copied = None
 
 
-def _check_job(transport: Transport, shards: Transport | None, engine: Engine) -> None:
-    """Raise if ``quantized_gradients()`` cannot work in this job."""
-    instead = "write controlled_streaming()"
+def check_fixed_size() -> None:
+    """Raise ``ValueError`` in an elastic job."""
     if configured_address() or os.environ.get("HOROVOD_ELASTIC") == "1":
         raise ValueError(
             "this job is elastic, and quantized_gradients() needs the same ranks in every backward "
-            f"pass; {instead}, or start a job of fixed size"
+            "pass; write controlled_streaming(), or start a job of fixed size"
         )
+
+
+def _check_job(transport: Transport, shards: Transport | None, engine: Engine) -> None:
+    """Raise if ``quantized_gradients()`` cannot work in this job."""
+    check_fixed_size()
+    instead = "write controlled_streaming()"
     if shards is not None and shards.size > 1 and not isinstance(engine, ReducingEngine):
         raise ValueError(
             f"shards= spans {shards.size} ranks, and quantized_gradients() gets the gradients of a "

@@ -20,6 +20,7 @@ from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 MODULES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.py")}
+COMMAND = "_consensus_opt_command.py"
 
 C_FILES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.[ch]")}
 NOT_BUILT = shutil.ignore_patterns("*.so", "__pycache__")
@@ -34,7 +35,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Built from a tree as a ZIP or a clone on Windows has it: each link is a text file."""
     folder, tree = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("tree")
     shutil.copytree(ROOT / "consensus_opt", tree / "consensus_opt", True, NOT_BUILT)
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", "integrations"):
+    for name in ("pyproject.toml", "setup.py", COMMAND, "README.md", "LICENSE", "integrations"):
         shutil.copy(ROOT / name, tree, follow_symlinks=False)
     for link in [path for path in tree.rglob("*") if path.is_symlink()]:
         target = os.readlink(link)
@@ -52,7 +53,7 @@ def test_wheel_and_sdist_hold_each_module_once(built: Path) -> None:
         in_sdist = [name.split("/", 1)[-1] for name in archive.getnames()]
     for names in in_wheel, in_sdist:
         modules = [name for name in names if name.endswith(".py") and name != "setup.py"]
-        assert sorted(modules) == sorted(MODULES)
+        assert sorted(modules) == sorted({*MODULES, COMMAND})
         assert {"consensus_opt/py.typed", *C_FILES} <= {*names}
 
 

@@ -12,7 +12,8 @@ import importlib
 import json
 import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from consensus_opt.integrations.from_json import RECIPES as RECIPES
 from consensus_opt.integrations.from_json import Recipe, Settings, is_auto, spell
 from consensus_opt.integrations.from_json.values import SWITCHES, name_of, text_of, tidied
 from consensus_opt.methods import Method
+from consensus_opt.patching import patched
 
 OPTIONS = {
     "replica_size": "int | node | None",
@@ -33,6 +35,8 @@ OPTIONS = {
     "telemetry": "Path | Sink | None",
 }
 """The keys beside the arguments of the recipe, with their types."""
+switch: Callable[..., Any] | None = None
+"""Under ``consensus-opt run``, this takes the calls of ``deepspeed.initialize``."""
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -54,6 +58,11 @@ def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
         )
     given = in_args if config is None else config
     return dict(given if isinstance(given, Mapping) else _parse(str(given)))
+
+
+def only_config(arguments: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Hide the configuration in ``args``, so that ``config=`` can give a changed one."""
+    return patched(arguments.get("args"), deepspeed_config=None, deepscale_config=None)
 
 
 def _parse(given: str) -> Any:

@@ -26,7 +26,10 @@ def _wrap(deepspeed: Any) -> None:
     @functools.wraps(original)
     def initialize(*args: Any, **kwargs: Any) -> Any:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
-        if not block.is_given(given) or _is_from_lightning(given.get("args")):
+        is_lightning = _is_from_lightning(given.get("args"))
+        if block.switch is not None and not is_lightning:
+            return block.switch(given, functools.partial(original, *args, **kwargs))
+        if is_lightning or not block.is_given(given):
             return original(*args, **kwargs)
         from consensus_opt.integrations.deepspeed import start
 

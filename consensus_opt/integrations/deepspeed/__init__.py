@@ -152,14 +152,27 @@ def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any
     return arguments | {"optimizer": optimizer, "model_parameters": parameters}
 
 
-def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int | None) -> Any:
-    """Return an engine that trains on the ranks of this worker alone."""
+def _check_quantized(arguments: dict[str, Any], config: dict[str, Any]) -> None:
+    """Raise what :func:`start` would for quantized gradients, before it creates an engine."""
+    _check_version()
+    configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
+    configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
+    configuration.check_quantized(config, arguments["model"])
+    configuration.engine_config(config, 1, None)
+
+
+def _init_distributed(arguments: dict[str, Any]) -> None:
     deepspeed = _import()
-    model = arguments["model"]
     deepspeed.init_distributed(
         dist_backend=deepspeed.get_accelerator().communication_backend_name(),
         **{k: v for k, v in arguments.items() if k in ("distributed_port", "dist_init_required")},
     )
+
+
+def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int | None) -> Any:
+    """Return an engine that trains on the ranks of this worker alone."""
+    model = arguments["model"]
+    _init_distributed(arguments)
     refuse_to_train_alone()
     world = dist.get_world_size()
     size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
@@ -179,7 +192,7 @@ def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int 
 def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[Any, Any, Any, Any]:
     """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
     config = {key: value for key, value in config.items() if key != block.BLOCK}
-    with patched(arguments.get("args"), deepspeed_config=None, deepscale_config=None):
+    with block.only_config(arguments), patched(block, switch=None):
         return tuple(_import().initialize(**arguments | {"config": config}))
 
 

@@ -1,0 +1,23 @@
+"""The entry point of ``consensus-opt``, outside of the package because that imports torch.
+
+``run`` must not load torch: under ``OMP_PROC_BIND`` that binds the process to one core, and the
+command that replaces the process would inherit this.
+"""
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from runpy import run_path
+
+import click
+
+
+def main() -> int:
+    """Run the command line; return the exit status."""
+    if sys.argv[1:2] == ["run"]:
+        run = run_path(str(Path(__file__).parent / "consensus_opt" / "cli" / "_run.py"))["run"]
+        with suppress(click.UsageError):  # the package reports it
+            return int(run.main(sys.argv[2:], "consensus-opt run", standalone_mode=False))
+    from consensus_opt import cli
+
+    return cli.main()

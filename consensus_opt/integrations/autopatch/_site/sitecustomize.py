@@ -1,0 +1,61 @@
+"""``consensus-opt run`` puts this folder on ``PYTHONPATH``, so Python runs this file at its start.
+
+Any Python may run it, also Python 2 or one without the package. It imports the package only when a
+process prepares to train: at its first optimizer or process group, or with DeepSpeed or Horovod.
+"""
+
+# mypy: allow-untyped-defs, allow-untyped-calls
+import functools
+import os
+import sys
+from importlib import import_module
+
+_HERE = os.path.dirname(os.path.abspath(__file__))
+
+
+def _start():
+    try:
+        switch = import_module("consensus_opt.integrations.autopatch._switch")
+    except ImportError as error:
+        text = "consensus_opt: Nothing is quantized in {} ({}); install consensus-opt there.\n"
+        sys.stderr.write(text.format(sys.executable, error))
+    else:
+        switch.start(_OPTIONS)
+
+
+def _start_before(owner, name):
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def call(*args, **kwargs):
+        _start()
+        return original(*args, **kwargs)
+
+    setattr(owner, name, call)
+
+
+def _run_next_sitecustomize():
+    sys.path[:] = [path for path in sys.path if os.path.abspath(path) != _HERE]
+    own = sys.modules.pop(__name__)
+    try:
+        import_module(__name__)
+    except ImportError as error:
+        sys.modules[__name__] = own
+        if getattr(error, "name", __name__) != __name__:
+            raise
+
+
+_OPTIONS = os.environ.get("PYTHON_CONSENSUS_OPT")
+if _OPTIONS and sys.version_info >= (3, 10):
+    from runpy import run_path
+
+    _start = functools.cache(_start)
+    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # a launcher may not have passed it on
+    after_import = run_path(os.path.join(_HERE, "..", "..", "..", "patching.py"))["after_import"]
+    after_import("torch.optim", lambda optim: _start_before(optim.Optimizer, "__init__"))
+    after_import(
+        "torch.distributed.distributed_c10d", lambda c10d: _start_before(c10d, "_update_default_pg")
+    )
+    after_import("deepspeed", lambda _: _start())
+    after_import("horovod.torch", lambda _: _start())
+_run_next_sitecustomize()

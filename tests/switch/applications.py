@@ -1,0 +1,216 @@
+"""Applications that do not import the package: ``python -m tests.switch.applications NAME FOLDER``.
+
+Rank 0 prints the name of each case before it runs, so that a test can tell whose lines follow.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from tests.support.vit import Images, vit
+
+FOLDER = Path(sys.argv[-1])
+ZERO = {"train_micro_batch_size_per_gpu": 8, "zero_optimization": {"stage": 2}}
+ADAM = {"optimizer": {"type": "Adam", "params": {"torch_adam": True}}}
+
+
+def case(name: str, rank: int) -> None:
+    if rank == 0:
+        print(f"\ncase: {name}", file=sys.stderr, flush=True)
+
+
+def network() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 64))
+
+
+def loss_of(model: nn.Module, rank: int, step: int) -> torch.Tensor:
+    x = torch.randn(8, 64, generator=torch.Generator().manual_seed(100 * rank + step))
+    return (model(x) - x).square().mean()
+
+
+def train(model: nn.Module, optimizer: Any, rank: int, steps: int = 3) -> None:
+    for step in range(steps):
+        optimizer.zero_grad()
+        loss_of(model, rank, step).backward()
+        optimizer.step()
+
+
+def weights(model: nn.Module) -> list[float]:
+    return nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+def are_identical(model: nn.Module) -> bool:
+    dist.all_gather_object(rows := [None, None], weights(model))
+    return rows[0] == rows[1]
+
+
+def with_trainer(folder: Path, resume: str | None = None, **options: Any) -> nn.Module:
+    from transformers import Trainer, TrainingArguments
+
+    settings = {"max_steps": 4, "save_steps": 2, "report_to": [], "disable_tqdm": True}
+    arguments = TrainingArguments(str(folder), use_cpu=True, **settings, **options)
+    trainer = Trainer(vit(), arguments, train_dataset=Images())
+    trainer.train(resume and str(folder / resume))
+    assert trainer.state.global_step == 4
+    assert are_identical(trainer.model)
+    return trainer.model
+
+
+def connect(rank: int) -> None:
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1")
+    dist.init_process_group("gloo", f"file://{FOLDER}/store", rank=rank, world_size=2)
+
+
+def spawned_rank(rank: int) -> None:
+    connect(rank)
+    ddp = nn.parallel.DistributedDataParallel(network())
+    train(ddp, torch.optim.SGD(ddp.parameters(), lr=0.1), rank)
+    assert are_identical(ddp)
+    torch.save(ddp, FOLDER / f"wrapper{rank}.pt")
+    dist.destroy_process_group()
+
+
+def spawn() -> None:
+    torch.multiprocessing.spawn(spawned_rank, nprocs=2)
+
+
+def fork() -> None:
+    import lightning
+    from transformers import Trainer  # noqa: F401
+
+    class Module(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.network = network()
+
+        def training_step(self, step: torch.Tensor) -> torch.Tensor:
+            return loss_of(self.network, self.global_rank, int(step))
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.AdamW(self.parameters())
+
+    class OnCpu(lightning.pytorch.strategies.DDPStrategy):
+        def _register_ddp_hooks(self) -> None:
+            """Lightning registers a hook only on a GPU."""
+            device, self.parallel_devices = self.parallel_devices, [torch.device("cuda")] * 2
+            super()._register_ddp_hooks()
+            self.parallel_devices = device
+
+    def fit(strategy: Any, name: str) -> list[float]:
+        quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+        trainer = lightning.Trainer(devices=2, strategy=strategy, max_epochs=1, **quiet)
+        trainer.fit(module := Module(), torch.utils.data.DataLoader(range(6)))
+        trainer.save_checkpoint(FOLDER / name)
+        assert are_identical(module)
+        return weights(module)
+
+    def forked_rank(rank: int) -> None:
+        os.environ["MASTER_PORT"] = "1"  # Accelerate and Lightning find the group, and use no port
+        connect(rank)
+        with_trainer(FOLDER)
+        with_trainer(FOLDER, "checkpoint-2")
+        switched = fit("ddp", "switched.ckpt")
+        from consensus_opt import QuantizedState, quantized_hook
+
+        state = QuantizedState()
+        assert (
+            fit(OnCpu(ddp_comm_state=state, ddp_comm_hook=quantized_hook), "own.ckpt") == switched
+        )
+        assert state._steps.exchange.bytes_sent
+
+    torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
+
+
+def horovod() -> None:
+    import horovod.torch as hvd
+    from horovod.torch import DistributedOptimizer
+
+    class Unchanged(hvd.Compression.none):
+        pass
+
+    def start(name: str, **options: Any) -> tuple[nn.Module, Any]:
+        case(name, hvd.rank())
+        model = network()
+        inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        return model, DistributedOptimizer(inner, model.named_parameters(), **options)
+
+    hvd.init()
+    model, optimizer = start("own compression", compression=Unchanged)
+    train(model, optimizer, hvd.rank())
+    exact, keys = weights(model), optimizer.state_dict()["param_groups"]
+    start("Adasum", op=hvd.Adasum)
+    model, optimizer = start("fp16", compression=hvd.Compression.fp16, gradient_predivide_factor=2)
+    train(model, optimizer, hvd.rank())
+    assert hvd.allgather_object(weights(model)) == [weights(model)] * 2 != [exact] * 2
+    assert torch.allclose(torch.tensor(weights(model)), torch.tensor(exact), atol=1e-3)
+    saved = optimizer.state_dict()
+    assert ([*saved], saved["param_groups"]) == (["state", "param_groups"], keys)
+
+    model, optimizer = start("resume")
+    if hvd.rank() == 0:
+        torch.save(saved, FOLDER / "optimizer.pt")
+        optimizer.load_state_dict(torch.load(FOLDER / "optimizer.pt"))
+    hvd.broadcast_parameters(model.state_dict(), 0)
+    hvd.broadcast_optimizer_state(optimizer, 0)
+    torch.testing.assert_close(optimizer.state_dict()["state"], saved["state"], rtol=0, atol=0)
+    train(model, optimizer, hvd.rank(), steps=2 + hvd.rank())
+    hvd.join()
+
+
+def deepspeed() -> None:
+    from deepspeed import initialize
+
+    def start(name: str, **arguments: Any) -> nn.Module:
+        case(name, rank)
+        engine, *_ = initialize(model=network(), **arguments)
+        for step in range(3):
+            engine.backward(loss_of(engine, rank, step))
+            engine.step()
+        return engine
+
+    rank = int(os.environ["RANK"])
+    offload = {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "cpu"}}}
+    offload["zero_force_ds_cpu_optimizer"] = False
+    assert are_identical(start("refused", config=ZERO | ADAM | offload))
+    start("disabled", config=ZERO | ADAM | {"consensus": {"enabled": False}})
+    config = ZERO | ADAM
+    assert are_identical(start("dict", config=config))
+    assert "consensus" not in config
+    (path := FOLDER / f"{rank}.json").write_text(json.dumps(config))
+    args = Namespace(deepspeed_config=str(path))
+    assert are_identical(start("path", args=args))
+    assert args.deepspeed_config == str(path)
+    block = {"consensus": {"method": "dppf", "period": 2, "total_steps": 3}}
+    assert not are_identical(start("block", config=config | block))
+
+    case("Trainer", rank)
+    config = ZERO | {"gradient_clipping": "auto", "train_batch_size": "auto"}
+    with_trainer(FOLDER / "trainer", deepspeed=config)
+    with_trainer(FOLDER / "trainer", "checkpoint-2", deepspeed=config)
+    case("Trainer with a block", rank)
+    with_trainer(
+        FOLDER / "block", deepspeed=config | {"consensus": {"method": "controlled_streaming"}}
+    )
+
+
+def lacking() -> None:
+    import horovod.torch as hvd
+
+    hvd.init()
+    hvd.DistributedOptimizer(torch.optim.SGD(network().parameters()))
+    signal.pause()  # a call of this rank would stall too, and might end the job first
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[-2]]()
