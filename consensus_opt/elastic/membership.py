@@ -116,6 +116,8 @@ class Membership:
         self.report(key=roster.key, progress=roster.progress._replace(in_flight=0))
         self._confirmed = time.monotonic()
         self._watched, self._backup, self._is_asking = watched, roster, False
+        if self.record.has_left:  # the thread may have ended, and would never interrupt this rank
+            watched.alarm()
 
     def is_confirmed(self) -> bool:
         """Tell whether the store has shown the adopted roster lately."""
@@ -143,6 +145,7 @@ class Membership:
                 time.sleep(self._pause())
             waiter.close("the node has left")
             waiter.thread.join(_SHORTEST_PAUSE)
+        self._interrupt()
 
     def _interrupt(self) -> None:
         if self._watched:
@@ -164,7 +167,6 @@ class Membership:
             self.settings = settings or self.settings._replace(is_settled=False)
             self._has_settings |= settings is not None
             if record.has_left:
-                self._interrupt()
                 return
             silent = self._silent(records)
             if roster and roster.fingerprint != record.fingerprint:

@@ -22,6 +22,7 @@ from consensus_opt import checkpoint
 from consensus_opt.elastic import node as node_rules
 from consensus_opt.elastic import store
 from consensus_opt.elastic.job import Job
+from consensus_opt.elastic.roster import Roster, View
 from consensus_opt.integrations import STORE
 from tests.elastic.test_broken_calls import new_store
 from tests.elastic.test_come_and_go import wait_for_newcomer
@@ -38,7 +39,8 @@ STEPS, WHEN = 10, 5
 CASES = {
     1: [(method, trouble) for method in METHODS for trouble in ("nan", "saves alone", "break")]
     + [("streaming", "nan in eval"), ("streaming", "all break"), ("delay", "all break")]
-    + [("foreground", "saves at the end"), ("gossip", "raise"), ("foreground", "interrupt")],
+    + [("foreground", "saves at the end"), ("gossip", "raise"), ("foreground", "interrupt")]
+    + [("foreground", "leaves late")],
     2: [("streaming", trouble) for trouble in ("nan", "saves alone", "break", "all break")]
     + [("one bit", "nan"), ("one bit", "break"), ("foreground", "nan"), ("delay", "raise")],
 }
@@ -56,6 +58,19 @@ def interrupt_payload() -> None:
     before_each_wait(interrupt)
 
 
+def leave_while_connecting() -> None:
+    """Be listed in the next roster, and send the last heartbeat before adopting that roster."""
+    has_passed, connect = View.has_passed, Job._connect
+
+    def connect_late(job: Job, roster: Roster) -> None:
+        job.membership._thread.join()
+        View.has_passed, Job._connect = has_passed, connect
+        connect(job, roster)
+
+    View.has_passed = lambda view, at: view.roster.number > 0 and has_passed(view, at)
+    Job._connect = connect_late
+
+
 def train(training: Training, trouble: str, folder: Path, found: dict[str, Any]) -> None:
     model, optimizer = training.model, training.optimizer
     for step in optimizer.steps(STEPS, training.scheduler):
@@ -64,7 +79,9 @@ def train(training: Training, trouble: str, folder: Path, found: dict[str, Any])
         own = trouble if found["is_odd"] and step == WHEN else ""
         if own == "raise":
             raise KeyError
-        if own == "interrupt":
+        if own == "leaves late":
+            leave_while_connecting()
+        if own in ("interrupt", "leaves late"):
             found["before"] = next(model.parameters()).flatten().tolist()
             interrupt_payload()
         if own == "nan":
@@ -136,7 +153,7 @@ def cases(*troubles: str) -> Any:
     return pytest.mark.parametrize("case", chosen, ids=str)
 
 
-@cases("nan", "nan in eval", "saves alone", "saves at the end", "break", "raise", "interrupt")
+@cases(*{trouble for _, trouble in CASES[1]} - {"all break"})
 def test_the_other_nodes_train_to_the_end_together(found: Any, case: Any) -> None:
     others = [event for event in found[case][0] if not event["is_odd"]]
     assert len(others) == 2
@@ -171,7 +188,7 @@ def test_a_node_that_has_left_saves_its_own_model_beside_the_members(found: Any,
         assert states[f"step-{WHEN + 1:08d}"]["workers"] == 2 // case[0]
 
 
-@cases("interrupt")
+@cases("interrupt", "leaves late")
 def test_a_node_interrupted_in_a_round_saves_no_half_averaged_model(found: Any, case: Any) -> None:
     (event,) = (event for event in found[case][0] if event["is_odd"])
     assert (event["error"][0], event["size"]) == ("KeyboardInterrupt", 1)
