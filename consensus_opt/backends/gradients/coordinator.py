@@ -21,10 +21,10 @@ import threading
 import zlib
 from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from enum import IntEnum
 from itertools import count
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import torch
@@ -36,8 +36,6 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_t
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
 """By the ranks of the worker. All optimizers share one, since a pass may reach any of them."""
-Averager: TypeAlias = Any
-"""A ``GradientAverager``, whose module imports this one: the gradients of one optimizer."""
 
 
 class Call(IntEnum):
@@ -76,6 +74,32 @@ class Request(NamedTuple):
     call: Call
     optimizers: dict[str, Status]
     has_started: bool
+
+
+class Averager(Protocol):
+    """The gradients of one optimizer; ``key`` identifies it on all ranks."""
+
+    key: str
+
+    @property
+    def has_started(self) -> bool: ...
+
+    @property
+    def predicted_bytes(self) -> int: ...
+
+    def end_pass(self) -> bool: ...
+
+    def status(self) -> Status: ...
+
+    def has_cleared(self) -> bool: ...
+
+    def average(self) -> None: ...
+
+    def average_edits(self) -> None: ...
+
+    def discard_buckets(self) -> None: ...
+
+    def without_gradients(self) -> AbstractContextManager[None]: ...
 
 
 class Coordinator:
