@@ -8,6 +8,7 @@ nav:
   - Two nodes: two-machines.md
   - ResNet-50 and ViT: recipes.md
   - Slurm and mpirun: clusters.md
+  - Without a changed line: guides/run.md
   - Change a script:
       - PyTorch scripts: guides/README.md
       - Hugging Face: guides/huggingface.md

@@ -67,6 +67,21 @@ def with_trainer(folder: Path, resume: str | None = None, **options: Any) -> nn.
     return trainer.model
 
 
+def with_accelerate(config: dict[str, Any], rank: int) -> nn.Module:
+    from accelerate import Accelerator, DeepSpeedPlugin, PartialState
+    from accelerate.utils import DummyOptim
+
+    os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
+    PartialState(backend="gloo")
+    accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=config))
+    model, optimizer = accelerator.prepare(model := network(), DummyOptim(model.parameters()))
+    for step in range(3):
+        accelerator.backward(loss_of(model, rank, step))
+        optimizer.step()
+    accelerator.state._reset_state(reset_partial_state=True)
+    return model
+
+
 def connect(rank: int) -> None:
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1")
     dist.init_process_group("gloo", f"file://{FOLDER}/store", rank=rank, world_size=2)
@@ -194,6 +209,8 @@ def deepspeed() -> None:
     block = {"consensus": {"method": "dppf", "period": 2, "total_steps": 3}}
     assert not are_identical(start("block", config=config | block))
 
+    case("Accelerate", rank)
+    assert are_identical(with_accelerate(config, rank))
     case("Trainer", rank)
     config = ZERO | {"gradient_clipping": "auto", "train_batch_size": "auto"}
     with_trainer(FOLDER / "trainer", deepspeed=config)
