@@ -206,6 +206,9 @@ def deepspeed() -> None:
     args = Namespace(deepspeed_config=str(path))
     assert are_identical(start("path", args=args))
     assert args.deepspeed_config == str(path)
+    case("DDP beside an engine", rank)
+    ddp = nn.parallel.DistributedDataParallel(network())
+    train(ddp, torch.optim.SGD(ddp.parameters()), rank)
     block = {"consensus": {"method": "dppf", "period": 2, "total_steps": 3}}
     assert not are_identical(start("block", config=config | block))
 

@@ -10,7 +10,7 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import cache, partial, wraps
 from inspect import signature
 from itertools import groupby
@@ -30,7 +30,7 @@ from consensus_opt.errors import PeerError
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import after_import
+from consensus_opt.patching import after_import, patched
 from consensus_opt.quantized._hook import QuantizedState, compare_options, quantized_hook
 from consensus_opt.quantized._steps import check_fixed_size
 from consensus_opt.rounds.engine import Engine
@@ -189,9 +189,10 @@ class _Switch:
             size = self._replica_size(gather_texts(hvd.HorovodTransport(), self._describe()))
         except PeerError as error:
             raise PeerError(f"the ranks that Horovod has listed as missing {_LACK}") from error
-        optimizer = hvd.DistributedOptimizer(
-            **given, method=method, replica_size=size, broadcast=False
-        )
+        with self._creating():
+            optimizer = hvd.DistributedOptimizer(
+                **given, method=method, replica_size=size, broadcast=False
+            )
         optimizer.register_state_dict_post_hook(lambda *_: optimizer.inner.state_dict())
         return optimizer
 
@@ -221,8 +222,13 @@ class _Switch:
             self._idle(f"under DeepSpeed: {error}")
             return plain()
         config[block.BLOCK] = {"method": quantized_gradients(self._bits), "replica_size": size}
-        with block.only_config(given):
+        with self._creating(), block.only_config(given):
             return deepspeed.start(given | {"config": config})
+
+    def _creating(self) -> AbstractContextManager[None]:
+        """Return a block whose optimizer is not the script's own, so a DDP still gets the hook."""
+        self._is_explained = True
+        return patched(Connection, is_in_use=False)
 
     # ------------------------------------------------------------------ all other jobs
 
