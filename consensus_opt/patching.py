@@ -31,7 +31,8 @@ Using an adapter or backend changes more:
 - MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
   A handler of ``SIGURG``, if there is none, shows whether a rank still runs after another's exit.
 - DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the
-  whole job. At ZeRO stage 3 ``GatheredParameters``, so that ``modifier_rank`` reaches all workers.
+  whole job. ZeRO's end of a pass (``_gradients.py``), so that ``backward()`` returns with the mean.
+  At ZeRO stage 3 ``GatheredParameters``, so that ``modifier_rank`` reaches all workers.
 
 For the duration of one call (:func:`patched`):
 

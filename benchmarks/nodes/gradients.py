@@ -2,8 +2,8 @@
 
     python -m benchmarks.nodes.gradients --json benchmarks/results/gradients.json [--kept]
 
-Two network namespaces with one rank each are joined by a link on which an all-reduce of the fp32
-gradients takes 1, 2 or 4 steps. The model is a GPT, whose steps sleep as in `pace.py`.
+Two network namespaces are joined by a link on which an all-reduce of the fp32 gradients
+takes 1, 2 or 4 steps. The model is a GPT, whose steps sleep as in `pace.py`.
 """
 
 from __future__ import annotations
@@ -20,23 +20,25 @@ from benchmarks.nodes.gradients_rank import bandwidth
 from benchmarks.nodes.launch import launch
 
 JOBS = {
-    "torchrun": ("torchrun", 0),
-    "horovodrun": ("horovodrun", 0),
-    "mpirun": ("mpirun", 0),
-    "deepspeed": ("deepspeed", 0),
-    "deepspeed, ZeRO 2": ("deepspeed", 2),
+    "torchrun": ("torchrun", 0, 1),
+    "horovodrun": ("horovodrun", 0, 1),
+    "mpirun": ("mpirun", 0, 1),
+    "deepspeed": ("deepspeed", 0, 1),
+    "deepspeed, ZeRO 1": ("deepspeed", 1, 1),
+    "deepspeed, ZeRO 2": ("deepspeed", 2, 1),
+    "deepspeed, ZeRO 3": ("deepspeed", 3, 1),
 }
-"""The launcher and the ZeRO stage of each row."""
+"""The launcher, the ZeRO stage and the ranks per node of each row."""
 LINKS = (1, 2, 4)
 
 
 def measure(job: str, turns: int = 7, links: Sequence[int] = LINKS) -> list[store.Run]:
     """Return the median seconds of a step: without a network, and with each way to average."""
-    launcher, stage = JOBS[job]
+    launcher, stage, ranks = JOBS[job]
     with tempfile.TemporaryDirectory() as folder, network.cluster(2, bandwidth(1)) as nodes:
         file = Path(folder, "runs.json")
         arguments = [launcher, str(stage), str(turns), ",".join(map(str, links)), str(file), *nodes]
-        launch(launcher, nodes, Path(folder), "benchmarks.nodes.gradients_rank", arguments, ranks=1)
+        launch(launcher, nodes, Path(folder), "benchmarks.nodes.gradients_rank", arguments, ranks)
         return [{"job": job, **run} for run in json.loads(file.read_text())]
 
 

@@ -17,7 +17,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from benchmarks import network
 from benchmarks.common.measuring import Action, medians
 from benchmarks.nodes.pace import SECONDS, Pace
-from benchmarks.nodes.rank import Step, engine_config, step_of, step_of_engine, wrap
+from benchmarks.nodes.rank import NO_ROUNDS, Step, engine_config, step_of, step_of_engine, wrap
 from benchmarks.race.contenders import size_in_bytes
 from benchmarks.tolerances.tasks import TASKS
 from consensus_opt import quantized_gradients
@@ -72,6 +72,13 @@ def _all_reduce(model: nn.Module) -> None:
     vector_to_parameters(flat.div_(MPI.COMM_WORLD.size), gradients)
 
 
+def without_network(launcher: str, stage: int, model: nn.Module) -> Step:
+    """Return a step inside one node. ZeRO takes time of its own, so DeepSpeed keeps its engine."""
+    if launcher == "deepspeed":
+        return wrap(launcher, TASK, model, NO_ROUNDS, **options_of(launcher, stage, model))[1]
+    return step_of(model, TASK.optimizer(model.parameters()))
+
+
 def paced_model() -> nn.Module:
     torch.manual_seed(0)
     Pace(model := TASK.model(), SECONDS)
@@ -80,11 +87,11 @@ def paced_model() -> nn.Module:
 
 def contenders(launcher: str, stage: int) -> tuple[Transport, dict[str, Action]]:
     """Return a transport between the ranks, and each kind of step."""
-    model, alone = paced_model(), paced_model()
+    model = paced_model()
     options = options_of(launcher, stage, model)
     optimizer, quantized = wrap(launcher, TASK, model, quantized_gradients(), **options)
     steps = {
-        "alone": step_of(alone, TASK.optimizer(alone.parameters())),
+        "alone": without_network(launcher, stage, paced_model()),
         "quantized": quantized,
         "baseline": baseline(launcher, stage, paced_model(), fp16=False),
     }
@@ -105,11 +112,11 @@ def main() -> None:
     medians(transport, steps, WARM_UP)
     runs = []
     for link in map(int, links.split(",")):
-        if transport.rank == 0:
+        if place().rank == 0:
             network.set_bandwidth(nodes, bandwidth(link))
         found = medians(transport, steps, int(turns))
         runs.append({"link": link} | {name: round(each, 4) for name, each in found.items()})
-    if transport.rank == 0:
+    if place().rank == 0:
         Path(file).write_text(json.dumps(runs))
 
 

@@ -92,7 +92,7 @@ def _left_out(cluster: Cluster, optimizer: str) -> dict[str, str]:
         reasons["quantized_gradients"] = "it needs the same ranks in every step"
     elif cluster.offloads:
         reasons["quantized_gradients"] = "it refuses an offloaded optimizer"
-    elif optimizer == "muon" and cluster.has_zero:
+    elif optimizer == "muon" and cluster.is_sharded and cluster.engine == "deepspeed":
         reasons["quantized_gradients"] = "it refuses Muon under ZeRO"
     if optimizer == "lars":
         reasons["controlled_streaming"] = "with LARS it ended far below the baseline's accuracy"
@@ -128,10 +128,6 @@ def _identical(cluster: Cluster) -> str:
         "With this method all nodes stay identical, and your optimizer's settings stay as they "
         "are. If the loss ends above the baseline's, try 8 bits."
     )
-    if cluster.has_zero:
-        text += " Under ZeRO, the exchange does not overlap with the backward pass."
-    elif cluster.engine == "deepspeed":
-        text += " With ZeRO, ask again with --sharded, because the exchange is slower there."
     if cluster.engine == "deepspeed":
         text += " MoE layers and sparse gradients are refused."
     can_offload = cluster.is_sharded or cluster.engine == "deepspeed"

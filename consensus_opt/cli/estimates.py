@@ -84,11 +84,6 @@ class Cluster:
         return self.gpus if self.is_sharded else 1
 
     @property
-    def has_zero(self) -> bool:
-        """Whether DeepSpeed shards the optimizer's state, and perhaps more."""
-        return self.is_sharded and self.engine == "deepspeed"
-
-    @property
     def backend(self) -> str:
         """What carries one-bit rounds: "nccl", or through host memory "gloo", "horovod", "mpi"."""
         if self.engine == "mpi" or self.through_horovod:
@@ -207,9 +202,7 @@ class Cluster:
             after = stages * self.latency
         else:  # the buckets' latencies overlap; then the GPU waits while the ranks negotiate
             after = HOST + (stages + 1) * self.host_message
-        # ZeRO's exchange follows the backward pass.
-        hidden = 0.0 if self.has_zero else HIDDEN * step
-        return step + max(LAST_BUCKET * sending, sending - hidden) + kernels + after
+        return step + max(LAST_BUCKET * sending, sending - HIDDEN * step) + kernels + after
 
 
 class Option(NamedTuple):

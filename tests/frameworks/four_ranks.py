@@ -43,6 +43,7 @@ JOB_TIMEOUT = 4321
 PAIRS = {"replica_size": 2, "timeout": 60}
 OURS = {"method": local_sgd(PERIOD), "consensus": PAIRS}
 BLOCK = {"method": "local_sgd", "period": PERIOD, "total_steps": "auto", **PAIRS}
+QUANTIZED = {"method": "quantized_gradients", **PAIRS}
 FIRST_IS_BEST = {
     "load_best_model_at_end": True,
     "metric_for_best_model": "eval_loss",
@@ -147,10 +148,10 @@ def zero_trainer(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
     }
 
 
-def zero_accelerate(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
+def zero_accelerate(stage: int, ours: bool, folder: Path, block: Any = BLOCK) -> dict[str, Any]:
     def train(place: Path, resume: str | None = None) -> Any:
         accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
-        file = config(folder, stage, None if ours else BLOCK, gradient_clipping=0.0)
+        file = config(folder, stage, None if ours else block, gradient_clipping=0.0)
         plugin = accelerate.DeepSpeedPlugin(file, zero3_init_flag=False)
         accelerate.PartialState(cpu=True).distributed_type = accelerate.DistributedType.DEEPSPEED
         make = partial(Accelerator, **OURS) if ours else accelerate.Accelerator
@@ -214,11 +215,12 @@ def zero_other_blocks(folder: Path) -> dict[str, Any]:
 @CHECKS.add
 def zero_quantized(folder: Path) -> dict[str, Any]:
     def train(place: Path, resume: str | None = None) -> Any:
-        file, model = config(folder, 2, {"method": "quantized_gradients", **PAIRS}), Net()
+        file, model = config(folder, 2, QUANTIZED), Net()
         Trainer(model, arguments(place, deepspeed=file), None, data(), data(1)).train(resume)
         return model.head.seen
 
     found = {"whole": train(folder), "again": train(folder / "again", str(folder / SAVED))}
+    found["accelerate"] = zero_accelerate(3, False, folder / "accelerate", QUANTIZED)
     return found | {"exported": load_file(folder / SAVED / "model.safetensors")["head.weight"]}
 
 

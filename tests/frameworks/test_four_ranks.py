@@ -147,6 +147,7 @@ def test_quantized_gradients_under_zero_export_what_is_evaluated_and_resume(four
     for rank in results(four, "zero_quantized"):
         assert torch.equal(rank["exported"], rank["whole"]["evaluated"][0])
         assert_resumed(rank["again"], rank["whole"])
+        assert_resumed(rank["accelerate"]["again"], rank["accelerate"]["whole"])
 
 
 def test_a_framework_that_has_dropped_a_name_is_refused_at_the_start(four: Any) -> None:

@@ -1,4 +1,4 @@
-"""Both kinds of methods on the simulated GPU, beside the streams that DDP, FSDP and ZeRO-3 use."""
+"""Both kinds of methods on the simulated GPU, beside the streams that DDP, FSDP and ZeRO use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.integrations.deepspeed._gradients import average_shard
+from consensus_opt.integrations.deepspeed._gradients import _PARTITIONS, ShardAverager
 from consensus_opt.quantized._buckets import HookedAverager
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
@@ -115,24 +115,81 @@ class FSDP(DDP):
 
 
 class ZeRO3(DDP):
-    """It reduces on a stream of its own, and there looks for an overflow without waiting again."""
+    """It reduces on a stream of its own, and there looks for an overflow without waiting again.
 
-    is_sharded = True
+    It has the names of ZeRO's optimizer, and more buckets than can be in flight.
+    """
+
+    stage, overlap_comm, is_sharded = 3, True, True
+    averager: ShardAverager | None = None
+
+    def __init__(self, cluster: Cluster, method: Method, dtype: Any = None) -> None:
+        super().__init__(cluster, method, dtype, layers=6)
+        self.shards = [torch.zeros_like(p).view(-1) for p in self.model]
+
+    def hook(self, exchange: Exchange, transport: Transport) -> None:
+        for number, parameter in enumerate(self.model):
+            parameter.ds_id, parameter.ds_numel = number, parameter.numel()
+        self.fp16_groups = self.bit16_groups = self.params_in_partition = [list(self.model)]
+        self.reduce_and_partition_stream = self.reduction_stream = self.stream
+        self.dp_process_group = SimpleNamespace(size=lambda: 1, rank=lambda: 0)
+        self.averaged_gradients: dict[int, Any] = {}
+        setattr(self, _PARTITIONS, ())
+        engine = SimpleNamespace(optimizer=self, zero_optimization_stage=lambda: self.stage)
+        engine.enable_backward_allreduce, engine.inside_no_sync_ctxt = True, False
+        engine.is_gradient_accumulation_boundary = engine.zero_reduce_bucket_size = lambda: 1
+        engine.is_deepcompile_active = lambda: False
+        self.averager = ShardAverager(engine, exchange, transport)
 
     def passes(self) -> None:
+        setattr(self, _PARTITIONS, self.shards)
         self.gpu.run(LAYER_SECONDS, self.model)
-        self.stream.wait_stream(self.gpu.current_stream())
-        self.gpu.run(0.0, writes=[p.grad for p in self.model], stream=self.stream)
+        for parameter, shard in reversed(list(zip(self.model, self.shards, strict=True))):
+            self.gpu.run(LAYER_SECONDS, [parameter])
+            self.stream.wait_stream(self.gpu.current_stream())
+            self.gpu.run(LAYER_SECONDS / 2, writes=[shard], stream=self.stream)
+            self.reduced(parameter, shard)
+            for hook in (parameter._post_accumulate_grad_hooks or {}).values():
+                hook(parameter)
+        self.independent_gradient_partition_epilogue()
+        if self.averager is not None:  # the script clips the mean
+            self.gpu.run(0.0, self.shards, self.shards)
+
+    def reduced(self, parameter: Any, shard: Any) -> None:
+        parameter.grad = None
+
+    def independent_gradient_partition_epilogue(self) -> None:
         self.stream.synchronize()
+        self.averaged_gradients = {0: list(self.shards)}
 
     def update(self) -> None:
-        gradients = [p.grad.view(-1) for p in self.model]
-        if self.exchange is not None:
-            whole = [SimpleNamespace(ds_numel=8 * p.numel(), shape=p.shape) for p in self.model]
-            zero = SimpleNamespace(averaged_gradients={0: gradients}, fp16_groups=[whole])
-            zero.dp_process_group, zero.reduce_and_partition_stream = None, self.stream
-            stage = SimpleNamespace(optimizer=zero, zero_optimization_stage=lambda: 3)
-            average_shard(stage, self.exchange)
-        self.gpu.run(0.0, gradients, stream=self.stream)
+        if self.averager is not None:
+            self.averager.before_update()
+        self.gpu.run(0.0, self.shards, stream=self.stream)
         self.gpu.current_stream().wait_stream(self.stream)
-        super().update()
+        self.gpu.run(0.0, self.shards, self.model)
+
+
+class ZeRO2(ZeRO3):
+    """With ``overlap_comm``, in the last of two micro-batches: ``shards`` has the first one's."""
+
+    stage, first_offset, get_param_id = 2, (0,), staticmethod(id)
+    reduce_gradients = reduce_independent_p_g_buckets_and_remove_grads = None  # for stage 1
+    params_already_reduced: Any = None
+    all_grad_tensors: Any = None
+
+    def passes(self) -> None:
+        self.params_already_reduced = dict.fromkeys(map(id, self.model), False)
+        self.all_grad_tensors = {0: self.shards}
+        super().passes()
+
+    def reduced(self, parameter: Any, shard: Any) -> None:
+        self.gpu.run(0.0, writes=[parameter.grad], stream=self.stream)
+        self.params_already_reduced[id(parameter)] = True
+
+    def get_param_gradient_attribute(self, parameter: Any) -> Any:
+        return parameter.grad.view(-1)
+
+    def independent_gradient_partition_epilogue(self) -> None:
+        super().independent_gradient_partition_epilogue()
+        self.gpu.run(0.0, [p.grad for p in self.model], self.shards)

@@ -26,6 +26,7 @@ from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import _patches as patches
 from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
 from consensus_opt.integrations.deepspeed._checkpoints import mean_state_dict as mean_state_dict
+from consensus_opt.integrations.deepspeed._gradients import bucket_size
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.optimizer.schedulers import scheduled_steps
@@ -103,7 +104,7 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
     arguments = _checked(arguments, config)
     if method.keeps_workers_identical:
         configuration.check_quantized(config, arguments["model"])
-    engine = _worker_engine(arguments, config, options.pop("replica_size", None))
+    engine = _worker_engine(arguments, config, method, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
     dist.barrier()  # a rank that raises below would close groups to which others still connect
@@ -169,7 +170,9 @@ def _init_distributed(arguments: dict[str, Any]) -> None:
     )
 
 
-def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int | None) -> Any:
+def _worker_engine(
+    arguments: dict[str, Any], config: dict[str, Any], method: Any, size: int | None
+) -> Any:
     """Return an engine that trains on the ranks of this worker alone."""
     model = arguments["model"]
     _init_distributed(arguments)
@@ -178,6 +181,11 @@ def _worker_engine(arguments: dict[str, Any], config: dict[str, Any], size: int 
     size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
     block.consensus(config, workers=world // size)  # raises if the topology does not fit
     config = configuration.engine_config(config, world // size, arguments["optimizer"])
+    zero = config.get("zero_optimization", {})
+    is_unset = block.at(zero, "reduce_bucket_size") in (None, "auto")
+    if method.keeps_workers_identical and size < world and is_unset and block.at(zero, "stage"):
+        values = bucket_size(model.parameters(), int(zero["stage"]), size)
+        config["zero_optimization"] = {**zero, "reduce_bucket_size": values}
     replica = Replica(size, on_host=configuration.offloads_optimizer(config))
     data_first = bool(config.get("use_data_before_expert_parallelism"))
     replica.place_experts(configuration.expert_sizes(model), data_first)

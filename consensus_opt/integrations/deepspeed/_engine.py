@@ -18,7 +18,7 @@ from consensus_opt.patching import patched
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.transports import Transport
+from consensus_opt.transports import HierarchicalTransport, Transport
 
 
 class Masters:
@@ -36,14 +36,14 @@ class Masters:
         is_stale: Whether a round has changed the masters since the weights were rebuilt.
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.
-        exchange: Averages the gradients, if the method quantizes them.
+        averager: Averages ZeRO's shard of the gradients, if the method quantizes them.
     """
 
-    def __init__(self, engine: Any, wants_norm: bool = False) -> None:
-        self.engine = engine
+    def __init__(self, engine: Any, wants_norm: bool, shards: Transport | None) -> None:
+        self.engine, self.shards = engine, shards
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
-        self.exchange: Exchange | None = None
+        self.averager: _gradients.ShardAverager | None = None
         self.applied = self.is_stale = False
         self._wants_norm = wants_norm
         self._step = engine.step
@@ -87,11 +87,6 @@ class Masters:
         elif self.is_stale:
             self.refresh()
         return loss
-
-    def before_update(self) -> None:
-        """Average ZeRO's shard of the gradients, which the engine's step may have completed."""
-        if self.exchange is not None and self.engine.zero_optimization():
-            _gradients.average_shard(self.engine, self.exchange)
 
     def zero_grad(self) -> None:
         """Do nothing: the engine clears gradients itself, where their accumulation ends."""
@@ -209,8 +204,10 @@ class DeepSpeedEngine(ReducingEngine):
         return patched(self.optimizer, around_update=block)
 
     def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        _gradients.prepare(self.optimizer.engine, exchange, transport)
-        self.optimizer.exchange = exchange
+        masters = self.optimizer
+        if masters.shards is not None:  # all ranks of the job have to agree on the buckets
+            transport = HierarchicalTransport(masters.shards, transport)
+        masters.averager = _gradients.prepare(masters.engine, exchange, transport)
 
     def refresh(self) -> None:
         self.optimizer.refresh()

@@ -42,7 +42,7 @@ class EngineOptimizer(ConsensusOptimizer):
         wants_norm = method.uses_gradients
         if wants_norm and engine.zero_optimization():
             _check_norm(engine)
-        masters: Any = Masters(engine, wants_norm)
+        masters: Any = Masters(engine, wants_norm, shards)
         masters.clear_padding()
         super().__init__(
             masters,

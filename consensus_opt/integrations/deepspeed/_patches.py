@@ -81,7 +81,8 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     masters: Any = consensus.inner
 
     def update(*args: Any, **kwargs: Any) -> Any:
-        masters.before_update()
+        if masters.averager is not None:
+            masters.averager.before_update()
         with masters.around_update():
             return local_step(*args, **kwargs)
 
@@ -94,7 +95,7 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
 
     @functools.wraps(destroy)
     def release() -> None:
-        optimizer.step = local_step
+        optimizer.step, masters.averager = local_step, None
         destroy()
 
     optimizer.step = MethodType(step, optimizer)  # torch's schedulers expect a bound method

@@ -16,7 +16,7 @@ from deepspeed.moe.layer import MoE
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from consensus_opt.integrations.deepspeed import consensus_of, initialize
+from consensus_opt.integrations.deepspeed import _gradients, consensus_of, initialize
 from consensus_opt.quantized import _buckets as gradient_buckets
 from consensus_opt.quantized._reference import Reference
 from tests.engines.deepspeed.jobs import OFFLOAD
@@ -33,6 +33,10 @@ STEPS, PARTS, CLIP = 3, 2, 0.3
 def make(stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any:
     model, made = model or mlp(), config(stage, dtype, **{"consensus": PAIRS} | more)
     return initialize(model=model, optimizer=sgd(model.parameters()), config=made)[0]
+
+
+def exchange_of(engine: Any) -> Any:
+    return consensus_of(engine)._rounds.exchange
 
 
 def assert_identical(engine: Any) -> None:
@@ -70,6 +74,7 @@ def expected(stage: int, size: int) -> Tensor:
 
 @CHECKS.add
 @mock.patch.object(gradient_buckets, "BUCKET_VALUES", 1)
+@mock.patch.object(_gradients, "BUCKET_VALUES", 1)
 def quantized_follows_the_reference(folder: Path) -> None:
     """The gradients are accumulated, sent once, and then clipped."""
     for stage, size in freeing([(0, 2), (1, 2), (2, 2), (3, 2), (0, 1), (2, 1)]):
@@ -95,7 +100,7 @@ def quantized_follows_the_reference(folder: Path) -> None:
 def quantized_overlaps_without_zero(folder: Path) -> None:
     """The last pass of a step starts buckets before its end, and returns with the mean."""
     engine = make(0, gradient_accumulation_steps=PARTS)
-    exchange, started = consensus_of(engine).inner.exchange, []
+    exchange, started = exchange_of(engine), []
     first, *_, last = engine.module.parameters()
     first.register_hook(lambda _: started.append(exchange.count))
     last.register_post_accumulate_grad_hook(_mask)

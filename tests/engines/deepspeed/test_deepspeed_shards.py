@@ -38,11 +38,14 @@ METHODS: dict[str, Method] = {
 QUANTIZED = ["follows_the_reference", "overflow_reaches_all", "resumes", "refuses"]
 QUANTIZED += ["sums_where_deepspeed_would", "scales_the_columns_of_flat_shards"]
 WITHOUT_ZERO = ["overlaps_without_zero", "takes_uneven_passes"]
+UNDER_ZERO = ["overlaps_under_zero", "shows_zero_the_mean", "takes_uneven_nodes_under_zero"]
+UNDER_ZERO += ["keeps_the_habits_of_stage_1", "blocks_where_zero_cannot_overlap"]
+UNDER_ZERO += ["resumes_after_overflows_under_zero"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
     *("shards_uneven", "shards_partly_trained", "shards_beside_others"),
-    *(f"quantized_{name}" for name in QUANTIZED + WITHOUT_ZERO),
+    *(f"quantized_{name}" for name in QUANTIZED + WITHOUT_ZERO + UNDER_ZERO),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
 KINDS += ["1-fp32-offloaded", "2-bf16-offloaded", "3-bf16-offloaded"]
@@ -251,9 +254,9 @@ def test_sizes_that_ranks_cannot_form_are_refused(
 
 
 @engine
-@pytest.mark.parametrize("name", QUANTIZED)
+@pytest.mark.parametrize("name", QUANTIZED + UNDER_ZERO)
 def test_quantized_gradients(four: Reports, name: str) -> None:
-    """The checks of quantized.py assert on the ranks, and report that they have ended."""
+    """These checks assert on the ranks, and report that they have ended."""
     assert all(f"quantized_{name}" in report for report in four)
 
 

@@ -12,6 +12,7 @@ from tests.engines.deepspeed import (
     checkpoints,
     files,
     loads,
+    overlap,
     quantized,
     scripts,
     shards,
@@ -20,5 +21,5 @@ from tests.engines.deepspeed import (
 from tests.engines.deepspeed.rank import run
 
 if __name__ == "__main__":
-    modules = (arguments, checkpoints, files, loads, quantized, scripts, shards, training)
+    modules = (arguments, checkpoints, files, loads, overlap, quantized, scripts, shards, training)
     run({name: check for each in modules for name, check in each.CHECKS.items()}, *sys.argv[1:])

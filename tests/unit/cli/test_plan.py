@@ -59,8 +59,8 @@ def code(text: str) -> str:
         (cluster(10, engine="horovod"), "Use controlled_streaming():"),
         (cluster(10, engine="mpi"), "Use controlled_streaming():"),
         (cluster(4, engine="deepspeed"), "Use quantized_gradients():"),
-        (replace(cluster(1.8), **ZERO), "Use quantized_gradients():"),
-        (replace(cluster(4), **ZERO), "Use controlled_streaming():"),
+        (replace(cluster(4), **ZERO), "Use quantized_gradients():"),
+        (replace(cluster(10), **ZERO), "Use controlled_streaming():"),
         (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
         (cluster(0.25, engine="deepspeed"), "Stay with DeepSpeed's all-reduce: nothing"),
         (cluster(4, nodes=1, engine="mpi"), "Stay with MPI's all-reduce: all ranks"),
@@ -164,11 +164,11 @@ def test_lars_never_streams() -> None:
         (4, 16, {}, 1.5 * 16 * 34 / 256 - 0.5),
         (4, 16, {"is_sharded": True}, 1.5 * 16 * 34 / 256 - 0.5),
         (2, 3, {"engine": "deepspeed"}, 3 * 34 / 256 / 12),
-        (2, 3, ZERO, 3 * 34 / 256),
+        (2, 3, ZERO, 3 * 34 / 256 / 12),
         (2, 16, {"engine": "mpi"}, 16 * 34 / 256 - 0.5 + 0.005),
     ],
 )
-def test_the_backward_pass_hides_quantized_gradients_but_for_the_last_bucket_and_zero(
+def test_the_backward_pass_hides_quantized_gradients_but_for_the_last_bucket(
     nodes: int, link: float, job: dict, added: float
 ) -> None:
     seconds = replace(cluster(link, nodes), **job).quantized(PARAMS, 1.0)
@@ -413,11 +413,11 @@ def test_what_a_slower_link_adds_to_quantized_steps_is_within_a_factor_of_four(j
     """The difference between two links leaves out the CPU's codec, which `plan` does not model."""
     runs = store.select(store.read(report.KEPT.with_name("gradients.json")), job=job)
     fast, *_, slow = sorted(runs, key=lambda run: run["link"])
-    launcher, zero_stage = JOBS[job]
+    launcher, zero_stage, ranks = JOBS[job]
 
     def overhead(run: store.Run) -> float:
         bandwidth, engine = 4 * RACED / (run["link"] * SECONDS), launcher.removesuffix("run")
-        where = Cluster(2, 1, bandwidth, step_cost.LATENCY, engine, is_sharded=zero_stage > 0)
+        where = Cluster(2, ranks, bandwidth, step_cost.LATENCY, engine, is_sharded=zero_stage > 0)
         return where.quantized(RACED, run["alone"]) / run["alone"] - 1
 
     measured = slow["quantized"] / slow["alone"] - fast["quantized"] / fast["alone"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from itertools import product
 from typing import Any
@@ -20,7 +21,7 @@ from consensus_opt.quantized import _stages
 from consensus_opt.quantized._layout import Gradient
 from tests.support.harness import run_ranks
 from tests.support.simulated_cluster import Cluster
-from tests.support.simulated_engines import DDP, FSDP, ZeRO3
+from tests.support.simulated_engines import DDP, FSDP, ZeRO2, ZeRO3
 from tests.support.simulated_gpu import DEVICE, SimulatedGPU
 from tests.support.simulated_streams import Stream
 
@@ -64,6 +65,7 @@ def without_faults(_: int, nodes: int, backend: str) -> dict[str, set[str]]:
     found = {"resumed": races_of(cluster, resumes_with_other_buckets)}
     for case in product((DDP, FSDP, ZeRO3), METHODS, (torch.float32, torch.bfloat16)):
         found[str(case)] = races_of(cluster, partial(trains, *case))
+    found["ZeRO 2"] = races_of(cluster, partial(trains, ZeRO2, "quantized", torch.bfloat16))
     cluster.gpu.has_kernels = False
     found["no kernels"] = races_of(cluster, partial(trains, DDP, "quantized", torch.float16))
     return found
@@ -101,6 +103,13 @@ def zero_does_not_wait_for_the_exchange(cluster: Cluster) -> None:
         training.optimizer.step()
 
 
+def buckets_do_not_wait_for_zero(engine: Any, cluster: Cluster) -> None:
+    training = engine(cluster, METHODS["quantized"], torch.float16)
+    training.train(1)
+    with patch.object(training.averager, "_on_stream", lambda joins=True: nullcontext()):
+        training.passes()
+
+
 def the_exchange_does_not_wait_for_fsdp(cluster: Cluster) -> None:
     def run(stage: Any, work: Any, device: Any, _: Any, real: Any = _stages._Stage.run) -> Any:
         return real(stage, work, device, cluster.gpu.compute_stream.record_event())
@@ -125,6 +134,8 @@ FAULTS: dict[str, tuple[Callable[[Cluster], None], str]] = {
     "blocking, dropped by its work": (another_stream_waits_for_nccl, "is freed early"),
     "a new block": (a_new_block_is_used_too_soon, "the script"),
     "quantized, ZeRO": (zero_does_not_wait_for_the_exchange, "consensus_optimizer.py"),
+    "buckets, ZeRO 2": (partial(buckets_do_not_wait_for_zero, ZeRO2), "_gradients.py"),
+    "buckets, ZeRO 3": (partial(buckets_do_not_wait_for_zero, ZeRO3), "buckets.py"),
     "quantized, FSDP": (the_exchange_does_not_wait_for_fsdp, "_fused.py"),
     "streamed, FSDP": (partial(trains, GathersEarly, "streamed", None), "the script"),
     "blocking, FSDP": (partial(trains, GathersEarly, "blocking", None), "the script"),
