@@ -159,11 +159,10 @@ def main() -> None:
 
     torch.manual_seed(0)  # the same model on all ranks
     model = build(recipe, classes, options.quick)
-    models = {"model": model.to(job.device, memory_format=torch.channels_last)}
+    model.to(job.device, memory_format=torch.channels_last)
     if recipe.ema:  # as long a window as torchvision's: 1/25.6 of training
         decay = max(0.0, 1 - 25.6 * EMA_EVERY / steps)
         ema = AveragedModel(model, avg_fn=get_ema_avg_fn(decay), use_buffers=True)
-        models["ema"] = ema.module
     job.prepare(model, recipe.make_optimizer(model, lr), options.method, steps)
     if recipe.ema and job.consensus:
         job.consensus.models.append(ema)  # averaged() then gives the EMA of the mean model
@@ -188,11 +187,12 @@ def main() -> None:
             if recipe.ema and number % EMA_EVERY == 0:
                 if epoch < recipe.warmup:
                     ema.n_averaged.zero_()  # copies the weights
-                ema.update_parameters(model)
+                ema.update_parameters(job.whole_model())
         found = [f"epoch {epoch + 1}: loss {loss.item():.3f}"]
         seconds = time.perf_counter() - started
 
         with job.consensus.averaged() if job.consensus else nullcontext():
+            models = {"model": job.whole_model()} | ({"ema": ema.module} if recipe.ema else {})
             for name, each in models.items():  # now the mean of all workers, on all ranks
                 title = "its EMA" if name == "ema" else "mean model" if job.consensus else name
                 found.append(f"{title} {validate(each, shard, job)}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +85,10 @@ class Job:
 
     def reduced_gradients(self) -> AbstractContextManager[Any]:
         return nullcontext()
+
+    def whole_model(self) -> nn.Module:
+        """Return the model with all of its weights; all ranks have to call this."""
+        return self.model
 
     def sum(self, values: Tensor) -> Tensor:
         if dist.is_initialized():
@@ -172,8 +177,6 @@ class DeepSpeed(Job):
         self.config = json.loads(file.read_text())
         if self.config.get("train_micro_batch_size_per_gpu", "auto") == "auto":
             self.config["train_micro_batch_size_per_gpu"] = batch_size
-        if self.config.get("zero_optimization", {}).get("stage") == 3:
-            raise SystemExit(f'{file} has "stage": 3, and the export needs whole weights; write 2')
         if baseline:
             self.config.pop("consensus", None)
         super().__init__(folder, None, 0.0)
@@ -194,6 +197,8 @@ class DeepSpeed(Job):
         if self.fp16_allreduce:
             self.config["communication_data_type"] = "fp16"
         self.model = model.to(memory_format=torch.contiguous_format)  # ZeRO flattens parameters
+        is_sharded = self.config.get("zero_optimization", {}).get("stage") == 3
+        self.gathered = deepcopy(model) if is_sharded else None
         self.engine, self.optimizer, *_ = self.deepspeed.initialize(
             model=model, optimizer=optimizer, config=self.config
         )
@@ -206,6 +211,13 @@ class DeepSpeed(Job):
     def step(self, loss: Tensor) -> None:
         self.engine.backward(loss)
         self.engine.step()
+
+    def whole_model(self) -> nn.Module:
+        if self.gathered is None:
+            return self.model
+        with self.deepspeed.zero.GatheredParameters(list(self.model.parameters())):
+            self.gathered.load_state_dict(self.model.state_dict())
+        return self.gathered
 
     def save(self, extra: dict[str, Any]) -> None:
         tag = "odd" if extra["epoch"] % 2 else "even"  # keeps the last two
