@@ -27,6 +27,7 @@ JOBS = {
     "deepspeed, ZeRO 1": ("deepspeed", 1, 1),
     "deepspeed, ZeRO 2": ("deepspeed", 2, 1),
     "deepspeed, ZeRO 3": ("deepspeed", 3, 1),
+    "deepspeed, ZeRO 2, two ranks per node": ("deepspeed", 2, 2),
 }
 """The launcher, the ZeRO stage and the ranks per node of each row."""
 LINKS = (1, 2, 4)

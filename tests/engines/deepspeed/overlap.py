@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from deepspeed import utils
+from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -113,7 +114,9 @@ def logged() -> Iterator[list[str]]:
 @SMALL_BUCKETS
 def quantized_overlaps_under_zero(folder: Path) -> None:
     """Only the last micro-batch sends, and one huge bucket gives the same bits without overlap."""
-    other = {"overlap_comm": True, "contiguous_gradients": False, "parameter_alignment": True}
+    other = {"overlap_comm": True, "contiguous_gradients": False}
+    if "parameter_alignment" in DeepSpeedZeroConfig.model_fields:  # it pads inside the shard
+        other["parameter_alignment"] = True
     cases = [(1, "bf16", {}), (2, "fp32", {"zero": other}), (2, "bf16", IN_FP32), (3, "fp16", {})]
     for stage, dtype, more in freeing(cases):
         with logged() as lines:

@@ -408,16 +408,19 @@ def test_the_estimated_overhead_of_streaming_is_within_a_factor_of_two_of_the_ra
     assert not are_within(2, overhead(math.inf), measured), "free communication would pass"
 
 
-@pytest.mark.parametrize("job", JOBS)
+@pytest.mark.parametrize("job", [job for job, (*_, ranks) in JOBS.items() if ranks == 1])
 def test_what_a_slower_link_adds_to_quantized_steps_is_within_a_factor_of_four(job: str) -> None:
-    """The difference between two links leaves out the CPU's codec, which `plan` does not model."""
+    """The difference between two links leaves out the CPU's codec, which `plan` does not model.
+
+    Nor does it model four ranks on two cores, which wait for the cores and not for the link.
+    """
     runs = store.select(store.read(report.KEPT.with_name("gradients.json")), job=job)
     fast, *_, slow = sorted(runs, key=lambda run: run["link"])
-    launcher, zero_stage, ranks = JOBS[job]
+    launcher, zero_stage, _ = JOBS[job]
 
     def overhead(run: store.Run) -> float:
         bandwidth, engine = 4 * RACED / (run["link"] * SECONDS), launcher.removesuffix("run")
-        where = Cluster(2, ranks, bandwidth, step_cost.LATENCY, engine, is_sharded=zero_stage > 0)
+        where = Cluster(2, 1, bandwidth, step_cost.LATENCY, engine, is_sharded=zero_stage > 0)
         return where.quantized(RACED, run["alone"]) / run["alone"] - 1
 
     measured = slow["quantized"] / slow["alone"] - fast["quantized"] / fast["alone"]
