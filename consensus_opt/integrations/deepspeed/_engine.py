@@ -39,7 +39,7 @@ class Masters:
         averager: Averages ZeRO's shard of the gradients, if the method quantizes them.
     """
 
-    def __init__(self, engine: Any, wants_norm: bool, shards: Transport | None) -> None:
+    def __init__(self, engine: Any, wants_norm: bool = False, shards: Any = None) -> None:
         self.engine, self.shards = engine, shards
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
