@@ -166,10 +166,10 @@ def test_a_plain_installation_has_the_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (script,) = entry_points(group="console_scripts", name="consensus-opt")
-    assert script.load() is main
     for package in ("matplotlib", "rich", "scipy"):
         monkeypatch.setitem(sys.modules, package, None)
-    assert main(["--help"]) == 0
+    monkeypatch.setattr(sys, "argv", ["consensus-opt", "--help"])
+    assert script.load()() == 0
     assert "doctor" in capsys.readouterr().out
 
 
