@@ -21,7 +21,7 @@ trap 'rm -rf "$tree" "$fresh"' EXIT
 rm -rf dist
 need gcc gcc libc6-dev
 say "building dist/"
-cp -r consensus_opt _consensus_opt_command.py pyproject.toml setup.py LICENSE "$tree"
+cp -r consensus_opt consensus_opt_command.py pyproject.toml setup.py LICENSE "$tree"
 for_an_index <README.md >"$tree/README.md"
 "$VENV/bin/python" -m build --no-isolation --outdir dist "$tree" >/dev/null
 if [[ -n ${TAG:-} && ! -e dist/consensus_opt-${TAG#v}.tar.gz ]]; then

@@ -20,7 +20,7 @@ from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 MODULES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.py")}
-COMMAND = "_consensus_opt_command.py"
+COMMAND = "consensus_opt_command.py"
 
 C_FILES = {path.relative_to(ROOT).as_posix() for path in (ROOT / "consensus_opt").rglob("*.[ch]")}
 NOT_BUILT = shutil.ignore_patterns("*.so", "__pycache__")

@@ -168,8 +168,7 @@ def test_a_plain_installation_has_the_command(
     (script,) = entry_points(group="console_scripts", name="consensus-opt")
     for package in ("matplotlib", "rich", "scipy"):
         monkeypatch.setitem(sys.modules, package, None)
-    monkeypatch.setattr(sys, "argv", ["consensus-opt", "--help"])
-    assert script.load()() == 0
+    assert script.load()(["--help"]) == 0
     assert "doctor" in capsys.readouterr().out
 
 

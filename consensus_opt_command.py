@@ -5,6 +5,7 @@ command that replaces the process would inherit this.
 """
 
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from runpy import run_path
@@ -12,12 +13,13 @@ from runpy import run_path
 import click
 
 
-def main() -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return the exit status."""
-    if sys.argv[1:2] == ["run"]:
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    if words[:1] == ["run"]:
         run = run_path(str(Path(__file__).parent / "consensus_opt" / "cli" / "_run.py"))["run"]
         with suppress(click.UsageError):  # the package reports it
-            return int(run.main(sys.argv[2:], "consensus-opt run", standalone_mode=False))
+            return int(run.main(words[1:], "consensus-opt run", standalone_mode=False))
     from consensus_opt import cli
 
-    return cli.main()
+    return cli.main(words)
