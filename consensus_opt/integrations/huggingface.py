@@ -222,7 +222,7 @@ class _StopTogether(JITCheckpointCallback):
 
     on_step_begin = on_epoch_end = on_pre_optimizer_step
 
-    def on_step_end(self, *args: Any, **kwargs: Any) -> None:
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """After a round, save and stop if any rank has received SIGTERM."""
         accelerator = self.trainer.accelerator
         manager = self.jit_manager
@@ -232,6 +232,12 @@ class _StopTogether(JITCheckpointCallback):
                 return
             self._rounds = optimizer.rounds
         requested = torch.tensor(float(manager.is_checkpoint_requested), device=accelerator.device)
-        if accelerator.reduce(requested, "sum"):
-            manager.is_checkpoint_requested = True
-            super().on_step_end(*args, **kwargs)
+        if not accelerator.reduce(requested, "sum"):
+            return
+        # Ranks that share a disk would race to remove the file that marks an incomplete checkpoint.
+        manager.is_checkpoint_requested = args.should_save
+        if args.should_save:
+            super().on_step_end(args, state, control, **kwargs)
+        else:
+            control.should_save, control.should_training_stop = False, True
+            self.trainer._save_checkpoint(self.trainer.model, trial=None)

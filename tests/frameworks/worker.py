@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt import Method, dppf, local_sgd
+from consensus_opt.patching import patched
 from tests.frameworks import identical, resuming, saving
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
@@ -151,6 +152,14 @@ def trainer(folder: Path) -> dict[str, Any]:
     if RANK == 0:  # as if another number of workers had saved it
         shutil.copytree(half, of_others, ignore=shutil.ignore_patterns("worker-*"))
     dist.barrier()
+
+    def remove_slowly(path: str, remove: Any = os.remove) -> None:
+        """On a slow shared disk, all ranks see a file before the first one has removed it."""
+        time.sleep(0.5)
+        remove(path)
+
+    with patched(os, remove=remove_slowly):
+        stopped = run(folder / "stopped", enable_jit_checkpoint=True)
     return {
         "whole": whole,
         "again": again,
@@ -159,7 +168,7 @@ def trainer(folder: Path) -> dict[str, Any]:
         "end loss": loss_on(_with(vit(), whole["end"]), Images(40, seed=1)),
         "from others": run(folder / "third", resume=str(of_others))["start"],
         "bf16": run(folder / "bf16", bf16=True)["logs"],
-        "stopped": run(folder / "stopped", enable_jit_checkpoint=True),
+        "stopped": stopped,
         "after stop": run(folder / "after", str(folder / "stopped" / f"checkpoint-{PERIOD}")),
         "best": run(folder / "best", **best),
         "other head": run(folder / "head", head=True, **best),
