@@ -120,7 +120,7 @@ def quantized_hook(
     future: torch.futures.Future[Tensor] = hook.average(bucket)
     if bucket.is_last() and not is_capturing(parameter.device):
         state._steps.assign(clock=next(state._clock))
-        state._steps.after_update(cast(Any, None))
+        state._steps.end_step()
     return future
 
 

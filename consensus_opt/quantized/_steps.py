@@ -173,9 +173,13 @@ class GradientSteps(Keeper):
                 rows = reals.view(len(reals), reals[0].numel())
                 self.exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
 
+    def after_update(self, step: Step) -> None:
+        self.end_step()
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
-    def after_update(self, step: Step) -> None:
+    def end_step(self) -> None:
+        """Count and record a step; a hook without an optimizer calls this itself."""
         self._mark_moved()
         self.skip_step()
         if self.context.transport.size > 1:

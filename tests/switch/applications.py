@@ -186,9 +186,9 @@ def horovod() -> None:
 def deepspeed() -> None:
     from deepspeed import initialize
 
-    def start(name: str, **arguments: Any) -> nn.Module:
+    def start(name: str, model: nn.Module | None = None, **arguments: Any) -> nn.Module:
         case(name, rank)
-        engine, *_ = initialize(model=network(), **arguments)
+        engine, *_ = initialize(model=network() if model is None else model, **arguments)
         for step in range(3):
             engine.backward(loss_of(engine, rank, step))
             engine.step()
@@ -198,6 +198,9 @@ def deepspeed() -> None:
     offload = {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "cpu"}}}
     offload["zero_force_ds_cpu_optimizer"] = False
     assert are_identical(start("refused", config=ZERO | ADAM | offload))
+    sparse = network()
+    next(sparse.children()).table = nn.Embedding(4, 4, sparse=True)
+    assert are_identical(start("sparse", sparse, config=ZERO | ADAM))
     start("disabled", config=ZERO | ADAM | {"consensus": {"enabled": False}})
     config = ZERO | ADAM
     assert are_identical(start("dict", config=config))

@@ -105,6 +105,7 @@ def test_deepspeed_takes_it_to_another_node(
     line = *RUN, BIN / "deepspeed", *options, "--module", MODULE, "deepspeed", tmp_path
     said = lines_of(on_first_node(*line))
     assert re.match("Nothing is quantized under DeepSpeed: .*'offload_optimizer'", said["refused"])
+    assert re.match("Nothing is quantized under DeepSpeed: .*sparse gradients", said["sparse"])
     assert said["disabled"].endswith('because the block says "enabled": false.')
     for name in "dict", "path", "DDP beside an engine", "Accelerate", "Trainer":
         assert said[name].startswith(f"{START} (backend gloo) with quantized_gradients.")

@@ -159,6 +159,7 @@ def _check_quantized(arguments: dict[str, Any], config: dict[str, Any]) -> None:
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
     configuration.check_quantized(config, arguments["model"])
+    configuration.check_exchange(config, arguments["model"])
     configuration.engine_config(config, 1, None)
 
 

@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import nn
 
 from consensus_opt.backends.replica_size import ranks_per_worker
@@ -26,6 +27,7 @@ the size of running trainings, whose ZeRO checkpoints depend on it; ``"node"`` r
 ELEMENTWISE = ("SGD", "Adam", "AdamW", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta")
 """Optimizers of torch that update ZeRO's flat shards as they would the original tensors."""
 
+_FP32 = ("fp32", "float32", "float", "torch.float32", torch.float32)
 _COMPRESSED = re.compile("one.?bit|1.?bit|zero.?one", re.IGNORECASE)
 
 _ONE_MODEL = "a worker's model is sharded by ZeRO alone, over 'replica_size' ranks"
@@ -190,6 +192,28 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
             '"method": "quantized_gradients" cannot be combined with MoE layers; use a dense '
             'model, or write "method": "controlled_streaming"'
         )
+
+
+def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
+    """Raise ``ValueError`` for gradients that ``quantized_gradients()`` cannot send."""
+    stage = int(at(config, "zero_optimization.stage") or 0)
+    tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+    has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
+    is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))
+    if any(table.sparse for table in tables):
+        given, instead = "sparse gradients", "make the embeddings with sparse=False"
+    elif stage and (has_muon or str(at(config, "optimizer.type")).lower() == "muon"):
+        given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
+        instead = 'write "stage": 0'
+    elif stage == 1 and is_bf16 and at(config, "data_types.grad_accum_dtype") in _FP32:
+        given = "'grad_accum_dtype' fp32 in bf16 at stage 1, where gradients are not sharded"
+        instead = 'write "stage": 2'
+    else:
+        return
+    raise ValueError(
+        f'"method": "quantized_gradients" cannot be combined with {given}; {instead}, or write '
+        '"method": "controlled_streaming"'
+    )
 
 
 def _has_defaults(path: str, value: Any) -> bool:

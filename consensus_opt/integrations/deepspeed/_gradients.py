@@ -15,10 +15,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.integrations.deepspeed._config import check_exchange
 from consensus_opt.patching import WeakHook, require
 from consensus_opt.quantized._buckets import HookedAverager, start_bucket
 from consensus_opt.quantized._exchange import Exchange
@@ -239,7 +240,7 @@ class ShardAverager(HookedAverager):
 
 def prepare(engine: Any, exchange: Exchange, transport: Transport) -> ShardAverager | None:
     """Raise ``ValueError`` for what cannot work; without ZeRO, take over all of the averaging."""
-    _refuse(engine)
+    check_exchange(engine.config, engine.module)
     require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
     if stage := engine.zero_optimization_stage():
         own = "reduce_and_partition_stream" if stage == 3 else "params_in_partition first_offset"
@@ -267,23 +268,3 @@ def _whole(parameter: Any) -> Tensor:
 def _is_last_pass(engine: Any) -> bool:
     reduces = engine.enable_backward_allreduce and not engine.inside_no_sync_ctxt
     return bool(reduces and engine.is_gradient_accumulation_boundary())
-
-
-def _refuse(engine: Any) -> None:
-    model = engine.module
-    tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
-    has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
-    if any(table.sparse for table in tables):
-        given, instead = "sparse gradients", "make the embeddings with sparse=False"
-    elif has_muon and engine.zero_optimization():
-        given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
-        instead = 'write "stage": 0'
-    elif type(engine.optimizer).__name__ == "BF16_Optimizer":
-        given = "'grad_accum_dtype' fp32 in bf16 at stage 1, where gradients are not sharded"
-        instead = 'write "stage": 2'
-    else:
-        return
-    raise ValueError(
-        f'"method": "quantized_gradients" cannot be combined with {given}; {instead}, or write '
-        '"method": "controlled_streaming"'
-    )

@@ -321,3 +321,19 @@ def test_without_deepspeed_only_its_use_fails_and_says_what_to_install() -> None
     )
     assert error.startswith("ImportError")
     assert "pip install --no-build-isolation 'consensus-opt[deepspeed]'" in error
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"optimizer": {"type": "Muon"}},
+        {"bfloat16": {"enabled": True}, "data_types": {"grad_accum_dtype": "float32"}},
+    ],
+    ids=str,
+)
+def test_what_the_exchange_refuses_is_known_before_an_engine_exists(given: dict[str, Any]) -> None:
+    model = torch.nn.Linear(1, 1)
+    with pytest.raises(ValueError, match='write "stage"') as caught:
+        configuration.check_exchange(given | {"zero_optimization": {"stage": 1}}, model)
+    (advised,) = re.findall(r'write "stage": (\d)', str(caught.value))
+    configuration.check_exchange(given | {"zero_optimization": {"stage": int(advised)}}, model)
