@@ -5,32 +5,29 @@ strict: true
 
 nav:
   - Home: index.md
-  - Two nodes: two-machines.md
+  - Choose a method and start: choosing.md
   - ResNet-50 and ViT: recipes.md
-  - Slurm and mpirun: clusters.md
-  - Without a changed line: guides/run.md
-  - Change a script:
-      - PyTorch scripts: guides/README.md
-      - Hugging Face: guides/huggingface.md
-      - Lightning: guides/lightning.md
+  - Methods:
+      - Quantized gradients: methods/quantized.md
+      - Controlled streaming: methods/streaming.md
+      - Consensus control and gossip: methods/gossip.md
+      - DPPF: methods/dppf.md
+      - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
+  - Frameworks:
+      - Unedited applications: guides/run.md
+      - Your training loop: training-loop.md
       - Horovod: guides/horovod.md
       - DeepSpeed: guides/deepspeed.md
+      - Hugging Face: guides/huggingface.md
+      - Lightning: guides/lightning.md
   - Train:
-      - Your training loop: training-loop.md
       - Checkpoints and evaluation: checkpoints.md
-      - Large models: large-models.md
+      - Slurm and mpirun: clusters.md
+      - Large models and GPUs: large-models.md
       - Elastic jobs and stragglers: elastic.md
       - Watch a run: watching.md
       - Troubleshooting: troubleshooting.md
-  - Methods:
-      - Choosing a method: choosing.md
-      - Quantized gradients: methods/quantized.md
-      - Controlled streaming: methods/streaming.md
-      - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
-      - Gossip: methods/gossip.md
-      - DPPF: methods/dppf.md
-  - Results:
-      - Results: results.md
+  - Results: results.md
   - Reference:
       - Optimizer, checkpoints and tools: reference/optimizer.md
       - Methods and topologies: reference/methods.md

@@ -1,8 +1,8 @@
 """Records for the report's tests: of simulated trainings, written by formula, and kept samples.
 
 ``samples/0.1.0`` and ``0.2.0`` were written by those releases: 24 steps of ``Linear(99, 10)`` on 4
-ranks, where in ``local_sgd`` rank 1 slept three times as long. ``samples/slow_rank`` holds the run
-of docs/watching.md.
+ranks, where in ``local_sgd`` rank 1 slept three times as long. ``samples/slow_rank`` holds 300
+steps of ``controlled_streaming()`` on 4 ranks, where rank 2 slept twice as long from step 150 on.
 """
 
 from __future__ import annotations

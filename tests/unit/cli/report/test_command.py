@@ -18,7 +18,6 @@ from tests.support.preload import FORKED
 from tests.unit.cli.report.records import SAMPLES, by_formula, lines, simulated, write
 
 OLD = str(SAMPLES / "0.2.0" / "local_sgd")
-PAGE = Path(__file__).parents[4] / "docs" / "watching.md"
 pytestmark = pytest.mark.filterwarnings("error")
 
 
@@ -36,9 +35,9 @@ def curves(axes: Axes) -> dict[str, list[float]]:
     return {line.get_label(): [*line.get_ydata()] for line in axes.lines}
 
 
-def test_the_page_shows_what_the_command_prints(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_report_of_a_run_with_a_straggler(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", str(SAMPLES / "slow_rank")]) == 0
-    assert f"```text\n{capsys.readouterr().out}```" in PAGE.read_text()
+    assert capsys.readouterr().out == (SAMPLES / "slow_rank.txt").read_text()
     assert Path("report.png").read_bytes().startswith(b"\x89PNG")
 
 
