@@ -1,8 +1,8 @@
-"""Train a PyTorch model on many nodes without averaging gradients in every step.
+"""Train a PyTorch model on several nodes over a slow network.
 
-:class:`ConsensusOptimizer` counts steps. When the *timing* says that a round is due, it forms an
-*average* with the other workers over a *transport*, and a *force* moves the parameters toward it.
-A *method* is an immutable value that holds these components.
+:class:`ConsensusOptimizer` wraps an optimizer with a *method*. Under ``quantized_gradients()`` the
+workers stay identical, and send their gradients in 4 or 8 bits. Under ``controlled_streaming()``,
+``consensus_control()``, ``dppf()`` and the others they take local steps, and average their models.
 """
 
 from consensus_opt import sharpness

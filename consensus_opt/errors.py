@@ -1,8 +1,5 @@
 """Errors between ranks, and checks of arguments.
 
-Bad arguments raise ``ValueError`` or ``TypeError`` where they are given. Distributed failures, such
-as ranks that disagree or a dead peer, have their own exception classes.
-
 Checks take any numeric type and return a plain ``int`` or ``float``: ranks compare
 configurations by their ``repr`` (contract C3), and NumPy writes its own numbers differently.
 """
@@ -26,8 +23,7 @@ class EndOfDataError(RuntimeError):
 class RankMismatchError(RuntimeError):
     """Ranks have different parameters, methods or clocks, or are in different calls.
 
-    Attributes:
-        ranks: The workers that differ from the majority, as far as they are known.
+    ``ranks`` has the workers that differ from the majority, as far as they are known.
     """
 
     def __init__(self, *args: object, ranks: tuple[int, ...] = ()) -> None:
@@ -38,9 +34,7 @@ class RankMismatchError(RuntimeError):
 class PeerError(RuntimeError):
     """A peer died, or did not answer within the timeout.
 
-    Attributes:
-        ranks: The ranks that did not answer, as far as they are known. They count within the
-            transport's group; the message has the ranks of the job.
+    ``ranks`` has those that are known not to answer, numbered within the transport's group.
     """
 
     def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
@@ -49,11 +43,7 @@ class PeerError(RuntimeError):
 
 
 class NotFiniteError(RuntimeError):
-    """A worker's parameters hold NaN or infinity; no other worker has applied them.
-
-    Attributes:
-        ranks: The workers whose parameters are not finite.
-    """
+    """The workers in ``ranks`` have NaN or infinity; no other worker has applied their values."""
 
     def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
         super().__init__(message)

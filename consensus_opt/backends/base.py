@@ -52,7 +52,6 @@ class HostStaging:
         receives: Sequence[Message],
         needs_host: Callable[[Tensor], bool],
     ) -> HostStaging:
-        """Stage the tensors of point-to-point messages."""
         return cls([data for _, data in sends], [target for _, target in receives], needs_host)
 
     def __getitem__(self, tensor: Tensor) -> Tensor:
@@ -69,12 +68,10 @@ def _address(tensor: Tensor) -> tuple[int, int]:
 
 
 class BackendTransport(PointToPoint):
-    """A transport whose backend has an all-reduce.
+    """A transport whose backend has an all-reduce; ``bucket_bytes`` is the size of a message.
 
-    Args:
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
-            the timeout of torch's default process group if that is longer.
-        bucket_bytes: Size of a message.
+    The default ``timeout`` is 600 seconds, or that of torch's default process group if it is
+    longer.
     """
 
     starts_in_thread = True
@@ -126,7 +123,6 @@ class BackendTransport(PointToPoint):
         return Then(self.start_sum(scaled), store)
 
     def gather(self, values: Tensor) -> Tensor:
-        """Run :meth:`start_gather`, and wait for it."""
         self.wait_for_round()
         own = values.detach().cpu().contiguous()
         with torch.inference_mode(False):  # the backend's own thread may write to it

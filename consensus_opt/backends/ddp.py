@@ -1,9 +1,4 @@
-"""DistributedDataParallel around workers that average parameters.
-
-DDP averages gradients over all its ranks, so that workers never differ and there is nothing to
-average. A script may keep it all the same: ``ConsensusOptimizer(..., model=ddp_model)`` keeps
-gradients local, and ``replica_size=8`` averages them among 8 consecutive ranks, or
-``"node"`` among those of a node.
+"""Limits DistributedDataParallel to the ranks of one worker, so that workers can differ.
 
 DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
 or applied by ``replicate()``. ``ddp_watch.py`` finds one that is not in the model.
@@ -52,15 +47,10 @@ class WorkersOfDDP(HierarchicalTransport):
 
 
 def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
-    """Keep gradients and buffers local, on all ranks; return the same model.
+    """Let the DDP in ``model`` keep gradients and buffers local, on all ranks; return the model.
 
-    Args:
-        model: A module that is or contains DistributedDataParallel.
-        group: Ranks that are one worker, and keep averaging gradients among themselves.
-
-    Raises:
-        TypeError: If the model has no DistributedDataParallel.
-        RuntimeError: If it has another communication hook already; DDP accepts only one.
+    The ranks of ``group`` are one worker, and keep averaging among themselves. The DDP must have no
+    other communication hook.
     """
     found = find(model)
     if not found:
@@ -76,10 +66,9 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 def between_workers(
     model: nn.Module | None, size: ReplicaSize, timeout: float | None
 ) -> HierarchicalTransport | None:
-    """Let DDP average gradients only inside each worker; collective.
+    """Let DDP average gradients only inside each worker of ``size`` ranks; collective.
 
-    Returns:
-        The transport between workers of ``size`` ranks; None where each rank is one.
+    Return the transport between the workers, or None where each rank is one.
     """
     found = {} if model is None else find(model)
     by_node = divide(TorchTransport(None, timeout), size, local_rank()) if size == "node" else None

@@ -64,14 +64,8 @@ _REGISTRATIONS = _Registrations()
 class DDPWatch:
     """Limits each DDP around an optimizer's parameters to the ranks of one worker.
 
-    Args:
-        group: The ranks of this worker; None if it is one rank.
-        parameters: Returns the optimizer's parameters.
-        models: The optimizer's models.
-        on_found: Is called with each DDP and its number, in place of limiting it.
-
-    Attributes:
-        found: The DDPs so far.
+    ``group`` has these ranks, and is None for a single one. If ``on_found`` is given, it is called
+    with each DDP and its number instead.
     """
 
     def __init__(

@@ -23,10 +23,7 @@ import torch.distributed as dist
 class LaunchInfo:
     """The rank of this process and the world size, according to a launcher.
 
-    Attributes:
-        launcher: The launcher's name, for messages.
-        variable: The environment variable that gave the size.
-        mpi: Whether the launcher starts MPI programs.
+    ``variable`` has given the size, and ``mpi`` tells whether the launcher starts MPI programs.
     """
 
     launcher: str
@@ -105,10 +102,7 @@ def place() -> LaunchInfo | None:
 
 
 def local_rank() -> int:
-    """Return this process's rank within its node, under any launcher; 0 without one.
-
-    It chooses the GPU: ``torch.cuda.set_device(local_rank())``.
-    """
+    """Return this process's rank within its node, under any launcher; 0 without one."""
     return int(_first(*(each.local_rank for each in _asked_about_node())) or 0)
 
 

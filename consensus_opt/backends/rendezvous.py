@@ -25,22 +25,15 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 
 def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEOUT) -> None:
-    """Initialise torch.distributed under any launcher; its ``env://`` supports only torchrun.
+    """Initialise torch.distributed with this ``backend``, under any launcher.
 
-    Rank and size come from the launcher's variables. The address is ``MASTER_ADDR:MASTER_PORT``;
-    under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set. Brackets
-    around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
-    Rank 0 listens only on that address if it is an IP address of the network, or if all ranks are
-    known to run on its node.
-
-    Args:
-        backend: As for ``torch.distributed.init_process_group``.
-        timeout: Seconds to wait for other ranks, now and later: optimizers inherit it.
+    The ranks meet at ``MASTER_ADDR:MASTER_PORT``. If these are not set, under an MPI launcher with
+    mpi4py, rank 0 chooses an address. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
+    Optimizers inherit the ``timeout``, which is in seconds.
 
     Raises:
-        RuntimeError: If no launcher started this process, launchers disagree, or the address is
-            missing.
-        PeerError: If the ranks do not meet in time. Names the address, the rank and the size.
+        RuntimeError: If there is no launcher or no address, or launchers disagree.
+        PeerError: If the ranks do not meet in time.
     """
     timeout = seconds(timeout)
     if (launch := place()) is None:
@@ -79,8 +72,7 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
 def serve_meeting(launch: LaunchInfo, host: str, port: int, timeout: float) -> Any:
     """On rank 0, host the job's store on one address; torch shares the server while it exists.
 
-    Returns:
-        The store; None if torchrun or another rank hosts it, or if that is left to torch.
+    Return None if torchrun or another rank hosts it, or if that is left to torch.
     """
     if launch.rank or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         return None

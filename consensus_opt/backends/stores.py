@@ -42,13 +42,10 @@ def serve_store(host: str, port: int, timeout: timedelta, is_shared: bool = Fals
 
 
 class Meeting(NamedTuple):
-    """What :func:`share_store` has found.
+    """What :func:`share_store` has found; ``host`` is the address of this rank.
 
-    Attributes:
-        store: The store; None if this rank cannot reach it.
-        host: The address of this rank.
-        port: The port of the store.
-        problem: Why some rank of the job has no store, the same on all; empty if all have theirs.
+    ``store`` is None if this rank cannot reach it. ``problem`` says why some rank of the job has no
+    store. It is the same on all ranks, and empty if all have theirs.
     """
 
     store: Any

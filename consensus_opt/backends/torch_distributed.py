@@ -45,23 +45,12 @@ def _close_all() -> None:
 
 
 class TorchTransport(BackendTransport):
-    """Workers are the ranks of a torch.distributed process group.
-
-    Creating one is a collective call over the ranks of the group.
+    """Workers are the ranks of a torch.distributed process group; creating one is collective.
 
     Args:
-        group: The process group; the default group if not given.
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default the
-            timeout of ``group`` or of the default group, whichever is longer.
+        group: The process group; all ranks if not given. Messages use a private copy of it.
+        timeout: Seconds to wait for a peer; by default that of ``group``, or the job's if longer.
         bucket_bytes: Size of a message.
-
-    Attributes:
-        group: The process group that was given; messages use a private group over the same ranks.
-        started: Asynchronous operations that may be in flight.
-
-    Raises:
-        ValueError: If this rank is not in the group, or a number is not positive.
-        RuntimeError: If torch.distributed is not initialised.
     """
 
     def __init__(

@@ -6,17 +6,12 @@
     FOLDER/step-00001200/mean.pt             the state dict of the mean model
     FOLDER/step-00001200/complete.pt         the number of workers, written last
 
-Each file is written under a temporary name and then renamed, so that a crash leaves no partial
-file. A checkpoint without its ``complete.pt`` is not loaded. The folder may be on a shared file
-system, or on each node's local disk.
+Each file is renamed into place, so that a crash leaves no partial file. Frozen tensors that are
+identical on all workers are stored only in ``mean.pt``, or in a ``frozen.pt`` on a node that cannot
+see that file. So are the weights under ``quantized_gradients()``, where each rank has a file for
+its residuals, and each disk has one ``optimizer.pt``.
 
-Frozen tensors that are identical on all workers are stored only in ``mean.pt``. A node that cannot
-see that file stores them in a ``frozen.pt``.
-
-Under ``quantized_gradients()`` each rank has a file, for its residuals. The weights are then stored
-like frozen tensors, and the optimizer's state in one ``optimizer.pt`` on each disk.
-
-``save``, ``load`` and ``save_mean`` are collective. When they return, all ranks are done.
+``save``, ``load`` and ``save_mean`` are collective. If one rank fails in them, all ranks raise.
 """
 
 from __future__ import annotations
@@ -49,22 +44,11 @@ _OPTIMIZER = "optimizer.pt"
 def save(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, extra: Any = None
 ) -> Path:
-    """Save the state of all workers at this step, and the mean model.
+    """Save all workers and the mean model in a new subfolder of ``folder``, and return its path.
 
-    Args:
-        folder: The parent folder; each checkpoint gets a subfolder ``step-CLOCK``.
-        model: The module that is trained.
-        optimizer: Its optimizer. Parameters that it holds in addition to the model's, such as the
-            weights of a loss, are saved too.
-        extra: Other state of this worker: tensors, NumPy values and plain types.
-
-    Returns:
-        The folder of this checkpoint.
-
-    Raises:
-        TypeError: If ``extra`` or a state dict holds other objects; nothing is written then.
-        ValueError: If replicas are sharded, or their engine saves them itself.
-        RuntimeError: On every rank, if one could not write; chained to its own error on that rank.
+    It saves the unsharded ``model``, its ``optimizer``, and any further parameters of that
+    optimizer. ``extra`` is other state of this worker. It may hold only tensors, NumPy values and
+    plain types, or nothing is written and ``TypeError`` is raised.
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
@@ -110,22 +94,16 @@ def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Pa
 def load(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None = None
 ) -> Any:
-    """Load the latest complete checkpoint, or that of a step; return this worker's ``extra``.
+    """Load a checkpoint into ``model`` and ``optimizer``, and return this worker's ``extra``.
 
-    With the same number of workers, each gets its own state, and training continues bitwise
-    identically. With a different number, every worker starts from the mean model, and worker m
-    takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``. The clock
-    continues; the cycle of a time-varying topology and the state of the control are reset.
+    ``folder`` is the one passed to :func:`save`, or one checkpoint's folder, even if renamed.
+    Without a ``step``, it loads the latest checkpoint that all ranks see, and raises
+    ``FileNotFoundError`` if there is none. DDP and ``torch.compile`` may differ from the saving
+    run.
 
-    Args:
-        folder: The folder passed to :func:`save`, or one checkpoint's folder, even if renamed.
-        model: The module, built as for the run that saved; DDP and ``torch.compile`` may differ.
-        optimizer: Its optimizer.
-        step: The step of the checkpoint; by default the latest that all ranks see.
-
-    Raises:
-        FileNotFoundError: On every rank, if one of them sees no complete checkpoint.
-        RuntimeError: On every rank, if one could not read; chained to its own error on that rank.
+    With a different number of workers, all start from the mean model, and worker m takes the
+    optimizer state and ``extra`` of saved worker ``m % saved_workers``. The controller and the
+    cycle of a topology then start again.
     """
     _check(optimizer, "load")
     return optimizer.workers.atomically(partial(_load, folder, model, optimizer, step))
@@ -168,11 +146,7 @@ def latest(folder: str | Path) -> int | None:
 def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]:
     """Return the state dict of each worker's model, to serve them together; not collective.
 
-    ``torch.func.stack_module_state`` makes one batched model of them. Their mean prediction is what
-    ``optimizer.ensemble`` returns in training. ``folder`` and ``step`` are as for :func:`load`.
-
-    Raises:
-        FileNotFoundError: If there is no complete checkpoint.
+    ``folder`` and ``step`` are as for :func:`load`.
     """
     state = _find(folder, step, SoloTransport())
     workers = read(state / _COMPLETE)
@@ -180,12 +154,7 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
 
 
 def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
-    """Save the state dict of the mean model in one file, which rank 0 writes.
-
-    Raises:
-        RuntimeError: On every rank, if rank 0 could not write.
-        ValueError: If replicas are sharded.
-    """
+    """Save the state dict of an unsharded mean model in one file, which rank 0 writes."""
     _check(optimizer, "save_mean")
     optimizer.workers.save_to(Path(path), partial(_save_mean, model, optimizer))
 

@@ -100,8 +100,7 @@ def locks() -> list[Path]:
 def run(code: str, timeout: float) -> tuple[bool, str]:
     """Run code that sets ``found`` in a subprocess, and kill its process group afterwards.
 
-    Returns:
-        Whether it finished, and ``found`` or else the error.
+    Return whether it finished, and ``found`` or else the error.
     """
     with subprocess.Popen(
         [sys.executable, "-c", f"{code}\nprint({_PREFIX!r} + str(found), flush=True)"],

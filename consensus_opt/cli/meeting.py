@@ -48,11 +48,7 @@ def engine_of_launcher() -> str:
 
 
 class Rendezvous:
-    """One rank's connection to the others; each stage has ``timeout`` seconds.
-
-    Attributes:
-        advice: What to try where the ranks do not connect.
-    """
+    """One rank's connection to the others; each stage has ``timeout`` seconds."""
 
     def __init__(self, here: LaunchInfo, engine: str, timeout: float) -> None:
         self._here = here
@@ -127,8 +123,7 @@ class Rendezvous:
     def _wait_for_ranks(self) -> str:
         """Wait for all ranks at the store, to tell an absent rank from a wrong interface.
 
-        Returns:
-            The address from which the highest rank connected.
+        Return the address from which the highest rank connected.
         """
         host, port = os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"]
         rank = self._here.rank

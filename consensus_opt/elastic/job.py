@@ -50,7 +50,6 @@ class Job:
     """This node's part in an elastic job; it is no member until ``rendezvous("join")``.
 
     Args:
-        address: Of the store.
         local: Reaches the ranks of this node, whatever happens to other nodes.
         timeout: Seconds to wait for the store, or for a member that is alive.
         explain: Rewords the error of a check between ranks that this node has failed.
@@ -88,11 +87,9 @@ class Job:
 
     @property
     def progress(self) -> Progress:
-        """How far this member is."""
         return self.membership.record.progress
 
     def note(self, **fields: Any) -> None:
-        """Change fields of the progress."""
         self.membership.report(progress=self.progress._replace(**fields))
 
     # ------------------------------------------------------------------ a collective call

@@ -44,9 +44,7 @@ class Membership:
     """What one process knows of the job's nodes.
 
     Args:
-        address: Of the store.
         name: Of this node; None on its other ranks, which send no heartbeats.
-        record: The first one of this node.
         description: What all members must have in common.
         timeout: Seconds for which a rendezvous waits for a member that is alive.
 

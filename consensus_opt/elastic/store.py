@@ -116,8 +116,7 @@ def connect(address: Address, seconds: float) -> tuple[Any, str]:
 class Client:
     """One connection to the store. Each of its calls may block for ever.
 
-    Attributes:
-        faults: For each key whose last value was malformed or missing, what was found.
+    ``faults`` says what was found at each key whose last value was malformed or missing.
     """
 
     def __init__(self, address: Address, seconds: float) -> None:
@@ -139,7 +138,6 @@ class Client:
         return self._client
 
     def write(self, key: str, value: object) -> None:
-        """Set a key."""
         self._store.set(key, json.dumps(value))
 
     def replace(self, key: str, new: object) -> None:

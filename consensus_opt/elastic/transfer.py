@@ -46,8 +46,6 @@ class Entry(NamedTuple):
 
     Attributes:
         key: Its name in the model, or its number in the outline.
-        dtype: As ``str`` writes it.
-        shape: Of the whole tensor.
         is_sharded: Whether each rank of the node sends one shard of its bytes.
         is_on_host: Whether worker 0 keeps it on the CPU.
     """
@@ -165,12 +163,7 @@ def _own_part(data: Tensor, entry: Entry, local: Transport) -> Tensor:
 
 
 class Receiver:
-    """One rank of a newcomer, during one handover.
-
-    Args:
-        local: Reaches the ranks of this node, whatever happens to other nodes.
-        limit: What :func:`most_bytes` has returned.
-    """
+    """One rank of a newcomer, during one handover; ``limit`` comes from :func:`most_bytes`."""
 
     def __init__(self, local: Transport, limit: int) -> None:
         self._local, self._limit = local, limit

@@ -1,16 +1,8 @@
-"""Hugging Face Accelerate: an ``Accelerator`` whose workers average parameters, not gradients.
+"""Hugging Face Accelerate: an ``Accelerator`` whose ``prepare`` applies a consensus method.
 
-A script imports ``Accelerator`` from this module and passes a method::
-
-    accelerator = Accelerator(method=dppf(period=4))
-
-``prepare`` then wraps optimizers in ConsensusOptimizer, and does not wrap models in DDP. Evaluate
-and call ``save_model`` inside ``with accelerator.averaged():``. ``save_state`` writes the mean
-model and each worker's local state. Call ``prepare``, ``averaged`` and ``save_state`` on all ranks.
-
-With ``replica_size``, models are wrapped in DDP over the ranks of one worker, and with
-``quantized_gradients()`` over all ranks. Its workers stay identical, so rank 0 may save alone.
-Under DeepSpeed, the DeepSpeed engine runs the rounds and saves the workers.
+It wraps optimizers in ConsensusOptimizer. With local steps, it wraps models in DDP only over the
+ranks of one worker, and with ``quantized_gradients()`` over all ranks. Under DeepSpeed, the
+DeepSpeed engine runs the method and saves the workers.
 """
 
 from __future__ import annotations
@@ -58,20 +50,11 @@ def extend(instance: Any, ours: type) -> None:
 
 
 class Accelerator(accelerate.Accelerator):
-    """An ``accelerate.Accelerator`` for workers that take local steps.
+    """An ``accelerate.Accelerator`` that wraps each prepared optimizer with a consensus method.
 
-    Args:
-        *args: Passed to ``accelerate.Accelerator``.
-        method: The consensus method of each optimizer that ``prepare`` wraps. It may be given
-            as in a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``. Omit it
-            if the DeepSpeed configuration has a ``"consensus"`` block.
-        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
-            The length of a prepared scheduler goes to ``optimizer.expect_steps``.
-        **kwargs: Passed to ``accelerate.Accelerator``.
-
-    Raises:
-        ValueError: If the configuration asks for FSDP or Megatron-LM.
-        TypeError: If there is no method.
+    ``method`` and ``consensus`` are as for ``ConsensusTrainer``, and the other arguments are
+    Accelerate's. The length of a prepared scheduler goes to ``optimizer.expect_steps``. FSDP and
+    Megatron-LM raise ``ValueError``.
     """
 
     method: Method | None

@@ -1,12 +1,5 @@
 """FSDP2: ``fully_shard`` inside a replica, consensus between replicas.
 
-::
-
-    mesh = init_device_mesh("cuda", (nodes, gpus), mesh_dim_names=("replica", "shard"))
-    fully_shard(model, mesh=mesh["shard"])          # gradients stay inside the replica
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    optimizer = fsdp.consensus(model, optimizer, dppf(period=4), mesh)
-
 Each rank averages its shards (the local tensors of the parameters) with the ranks that hold the
 same shards of the other replicas. After a round or ``averaged()`` has changed the shards, the model
 is resharded, so that no stale all-gathered parameters remain. With ``quantized_gradients()`` it
@@ -101,17 +94,13 @@ def consensus(
     Args:
         model: The module, after ``fully_shard(model, mesh=mesh[shard])``.
         optimizer: Any optimizer over its parameters, constructed after that.
-        method: The consensus method, for example ``controlled_streaming()``.
+        method: Any method, such as ``quantized_gradients()`` or ``controlled_streaming()``.
         mesh: The device mesh of all ranks, with two named dimensions.
         replicate: The mesh dimension across replicas.
         shard: The mesh dimension along which a replica is sharded.
         timeout: Seconds to wait for a peer. By default the timeout that was set for the mesh
             dimension's process group, or else the one given to ``init_process_group``.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
-
-    Raises:
-        ValueError: If the mesh lacks a dimension, or parameters are not sharded along ``shard``.
-        RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
     names = mesh.mesh_dim_names or ()
     if len(names) != 2 or {*names} != {replicate, shard}:
@@ -164,12 +153,8 @@ def _in_subgroups() -> Iterator[None]:
 def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> Path:
     """Save model, optimizer and method state with ``torch.distributed.checkpoint``; collective.
 
-    Each replica has a folder of its own, ``FOLDER/replica_R``, because replicas differ between
-    rounds. Frozen tensors that are identical on all replicas are only in the first folder. To
-    export one model, save its state dict inside ``with optimizer.averaged():``.
-
-    Returns:
-        The folder of this replica.
+    Each replica has a folder of its own, ``FOLDER/replica_R``, which is returned. Frozen tensors
+    that are identical on all replicas are only in the first folder.
     """
     optimizer.mean_model.check_absent("fsdp.save()")
     shards, others = optimizer.workers.shards, _begin(Call.SAVE, optimizer)
@@ -200,9 +185,6 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
 
     With the same mesh shape, training continues bitwise identically. Otherwise replica m loads
     saved replica ``m % saved_replicas``, resharded if the number of shards differs.
-
-    Raises:
-        FileNotFoundError: If the folder holds no checkpoint.
     """
     optimizer.mean_model.check_absent("fsdp.load()")
     _begin(Call.LOAD, optimizer)

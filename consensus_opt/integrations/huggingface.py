@@ -1,19 +1,8 @@
-"""Hugging Face Trainer: a ``Trainer`` whose workers average parameters, not gradients.
+"""Hugging Face Trainer with a consensus method.
 
-A script changes the class and adds one argument::
-
-    trainer = ConsensusTrainer(model, args, train_dataset=data, method=dppf(period=4))
-
-Evaluation, prediction and ``save_model`` use the mean model, and checkpoints also hold each
-worker's local state. After ``train()`` every worker holds the mean model. With
-``enable_jit_checkpoint``, a SIGTERM makes all ranks save after the next round. To combine this with
-another Trainer: ``class Mine(ConsensusTrainer, Seq2SeqTrainer): pass``.
-
-With ``deepspeed=``, the configuration's ``"consensus"`` block may name the method instead. A plain
-Trainer then becomes a ConsensusTrainer when it initializes DeepSpeed (``autopatch/huggingface``).
-
-For language models set ``average_tokens_across_devices=False``. Otherwise Trainer sums token counts
-over all ranks, so that workers wait for each other in every step.
+Evaluation, prediction and ``save_model`` use the mean model, which every worker holds after
+``train()``. With ``enable_jit_checkpoint``, a SIGTERM makes all ranks save after the next round. A
+plain Trainer whose DeepSpeed configuration has the block becomes this one (``autopatch/``).
 """
 
 from __future__ import annotations
@@ -44,16 +33,16 @@ with importing("transformers", "pip install 'consensus-opt[huggingface]'"):
 
 
 class ConsensusTrainer(Trainer):
-    """A ``transformers.Trainer`` for workers that take local steps.
+    """A ``transformers.Trainer`` with a consensus method; the other arguments are Trainer's.
+
+    To combine it with another Trainer, write
+    ``class Mine(ConsensusTrainer, Seq2SeqTrainer): pass``.
 
     Args:
-        *args: Passed to Trainer.
-        method: The consensus method, for example ``controlled_streaming()``. It may be given as in
-            a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``. Omit it if the
-            DeepSpeed configuration has a ``"consensus"`` block.
+        method: Any method, also as in a configuration file: ``"quantized_gradients"``, or
+            ``{"method": "dppf", "period": 8}``. Omit it if DeepSpeed's configuration has the block.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
             ``total_steps`` defaults to Trainer's number of steps.
-        **kwargs: Passed to Trainer.
     """
 
     accelerator: Accelerator
@@ -203,7 +192,6 @@ class _BeginAndEnd(TrainerCallback):
                 optimizer.total_steps = earlier + state.max_steps
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
-        """Give every worker the mean model, and print the summary."""
         end_training(self._trainer.accelerator.consensus_optimizers)
         self._trainer.workers_are_equal = True
 

@@ -1,12 +1,6 @@
-"""Lightning: a strategy whose workers average parameters, not gradients.
+"""Lightning: a strategy that wraps each optimizer of the module in ConsensusOptimizer.
 
-A script changes only the strategy::
-
-    trainer = Trainer(strategy=ConsensusStrategy(dppf(period=4)), devices=4)
-
-Each optimizer of the module is wrapped in ConsensusOptimizer. Validation and ``NAME.ckpt`` use the
-mean model, and the folder ``NAME.ckpt.workers`` holds each worker's local state. After ``fit()``
-every worker holds the mean model.
+Validation and ``NAME.ckpt`` use the mean model, which every worker holds after ``fit()``.
 """
 
 from __future__ import annotations
@@ -41,15 +35,10 @@ _WORKERS = "consensus_workers"
 
 
 class ConsensusStrategy(DDPStrategy):
-    """A ``DDPStrategy`` for workers that take local steps.
+    """A ``DDPStrategy`` with a consensus method, whose ``timeout`` applies between workers too.
 
-    Args:
-        method: The consensus method, for example ``controlled_streaming()``. It may be given as in
-            a configuration file: ``"dppf"``, or ``{"method": "dppf", "period": 8}``. Pass None if
-            the module wraps its optimizers itself.
-        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
-            ``total_steps`` defaults to the Trainer's number of steps.
-        **kwargs: Passed to DDPStrategy. Its ``timeout`` applies to rounds too.
+    ``method`` and ``consensus`` are as for ``ConsensusTrainer``, and the other arguments are
+    Lightning's. Pass None as the method if the module wraps its optimizers itself.
     """
 
     optimizers: Any
@@ -133,7 +122,6 @@ class ConsensusStrategy(DDPStrategy):
         self._evaluation.enter_context(averaged(needing_mean(self._wrapped())))
 
     def on_validation_end(self) -> None:
-        """Restore this worker's local model."""
         self._evaluation.close()
 
     def on_exception(self, exception: BaseException) -> None:
@@ -142,7 +130,6 @@ class ConsensusStrategy(DDPStrategy):
         super().on_exception(exception)
 
     def on_train_end(self) -> None:
-        """Give every worker the mean model, and print the summary."""
         super().on_train_end()
         end_training(self._wrapped())
 

@@ -38,8 +38,7 @@ class _FrameworkEngine(Engine):
 class Replicas:
     """The ranks of a job, divided into workers as the user's ``consensus=`` says; collective.
 
-    Attributes:
-        group: The process group of this worker; None if each rank is a worker.
+    ``group`` is the process group of this worker, or None if each rank is a worker.
     """
 
     def __init__(self, options: Mapping[str, Any], method: Method | None = None) -> None:

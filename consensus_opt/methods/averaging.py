@@ -40,12 +40,10 @@ class AllReduce:
 
 @dataclass(frozen=True)
 class Gossip:
-    """A weighted mean over the neighbours in a graph: ``x_C = sum_j W[m, j] x_j``.
+    """A weighted mean over the neighbours in a topology: ``x_C = sum_j W[m, j] x_j``.
 
-    Args:
-        topology: The graph and its weights.
-        accelerated: Replace the exchanges of a round by the polynomial of W, of the same degree,
-            that mixes fastest. It needs a fixed symmetric W.
+    If ``accelerated``, the exchanges of a round are replaced by the polynomial of W, of the same
+    degree, that mixes fastest. That needs a fixed symmetric W.
     """
 
     topology: Topology
@@ -65,13 +63,9 @@ class Gossip:
     def matrices(
         self, size: int, first: int, exchanges: int = 1, nonnegative: bool = False
     ) -> Sequence[MixingMatrix]:
-        """Return the mixing matrices of a round.
+        """Return the mixing matrices of a round among ``size`` workers, after ``first`` exchanges.
 
-        Args:
-            size: Number of workers.
-            first: Number of exchanges made so far: the phase of a time-varying topology.
-            exchanges: How many exchanges to make now.
-            nonnegative: Without negative weights, for squared moments, which must not fall below 0.
+        Squared moments must not fall below 0, so they need ``nonnegative`` weights.
         """
         if self.accelerated and not nonnegative:
             return polynomial_exchanges(self.topology.mixing(size, first), exchanges)
@@ -93,10 +87,9 @@ class Gossip:
 
 
 class Weighted(AllReduce):
-    """A mean that weights workers by a statistic measured since the last round.
+    """A mean that weights workers ``by`` their "loss" or their "gradients" (``||g||^2``).
 
-    Attributes:
-        by: What is measured: "loss", or "gradients", which stands for ``||g||^2``.
+    Both are measured since the last round.
     """
 
     by: ClassVar[str]
@@ -110,12 +103,10 @@ class Weighted(AllReduce):
 class Leader(Weighted):
     """The worker whose training loss was lowest since the last round (LSGD).
 
-    The loss comes from the closure that ``step()`` gets, or from ``optimizer.report_loss(loss)``.
-    A push is away from the leader, and not from the mean, so a round leaves the leader where it is.
+    The loss comes from a closure, or from ``optimizer.report_loss(loss)``. A push is away from the
+    leader, because DPPF's paper found that a push from the mean does not converge.
 
-    Source: Teng et al., "Leader Stochastic Gradient Descent for Distributed Training of Deep
-    Learning Models", NeurIPS 2019, without the pull between rounds. The push is that of Dimlioglu &
-    Choromanska, DPPF, UAI 2026, who found that a push from the mean does not converge.
+    Source: Teng et al., NeurIPS 2019, arXiv 1905.10395, without their pull between rounds.
     """
 
     by = "loss"
@@ -129,10 +120,7 @@ class Leader(Weighted):
 class FlatMean(Weighted):
     """The mean weighted by ``1 / ||g_m||``, the norm of gradients since the last round (MGRAWA).
 
-    Workers in flat regions, where gradients are small, count more.
-
-    Source: Dimlioglu & Choromanska, "GRAWA: Gradient-based Weighted Averaging for Distributed
-    Training of Deep Learning Models", AISTATS 2024.
+    Source: Dimlioglu & Choromanska, GRAWA, AISTATS 2024, arXiv 2403.04206.
     """
 
     by = "gradients"
@@ -147,12 +135,7 @@ class FlatMean(Weighted):
 class MovingCentre(AllReduce):
     """A centre that follows the mean: ``c <- (1 - rate) c + rate x_A`` after each round (EASGD).
 
-    Memory: one more model.
-
-    Source: Zhang et al., "Deep Learning with Elastic Averaging SGD", NeurIPS 2015.
-
-    Args:
-        rate: In (0, 1].
+    It takes the memory of one more model. Source: Zhang et al., NeurIPS 2015, arXiv 1412.6651.
     """
 
     rate: float = 0.43

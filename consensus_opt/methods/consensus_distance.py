@@ -30,12 +30,9 @@ _GOLDEN = 0x9E3779B97F4A7C15
 
 @dataclass(frozen=True)
 class Distance:
-    """A consensus distance that a sketch has measured.
+    """A consensus distance that a sketch has measured, with its relative standard ``error``.
 
-    Attributes:
-        value: Xi, in units of the parameters.
-        error: Its standard error, relative.
-        extra: Means over the workers of the extra values gathered with the sketch.
+    ``extra`` has the workers' means of the values that were gathered with the sketch.
     """
 
     value: float
@@ -61,11 +58,7 @@ def of_squares(squares: Matrix, extra: tuple[float, ...] = ()) -> Distance:
 
 @dataclass(frozen=True)
 class Sketch:
-    """Estimates Xi from K random projections of each worker.
-
-    Args:
-        values: K, a power of two, at most 2^26. A rank sends ``8 K`` bytes in an all-gather.
-    """
+    """Estimates Xi from a number of random projections, ``values``, which is a power of two."""
 
     values: int = 512
 

@@ -1,9 +1,4 @@
-"""A method: a value made of independent components.
-
-There are six: when a round is due (timing), how x_C is computed (average), how workers move
-relative to it (force), how many exchanges are made (control), the outer optimizer, and which
-parameters a round sends (parts). A new recipe is a new combination of them.
-"""
+"""A method is a value made of independent components, and a recipe is a combination of them."""
 
 from __future__ import annotations
 
@@ -44,37 +39,29 @@ _RECIPES = {
 
 @dataclass(frozen=True)
 class Method:
-    """The configuration of rounds; functions such as ``controlled_streaming()`` return one.
+    """What the workers send to each other; functions such as ``dppf()`` return one.
 
     Attributes:
         timing: When a round is due.
-        average: How the consensus variable x_C is formed.
-        force: Pull toward x_C and push away from it.
+        average: How the average x_C is formed.
+        force: Pull toward x_C and push away from the mean.
         control: How much a round sends: the number of exchanges, or the fraction of the model.
-        state: What happens to optimizer state (momentum, moments). "local": nothing. "average": it
-            is averaged with the parameters. "quasi_global": momentum follows the change of the
-            parameters, including the round's. "control_variates": it stays local, and gradients are
-            corrected for the differences between workers. The last two are for non-IID data.
-        mix_first: Run a due round before the local update instead of after it:
-            ``x <- mix(x) - update(x)``.
-        overlap: Run that round while the step's gradients are computed. It implies ``mix_first``,
-            and the result is bitwise identical. Memory: one more model; two in nodes of several
-            ranks.
+        state: Whether the optimizer's momentum and moments stay "local", or rounds "average" them
+            too. "quasi_global" and "control_variates" are corrections for non-IID data.
+        mix_first: Run a due round before the local update: ``x <- mix(x) - update(x)``.
+        overlap: Run that round while the step's gradients are computed, with the same result. It
+            takes the memory of one more model, or of two in nodes of several ranks.
         delay: Keep a round in flight for this many local steps, at most the period, and then add
-            the change that it computed. Memory: as for ``overlap``; above 1, two more models.
+            the change that it computed. Above 1, it takes the memory of two more models.
         compress: Send "bf16", "fp16", "int8" or, with ``parts``, "1bit" instead of fp32. Over a
-            graph, workers agree only up to the rounding error: with "bf16", about 0.1 % of the
-            parameters' norm.
-        outer: An optimizer that steps once per round, along the change of the average since the
-            last round.
-        parts: Split the parameters into parts, which rounds average in turn. Memory: two parts, or
-            with "1bit" one more model.
-        translate: Rescale the hyperparameters of Adam and AdamW from the global batch size to that
-            of one worker, for the duration of each update.
+            graph, workers then agree only up to the rounding error.
+        outer: An optimizer that steps once per round, along the change of the average.
+        parts: Split the parameters into parts, which rounds average in turn.
+        translate: Rescale the optimizer's settings from the global batch to that of one worker.
         gradient_bits: Keep the workers identical, by averaging their gradients in 4 or 8 bits.
             There are no rounds then, so all other fields keep their defaults.
-        column_scales: False turns off the scale that 4 bits give each column of a matrix. Only
-            that is stored, and otherwise None, so that ``replace`` can change the bits.
+        column_scales: False turns off the scale that 4 bits give each column of a matrix. Only that
+            is stored, and otherwise None, so that ``replace`` can change the bits.
     """
 
     timing: Timing = Every(1)

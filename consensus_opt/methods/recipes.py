@@ -61,29 +61,23 @@ def controlled_streaming(
     wait: bool = False,
     tolerance: float = 1.0,
 ) -> Method:
-    """The recommended method: one bit per parameter, for only as many as keep workers close.
-
-    Keep the settings that you use with DDP. In every step the workers exchange a fraction of the
-    model while they compute gradients. Control chooses that fraction. If the whole model
-    is not enough, the step blocks on its exchange. See :class:`Steering`.
+    """Take local steps, and send just enough one-bit messages to keep the workers close.
 
     Args:
-        target: The consensus distance to hold, as a multiple of the largest local step. By default
-            it follows from how the workers' mean moves; prefer ``tolerance`` to change it.
+        target: The consensus distance to hold, as a multiple of the largest local step. Typical
+            values are 2.2 for Adam and 0.33 for SGD. Prefer ``tolerance`` to change the default.
         max_bytes: Cap on the payload that a worker sends per step. It warns if the cap keeps the
             distance above the target.
         max_exchanges: The most bits per parameter that a blocking step sends; 0 never blocks.
         topology: Gossip over this fixed graph instead of averaging over all workers.
-        delay: Number of steps that a round may stay in flight while later rounds start. It evens
-            out late rounds, and hides no latency. A round with more than ``1 / delay`` of the model
-            is applied sooner.
+        delay: Number of steps, at most 8, that a round may stay in flight while later rounds start.
+            A round with more than ``1 / delay`` of the model is applied sooner.
         translate: Rescale the optimizer's settings, so that the workers' mean moves as DDP's model
             does. With ``target`` or ``share``, only those of Adam and AdamW.
         share: Turn control off, and send this fraction of the model in each step. Above 1 it is the
-            number of exchanges that each step waits for.
-        wait: With ``share=1``, wait for the exchange.
-        tolerance: A factor on the default target. Above 1, steps send and wait less, and the loss
-            rises; ``consensus-opt plan`` says which is fastest behind your link.
+            number of exchanges that each step blocks for.
+        wait: With ``share=1``, block for the exchange.
+        tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
     """
     if tolerance == 0:
         raise ValueError(
@@ -99,16 +93,10 @@ def controlled_streaming(
 def quantized_gradients(bits: int = 4, *, column_scales: bool | None = None) -> Method:
     """Keep the workers identical, as DDP does, and send gradients between nodes in 4 or 8 bits.
 
-    A node averages its gradients in full precision. During the backward pass each of its ranks
-    sends one shard, in blocks of 64 values with one scale, and keeps the rounding error for the
-    next step (error feedback). All ranks get bitwise identical gradients, so the rest of a script
-    works as it did.
-
     Args:
-        bits: 4 sends 1/7.5 of DDP's bytes in fp32, and 8 sends 1/3.9.
-        column_scales: Scale each column of a matrix by a power of two, so that the gradients of
-            small inputs survive beside those of large ones. It is on by default for 4 bits, and
-            False gives the numbers of release 0.4.0. 8 bits do not take it.
+        bits: 4 sends about 1/7.5 of DDP's bytes in fp32, and 8 sends 1/3.9.
+        column_scales: Scale each column of a matrix by a power of two, so that small gradients
+            survive beside large ones. It is on by default for 4 bits, and 8 bits do not take it.
     """
     if bits is None:
         raise TypeError("bits is None; it must be 4 or 8; write quantized_gradients(bits=4)")
@@ -126,23 +114,13 @@ def streaming(
 ) -> Method:
     """In every step, average one of ``period`` parts of the model while gradients are computed.
 
-    Keep the settings that you use with DDP. The link is loaded evenly, and a step waits at most for
-    the round that the previous step launched.
-
-    Sources: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025 (parts in
-    turn); Marek et al., "Small Batch Size Training for Language Models", 2025 (beta2).
-
     Args:
-        period: Steps until a parameter is averaged again. In fp16 a step sends 1 / (2 period) of
-            DDP's bytes: by default a quarter.
+        period: Steps until a parameter is averaged again.
         pull: How far a worker moves toward the average, in (0, 2); see :class:`Parts`. By default
             1.5. Over a graph it is 1, or with "1bit" 0.75 (0.5 if the graph is directed).
-        translate: Rescale the learning rate, weight decay and beta2 of Adam and AdamW to a worker's
-            batch size. Other optimizers keep their settings.
-        compress: What is sent: "fp16", "bf16", None for fp32, or with error feedback "int8" or
-            "1bit".
-        topology: Gossip over this graph instead of averaging over all workers. Each part goes
-            through all phases of a time-varying one.
+        translate: Rescale the settings of Adam and AdamW to a worker's batch size.
+        compress: "fp16", "bf16", None for fp32, or with error feedback "int8" or "1bit".
+        topology: Gossip over this graph. Each part goes through all phases of a time-varying one.
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
@@ -165,11 +143,8 @@ def _streamed_pull(average: Average, compress: str | None) -> float:
 def local_sgd(period: int, **options: Unpack[Options]) -> Method:
     """Local SGD: every ``period`` steps all workers take their mean, ``x_m <- x_A``.
 
+    The options are ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
     Source: Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019.
-
-    Args:
-        period: Steps between rounds (tau), at least 1.
-        **options: ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
     """
     return Method(timing=Every(period), **options)
 
@@ -204,17 +179,14 @@ def gossip_sgd(
 ) -> Method:
     """Decentralized SGD: average with the neighbours in a graph, ``x_i <- sum_j w_ij x_j``.
 
-    Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?",
-    NeurIPS 2017.
+    Source: Lian et al., NeurIPS 2017, arXiv 1705.09056.
 
     Args:
-        topology: The graph, its name ("ring", "one_peer_exponential", "base2", "torus:4", ...)
-            or a networkx graph over the ranks.
+        topology: The graph, its name, or a networkx graph over the ranks.
         period: Steps between rounds.
         exchanges: Exchanges in a round.
-        accelerated: Weight the exchanges of a round so that together they mix fastest; needs a
-            fixed, undirected topology.
-        **options: ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
+        accelerated: Weight the exchanges so that they mix fastest; for a fixed, undirected graph.
+        **options: As for :func:`local_sgd`.
     """
     average = Gossip(_resolve(topology), bool(accelerated))
     return Method(Every(period), average, control=Fixed(exchanges), **options)
@@ -235,10 +207,10 @@ def consensus_control(
 
     Args:
         topology: The graph, its name, or a networkx graph over the ranks.
-        target: Upper limit for the consensus distance Xi: a number, or a multiple of the gradient
-            norm phi. ``math.inf`` only measures the distance.
+        target: Upper limit for the consensus distance Xi: a number, or a ``GradientNorm``.
+            ``math.inf`` only measures the distance.
         during: The phase of training with control, as two fractions of ``total_steps``.
-        max_exchanges: Maximum number of exchanges per round.
+        max_exchanges: The most exchanges in a round; above 1,000,000 there is no limit.
         period: Steps between rounds.
         accelerated: Weight the exchanges of a round so that together they mix fastest. On by
             default if the topology is fixed and undirected.
@@ -258,20 +230,11 @@ def dsgd_ac(
     start: int = 0,
     minimum: float = 0.0,
 ) -> Method:
-    """D-SGD whose mixing decays with the learning rate (adaptive consensus).
+    """Gossip over ``topology`` whose mixing decays with the learning rate (adaptive consensus).
 
-    ``x <- (1 - g) x + g W x`` before each local step, with ``g = 1`` up to step
-    ``start``, and then ``g = minimum + (1 - minimum) (lr / lr_reference)^power``.
-    In the noise-dominated regime the distance then follows ``lr / sqrt(g)``.
-
-    Source: Wang & Johansson, arXiv 2602.02899 (power 3, start after 10 epochs).
-
-    Args:
-        topology: The graph, its name, or a networkx graph over the ranks.
-        lr_reference: Learning rate at which workers mix fully: the peak.
-        power: How fast the mixing decays.
-        start: Step from which it decays.
-        minimum: Smallest g.
+    ``x <- (1 - g) x + g W x`` before each local step, with ``g = 1`` up to step ``start``, and then
+    ``g = minimum + (1 - minimum) (lr / lr_reference)^power``. Set ``lr_reference`` to the peak
+    learning rate. Source: Wang & Johansson, arXiv 2602.02899 (power 3, start after 10 epochs).
     """
     force = Force(pull=LrPower(lr_reference, power, minimum, start))
     return Method(Every(1), Gossip(_resolve(topology)), force, mix_first=True)
@@ -296,35 +259,26 @@ def dppf(
 ) -> Method:
     """DPPF: pull the workers together and push them apart, around a wide valley.
 
-    Every ``period`` steps ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``.
-    The model to evaluate is the mean x_A, ``with optimizer.averaged():``.
+    A round computes ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``. With
+    ``lam`` it is the paper's method: alpha is fixed, and lambda rises as
+    ``lam (1 - cos(pi t / T)) / 2``, or is constant without ``total_steps``. Without ``lam`` it is
+    our variant, in which alpha falls from 1 and the radius rises from 0. **Pass ``total_steps``**:
+    without it both follow the learning rate, and a constant rate gives no push.
 
-    With ``lam`` it is the paper's method: alpha is fixed, and lambda rises as
-    ``lam (1 - cos(pi t / T)) / 2``, or is constant without ``total_steps``. The radius settles at
-    ``lam / alpha``, in units of the parameters, and has to be tuned for each model.
-
-    Without ``lam`` it is our variant. Workers settle at ``radius`` times the drift, which is how
-    far the steps between two rounds move a worker from the mean; less in the first 100 rounds.
-    Alpha falls from 1 to ``pull`` and the radius rises from 0, on a cosine schedule. **Pass
-    ``total_steps``**: without it both follow the learning rate, and a constant rate gives no push.
-
-    Source: Dimlioglu & Choromanska, "Communication-Efficient Distributed Training for Collaborative
-    Flat Optima Recovery in Deep Learning", UAI 2026.
+    Source: Dimlioglu & Choromanska, UAI 2026, arXiv 2507.20424.
 
     Args:
-        period: Steps between rounds (tau).
-        radius: Final radius, as a multiple of the drift.
+        period: Steps between rounds.
+        radius: Final distance from the mean, as a multiple of a worker's drift between two rounds.
         pull: Final alpha, in (0, 1].
         alpha: The paper's name for ``pull``.
-        lam: Final push lambda, at least 0, in units of the parameters; in place of ``radius``.
-            ``Constant(0.5)`` of :mod:`consensus_opt.methods.schedules` has no ramp-up.
-        average: What the workers are pulled to, x_C: the mean, ``Leader()``, ``FlatMean()`` or
-            ``MovingCentre()``. A leader also replaces x_A in the push.
+        lam: Final push lambda, in place of ``radius``. The workers settle at ``lam / alpha``.
+        average: What the workers are pulled to: the mean, ``Leader()``, ``FlatMean()`` or
+            ``MovingCentre()``.
         topology: Average over neighbours in this graph; the gossip average also replaces x_A.
         exchanges: Exchanges per round, with a topology.
-        stream: Pull and push one of ``period`` parts in each step, in the background and by
-            default with one bit per parameter.
-        **options: ``state``, ``overlap``, ``delay`` and ``compress`` of :class:`Method`.
+        stream: Pull and push one of ``period`` parts in each step, by default in one bit.
+        **options: As for :func:`local_sgd`.
     """
     if topology is not None and average != AllReduce():
         raise ValueError(
@@ -362,9 +316,10 @@ def _dppf_force(
 
 
 def lsgd(period: int = 4, pull: float | Schedule = 0.1, **options: Unpack[Options]) -> Method:
-    """Leader SGD: pull the workers to the one with the lowest training loss; see :class:`Leader`.
+    """Leader SGD: every ``period`` steps, ``x_m <- x_m + pull (x_leader - x_m)``.
 
-    ``dppf(average=Leader())`` pushes them away from the leader too.
+    Call ``optimizer.report_loss(loss)`` before each step; see :class:`Leader`. The options are
+    those of :func:`local_sgd`.
     """
     return Method(Every(period), Leader(), Force(_schedule(pull, name="pull")), **options)
 
@@ -375,19 +330,19 @@ def easgd(
     rate: float = 0.43,
     **options: Unpack[Options],
 ) -> Method:
-    """Elastic averaging SGD: pull the workers to a centre that follows their mean.
+    """Elastic averaging SGD: every ``period`` steps, ``x_m <- x_m + pull (c - x_m)``.
 
-    ``x_m <- x_m + pull (c - x_m)``, then ``c <- c + rate (x_A - c)``, both with the values before
-    the round. The paper has ``pull = rate / n``. ``dppf(average=MovingCentre())`` pushes them apart
-    too. Source: see :class:`MovingCentre`.
+    The centre c is a :class:`MovingCentre` with this ``rate``. The paper has ``pull = rate / n``.
+    The options are those of :func:`local_sgd`.
     """
     return Method(Every(period), MovingCentre(rate), Force(_schedule(pull, name="pull")), **options)
 
 
 def mgrawa(period: int = 32, pull: float | Schedule = 0.5, **options: Unpack[Options]) -> Method:
-    """MGRAWA: pull the workers to a mean in which those with small gradients count more.
+    """MGRAWA: every ``period`` steps, pull the workers toward their :class:`FlatMean`.
 
-    ``dppf(average=FlatMean())`` pushes them apart too. Source: see :class:`FlatMean`.
+    With a period of 4, DPPF's paper found a ``pull`` between 0.05 and 0.1 best. The options are
+    those of :func:`local_sgd`.
     """
     return Method(Every(period), FlatMean(), Force(_schedule(pull, name="pull")), **options)
 
@@ -401,21 +356,13 @@ def diloco(
     topology: AnyTopology | None = None,
     **options: Unpack[Options],
 ) -> Method:
-    """DiLoCo: local steps, and once a round a step of an outer optimizer.
+    """DiLoCo: every ``period`` steps, an outer optimizer steps along the workers' mean change.
 
-    Its pseudo-gradient is ``x_before - x_A``, the workers' mean change since the last round. It
-    sees each parameter flattened. Memory: one more model, and the outer optimizer's state.
+    ``outer`` makes that optimizer from a list of flattened tensors. It must work elementwise,
+    without a closure. With a ``topology``, each worker averages with its neighbours, and has an
+    outer optimizer of its own. The options are those of :func:`local_sgd`.
 
-    Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models",
-    2023 (AdamW inside; over a graph, each worker has an outer optimizer of its own).
-
-    Args:
-        period: Steps between rounds.
-        outer: Makes the outer optimizer from a list of tensors: any that works elementwise and
-            needs no closure, such as Adam. By default SGD with Nesterov momentum 0.9
-            and a learning rate of 0.7.
-        topology: Average over neighbours in this graph instead of over all workers.
-        **options: As for :func:`local_sgd`.
+    Source: Douillard et al., 2023, arXiv 2311.08105.
     """
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
     return Method(Every(period), average, outer=Outer(outer), **options)
@@ -434,8 +381,7 @@ def slowmo(
     the learning rate of the step. ``momentum`` is the paper's beta, in [0, 1), and ``lr`` its slow
     learning rate alpha. The other arguments are those of :func:`diloco`.
 
-    Source: Wang et al., "SlowMo: Improving Communication-Efficient Distributed SGD with Slow
-    Momentum", ICLR 2020.
+    Source: Wang et al., ICLR 2020, arXiv 1910.00643.
     """
     not_negative(momentum, "momentum", "slowmo(momentum=0.5)")
     not_negative(lr, "lr", "slowmo(lr=1.0)")

@@ -19,21 +19,12 @@ from consensus_opt.topology.mixing_matrix import check_limit
 
 @dataclass(frozen=True)
 class Steering(Control):
-    """The control of ``controlled_streaming()``: what a step sends, and whether it waits.
+    """The control of ``controlled_streaming()``, which explains its arguments.
 
     After each step, ``level <- level * (distance / target)^0.1``. Up to 1, the level is the
-    fraction of the model that a step sends in the background. Above 1, the step waits for one
-    message of up to 4 bits per parameter. Over a graph, and with ``target`` or ``share``, the step
-    waits for several exchanges of one bit instead.
-
-    Attributes:
-        target: The consensus distance to hold, as a multiple of the largest local step; None
-            derives it from how the workers' mean moves.
-        max_bytes: Cap on the payload that a worker sends per step.
-        max_exchanges: The most that a step waits for, in exchanges of one bit; 0 never waits.
-        share: Turns control off: each step sends this fraction, or waits for this many exchanges.
-        wait: Whether steps wait for that fixed share; above 1 they always do.
-        tolerance: A factor on the default target.
+    fraction of the model that an overlapped step sends. Above 1, the step blocks for one message of
+    up to 4 bits per parameter. Over a graph, and with ``target`` or ``share``, it blocks for
+    several exchanges of one bit instead.
     """
 
     target: float | None = None

@@ -46,11 +46,7 @@ class Rule(ABC):
     def observe(
         self, reading: Reading, state: SteeringState, parts: int, decay: float
     ) -> SteeringState:
-        """Return the state after an exchange, at ``decay`` times the peak learning rate.
-
-        Raises:
-            ValueError: If ``max_bytes`` does not allow for one of the model's ``parts``.
-        """
+        """Return the state after an exchange, at ``decay`` times the peak learning rate."""
         state = _with_rms(state, reading.norm / math.sqrt(reading.values or 1))
         if not state.made:
             most = self.max_level(reading, parts)

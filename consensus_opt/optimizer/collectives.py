@@ -35,20 +35,14 @@ class Collectives(Connection):
     ) -> Iterator[int]:
         """Iterate over the steps of the whole training, from the current clock up to ``stop``.
 
-        ::
-
-            for step in optimizer.steps(total_steps, scheduler):
-
-        In an ordinary job this is ``range(optimizer.clock, stop)``. Where ``CONSENSUS_OPT_STORE``
-        is set, the node starts or joins an elastic job here, and admits others between steps.
+        Where ``CONSENSUS_OPT_STORE`` is set, the node starts or joins an elastic job here, and
+        admits others between steps.
 
         Args:
             stop: The clock at which training ends; it is also ``total_steps``.
-            *stateful: Objects whose ``state_dict()`` a joining node needs, such as schedulers and a
-                ``GradScaler``.
-            by_time: If True, a period ends when the fastest worker has taken its steps; a number
-                also limits it to about that many seconds. Stragglers skip steps, but their clock
-                and their per-step schedulers still count them.
+            *stateful: Objects whose ``state_dict()`` a joining node needs, such as schedulers.
+            by_time: If True, a period ends when the fastest worker has taken its steps, and
+                stragglers skip steps. A number also limits a period to about that many seconds.
             every: With ``by_time``, no worker skips the steps just before and after a multiple of
                 this number, or a round. Evaluate and save at those steps.
 
@@ -62,17 +56,12 @@ class Collectives(Connection):
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
         """Swap in the mean model for a ``with`` block, and restore this worker's own afterwards.
 
-        A collective call. Changes to the mean model inside the block are undone, with a warning.
-        Memory: one more model during the block. Under ``quantized_gradients()`` the weights are the
-        mean model already: they are not copied, and changes to them stay.
+        A collective call. Changes to the mean model are undone, with a warning. Under
+        ``quantized_gradients()`` the weights are the mean already, so changes to them stay.
 
         Args:
-            buffers: The mean model's buffers. "average" averages the floating-point ones, "local"
-                keeps this worker's, and ``Recompute(batches)`` averages them and then recomputes
-                BatchNorm statistics from data.
-
-        Raises:
-            ValueError: If ``buffers`` is none of these, or there is no BatchNorm to recompute.
+            buffers: "average" averages the floating-point buffers, "local" keeps this worker's, and
+                ``Recompute(batches)`` averages them and then recomputes BatchNorm statistics.
         """
         self.connect()
         with ExitStack() as stack:
@@ -83,11 +72,8 @@ class Collectives(Connection):
         """Swap in the mean model until ``train()``: ``averaged()`` without a block.
 
         A collective call; repeating it has no effect. If the inner optimizer has ``eval()`` and
-        ``train()`` (Schedule-Free), they are called too. Until ``train()`` you can save
-        ``model.state_dict()`` on rank 0 alone and call ``optimizer.state_dict()``, and a copy of
-        the optimizer holds the mean model. Calls that need this worker's own model, such as
-        ``step()``, raise. Under ``quantized_gradients()``, a Schedule-Free optimizer of a model
-        without BatchNorm has nothing to average, and so one rank may call this alone.
+        ``train()`` (Schedule-Free), they are called too. Until ``train()``, calls that need this
+        worker's own model raise, such as ``step()``.
         """
         self.connect()
         self.mean_model.eval(buffers)
@@ -97,34 +83,21 @@ class Collectives(Connection):
         self.mean_model.train()
 
     def synchronize(self, buffers: Buffers = "average") -> None:
-        """Set all workers to the mean for good; collective, with ``buffers`` as in ``averaged()``.
-
-        Raises:
-            RuntimeError: If the mean model is swapped in.
-        """
+        """Set all workers to the mean for good; collective. See ``averaged()`` for ``buffers``."""
         self.connect()
         self.mean_model.synchronize(buffers)
 
     def mean_of(self, value: float | Tensor) -> float:
-        """Return the mean of a number over the workers, bitwise identical on all; collective.
-
-        ``scheduler.step(optimizer.mean_of(loss))`` keeps ReduceLROnPlateau, and so the learning
-        rate, the same on all ranks; use it for early stopping too.
-        """
+        """Return the mean of a number over the workers, bitwise identical on all; collective."""
         self.connect()
         return self._rounds.workers.atomically(lambda: means.of_number(self._rounds, value))
 
     def ensemble(self, outputs: Tensor) -> Tensor:
-        """Return the mean over the workers of their own models' outputs; a collective call.
+        """Return the mean over the workers of their own models' ``outputs``; a collective call.
 
-        Workers that differ, such as those of DPPF, can serve as an ensemble.
-        All workers evaluate the same inputs, outside of ``averaged()``::
-
-            probabilities = optimizer.ensemble(model(x).softmax(-1))
-
-        Args:
-            outputs: This worker's outputs, with the same shape on all ranks; for stacked workers,
-                one row each. Pass probabilities rather than logits.
+        All workers evaluate the same inputs, outside of ``averaged()``. Pass probabilities rather
+        than logits, as in ``optimizer.ensemble(model(x).softmax(-1))``. Stacked workers pass one
+        row each.
         """
         self.connect()
         self.mean_model.check_absent("ensemble()")
@@ -156,25 +129,14 @@ class Collectives(Connection):
     def join(self, uneven: str = "continue") -> Iterator[None]:
         """Wrap a loop (an epoch) in which workers may have different numbers of batches.
 
-        All ranks enter it, also one that has no batch at all. A rank that leaves the loop waits
-        inside until the others have left theirs. They may call ``averaged()``, ``synchronize()``
-        and ``consensus_distance()`` meanwhile. Inside the block no round runs in the background,
-        and each one starts with a check among all ranks. Apart from that, workers with equally many
-        batches get bitwise the same result as without ``join()``.
+        All ranks enter it, with the same value of ``uneven``. A rank that leaves the loop waits
+        until the others have left theirs, which may call ``averaged()`` or ``synchronize()``
+        meanwhile. Inside the block no round overlaps, and each starts with a check among all ranks.
 
-        - "continue": the others continue. A worker without data shadows their rounds with its
-          current model, as DistributedDataParallel's ``join()`` does with zero gradients.
+        - "continue": a worker without data takes part in the others' rounds with its current model.
         - "stop": all workers stop, before the next step that would end in a round. ``step()``
-          raises ``EndOfDataError``, which ends the loop and is caught by the block. With
-          ``period=1`` all have then taken as many steps as the shortest. Models are not averaged.
-          If the last batch called ``scaler.unscale_``, call ``scaler.update()`` after the block.
-
-        Args:
-            uneven: "continue" or "stop"; the same on all ranks.
-
-        Raises:
-            ValueError: If ``uneven`` is something else.
-            RuntimeError: If a ``join()`` of this or another optimizer is already open.
+          raises ``EndOfDataError``, which the block catches. If the last batch called
+          ``scaler.unscale_``, call ``scaler.update()`` after the block.
         """
         rounds = self._rounds
         if uneven not in _JOIN_MODES:

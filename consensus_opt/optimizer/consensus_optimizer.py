@@ -1,9 +1,7 @@
 """ConsensusOptimizer: the optimizer that the user holds.
 
-It is a ``torch.optim.Optimizer`` in every respect (hooks, schedulers, checkpoints, AMP, pickle),
-and duplicates nothing that the inner optimizer has. Around the inner step it calls
-``Rounds``, which communicates when a round is due, or ``GradientSteps``, whose workers have
-averaged their gradients in the backward pass.
+Around the inner step it calls ``GradientSteps``, whose workers have averaged their gradients in the
+backward pass, or ``Rounds``, which communicates when a round is due.
 """
 
 from __future__ import annotations
@@ -49,52 +47,37 @@ from consensus_opt.transports.transport import Transport
 class ConsensusOptimizer(Collectives):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
 
-    ::
+    Under ``quantized_gradients()`` the workers average their gradients in each backward pass, and
+    stay identical. Under any other method they take local steps, and average their parameters in
+    rounds; evaluate and save their mean between ``eval()`` and ``train()``.
 
-        optimizer = ConsensusOptimizer(
-            optimizer, controlled_streaming(), model=model, replica_size="node"
-        )
-
-    Under ``quantized_gradients()`` the workers average their gradients in each backward pass. Under
-    any other method they take local steps. When a round is due, worker m moves its parameters
-    toward the average x_C, and with DPPF away from the mean x_A:
-    ``x_m <- x_m + alpha (x_C - x_m) + lambda (x_m - x_A) / ||x_m - x_A||``.
-
-    Constructing it is a collective call: all ranks construct it with the same method and the same
-    model. With a single worker, results are bitwise identical to the inner optimizer's.
+    All ranks construct it together, with the same method and the same model. With a single worker,
+    results are bitwise identical to the inner optimizer's.
 
     Args:
-        optimizer: Any optimizer. With local steps, do not average gradients as well.
-        method: ``quantized_gradients()``, ``controlled_streaming()``, or one such as ``dppf()``.
-        model: The module. Ranks match parameters by its names. Its buffers (BatchNorm statistics)
-            are local in training; ``averaged()`` and ``synchronize()`` average them. A
-            DistributedDataParallel around it, made before the first step, averages gradients only
-            within a worker.
+        optimizer: Any optimizer. With local steps, do not all-reduce its gradients yourself.
+        method: For example ``quantized_gradients()``, ``controlled_streaming()`` or ``dppf()``.
+        model: The module, with or without DistributedDataParallel. Ranks match parameters by its
+            names, and the mean model includes its buffers.
         replica_size: Number of ranks per worker, or "node" for all ranks of a node; default 1.
-            These ranks average gradients in every step: through DistributedDataParallel, or under
-            Horovod and MPI without it. With NCCL, set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
+            These ranks average gradients in full precision: through DistributedDataParallel, or
+            under Horovod and MPI without it. With NCCL, set ``NCCL_LAUNCH_ORDER_IMPLICIT=1``.
         transport: How to reach the other workers; by default over the initialised backend.
-        shards: How to reach the ranks that hold the other shards of this replica;
-            ``transport`` then reaches the same shard of the other replicas.
-        total_steps: Number of steps that training will take, for schedules over training. It may
-            be set later, before the first step: ``optimizer.total_steps = epochs * len(loader)``.
+        shards: How to reach the ranks that hold the other shards of this replica; ``transport``
+            then reaches the same shard of the other replicas.
+        total_steps: Number of steps that training will take, for methods with a schedule.
         broadcast: Start all workers from rank 0's parameters and buffers; False keeps their own.
-            Only tensors that differ are sent. ``quantized_gradients()`` leaves alone what DDP, FSDP
-            or DeepSpeed would, such as the parameters outside of DDP.
+            ``quantized_gradients()`` leaves alone what DDP, FSDP or DeepSpeed would.
         telemetry: Called with a ``RoundRecord`` after each round; one callable or several.
         timeout: Seconds to wait for a peer, if ``transport`` is not given. By default the job's
             own, as given to ``init_process_group``; 600 where it has none.
         engine: For adapters: finds the parameters if they are not all in ``optimizer``.
 
     Attributes:
-        models: Modules that ``averaged()`` and ``synchronize()`` average in addition to the trained
-            parameters: ``model``, and any that you append, such as its exponential moving average.
-            Append on all ranks. Before the first step, that also copies rank 0's values to the
-            others, unless ``broadcast`` is False. Also append a DistributedDataParallel that wraps
-            the model anew during training.
+        models: The modules of the mean model: ``model``, and any that you append on all ranks, such
+            as its moving average. Before the first step, appending also broadcasts a module.
 
     Raises:
-        TypeError: If an argument has the wrong type.
         ValueError: If the method does not fit the number of workers.
         RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
@@ -204,10 +187,7 @@ class ConsensusOptimizer(Collectives):
 
     @property
     def total_steps(self) -> int | None:
-        """Number of steps that training will take; None if it is not known.
-
-        Set it on all ranks, to the same number.
-        """
+        """Number of steps that training will take, or None; set it to one number on all ranks."""
         return self._rounds.context.total_steps
 
     @total_steps.setter
@@ -268,18 +248,16 @@ class ConsensusOptimizer(Collectives):
     # ------------------------------------------------------------------ the step
 
     def step(self, *arguments: Any, **keywords: Any) -> Any:
-        """Take a local step, and communicate if a round is due.
+        """Take a step of the inner optimizer, and communicate if a round is due.
 
-        The inner optimizer gets the arguments, usually a closure, and its result is returned. Under
-        ``torch.amp.GradScaler`` an overflow skips the inner step on this rank only; the round
-        still runs, because the other ranks are in it.
+        The inner optimizer gets the arguments, usually a closure, and its result is returned. With
+        local steps, an overflow under ``GradScaler`` skips the inner step on this rank only; the
+        round still runs, because the other ranks are in it.
 
         Raises:
-            RuntimeError: If called inside ``averaged()``, or between ``eval()`` and ``train()``.
             RankMismatchError: If ranks differ in parameters, method or clock.
-            NotFiniteError: If a worker would send NaN or infinity to the others.
+            NotFiniteError: If a worker would send NaN or infinity to the others in a round.
             PeerError: If a peer died or did not answer in time.
-            EndOfDataError: If a worker has run out of data, in ``join("stop")``.
         """
         arguments = () if arguments == (None,) else arguments
         keywords = {} if keywords == {"closure": None} else keywords
@@ -349,9 +327,9 @@ class ConsensusOptimizer(Collectives):
     def state_dict(self) -> dict[str, Any]:
         """Return the inner optimizer's state dict, and under ``"consensus"`` the wrapper's own.
 
-        This is the state of this rank, and the call does not communicate. Workers differ between
-        rounds, so for an exact resume each rank must save its own. The first parameter group holds
-        the wrapper's state too, so that you can load an optimizer first and wrap it afterwards.
+        The call does not communicate, so for an exact resume each rank must save its own state. The
+        first parameter group holds the wrapper's state too, so that you can load an optimizer first
+        and wrap it afterwards.
         """
         for pre_hook in self._optimizer_state_dict_pre_hooks.values():
             pre_hook(self)
@@ -368,9 +346,6 @@ class ConsensusOptimizer(Collectives):
 
         A dict with only the key ``"consensus"`` leaves the inner optimizer unchanged. That is for
         loaders that handle only ``"state"`` and ``"param_groups"``.
-
-        Raises:
-            RuntimeError: If called inside ``averaged()``, after which parameters are put back.
         """
         self.mean_model.check_absent("load_state_dict()")
         state_dict = {**state_dict}  # hooks may change it, and it is the caller's

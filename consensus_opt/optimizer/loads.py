@@ -22,9 +22,7 @@ from consensus_opt.transports.tensors import checksum
 class Loads:
     """Tracks ``load_state_dict`` calls on a model and its modules from one step to the next.
 
-    Args:
-        optimizer: The ``ConsensusOptimizer``, whose hooks keep this object alive.
-        model: What it trains.
+    The optimizer's hooks keep this object alive.
     """
 
     def __init__(self, optimizer: Any, model: Any) -> None:

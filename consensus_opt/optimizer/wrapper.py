@@ -83,10 +83,8 @@ class Wrapper(torch.optim.Optimizer):
         """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
 
         Under ``quantized_gradients()`` the backward pass communicates, so other methods are
-        forwarded too, such as those of ``ZeroRedundancyOptimizer``.
-
-        Raises:
-            AttributeError: For other methods and objects, which would bypass the communication.
+        forwarded too, such as those of ``ZeroRedundancyOptimizer``. Otherwise they raise, because
+        they would bypass the communication.
         """
         inner, hint = vars(self).get("_inner"), ""
         if not _is_own(name) and hasattr(inner, name):

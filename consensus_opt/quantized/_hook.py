@@ -44,18 +44,11 @@ _CONNECTIONS: dict[tuple[Any, str], _Connection] = {}
 class QuantizedState:
     """The state of :func:`quantized_hook`, for one DistributedDataParallel at a time.
 
-    ::
-
-        ddp.register_comm_hook(QuantizedState(replica_size="node"), quantized_hook)
+    ``bits`` and ``column_scales`` are as for :func:`quantized_gradients`, and ``replica_size`` is
+    as for ``ConsensusOptimizer``. A DDP over a part of the job takes only a size of 1.
 
     The ranks connect in the first backward pass, so the state may be made before the process group.
     Pickle it to save this rank's residuals. Without them, a resume loses one step's rounding error.
-
-    Args:
-        bits: As for :func:`quantized_gradients`.
-        column_scales: As for :func:`quantized_gradients`.
-        replica_size: Number of ranks that average in full precision before they send, or "node" for
-            all ranks of a node; default 1. A DDP over a part of the job takes only 1.
     """
 
     def __init__(
@@ -107,12 +100,7 @@ def quantized_hook(
 ) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients in 4 or 8 bits; a hook for ``register_comm_hook``.
 
-    The gradients are bitwise those of :func:`quantized_gradients`. Rank 0 logs the same start line
-    and summary, in which a step is a backward pass that communicates.
-
-    Raises:
-        RankMismatchError: On every rank, if their states have different arguments.
-        PeerError: If a rank does not take part within the process group's timeout.
+    The gradients, the log and the errors are those of :func:`quantized_gradients`.
     """
     hook, parameter = state._hook, bucket.parameters()[0]
     if hook.ddp() is None or id(parameter) not in hook.names:

@@ -24,12 +24,9 @@ _ONE_ROW = 4096
 
 
 class Gradient(NamedTuple):
-    """A gradient in a bucket.
+    """A gradient of ``size`` real values in a bucket, which all ranks know by its ``name``.
 
-    Attributes:
-        name: All ranks know it by this name.
-        size: Its number of real values.
-        columns: The length of a matrix's rows, as they lie in the bucket; 0 for no column scales.
+    ``columns`` is the length of a matrix's rows as they lie in the bucket; 0 for no column scales.
     """
 
     name: str

@@ -27,11 +27,7 @@ class _Buffer:
 
 
 class Residuals:
-    """The residuals of one quantization on this rank; one thread at a time may use them.
-
-    Args:
-        saved: What :meth:`save` has returned.
-    """
+    """The residuals of one quantization on this rank; one thread at a time may use them."""
 
     def __init__(self, saved: Sequence[Any] = ()) -> None:
         self._buffers: dict[str, _Buffer] = {}

@@ -23,9 +23,7 @@ Result = TypeVar("Result")
 class Stages:
     """The stages between one rank and its counterparts; creating them is collective.
 
-    Attributes:
-        first: Carries the messages of the first stage.
-        second: Carries the means of the second one, which two nodes do not need.
+    ``first`` and ``second`` are the transports of the two that send. Two nodes need only the first.
     """
 
     def __init__(self, across: PointToPoint) -> None:

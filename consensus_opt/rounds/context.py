@@ -64,15 +64,10 @@ class Context:
     """The context of one worker, or of all stacked workers.
 
     Attributes:
-        engine: Holds the parameters.
-        method: What the rounds do.
         inventory: Names the tensors.
-        transport: Reaches the other workers.
         shards: Reaches the other shards of this replica (contract C7).
         guard: Lets one collective call run at a time.
         diagnostics: Warns of misconfiguration; no result depends on it.
-        timer: Measures the time of a step.
-        total_steps: Number of steps that training will take, if it is known.
         join: The policy for uneven inputs, "continue" or "stop"; None outside join().
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
@@ -110,7 +105,6 @@ class Context:
         return describe(same)
 
     def write_back(self, background: bool) -> type[WriteBack]:
-        """Return how a round of the method writes its result."""
         if self.method.adds_differences:
             return AddDecoded if model_compressor(self.method.compress) else AddDifference
         if not background:

@@ -20,13 +20,10 @@ from consensus_opt.transports.transport import Transport
 
 
 class Engine:
-    """A torch optimizer, which holds the parameters themselves.
+    """A torch optimizer, or an object with its attributes, which holds the parameters themselves.
 
     What is in ``param_groups`` is looked up each time, never copied (contract C5): engines,
     frameworks and ``load_state_dict`` replace it.
-
-    Attributes:
-        optimizer: Any optimizer, or an object with the same attributes.
     """
 
     _lr_cache: tuple[list[tuple[int, int]], float] = [], 0.0

@@ -89,11 +89,9 @@ class Keeper(ABC):
         self._replaced: _Replaced | None = None
 
     def assign(self, **changes: Any) -> None:
-        """Replace fields of the state."""
         self.state = self.state._replace(**changes)
 
     def configure(self, **settings: Any) -> None:
-        """Replace fields of the context."""
         self.context = replace(self.context, **settings)
 
     # ------------------------------------------------------------------ what the families differ in

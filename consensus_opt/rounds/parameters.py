@@ -36,10 +36,6 @@ _LOCK = threading.Lock()
 class Inventory:
     """The tensors of one optimizer and of its models.
 
-    Args:
-        engine: Holds the parameters.
-        models: The trained module, and others that belong to the mean model.
-
     Attributes:
         has_private: Whether flags of DDP or of MoE layers make a tensor private.
         foreign: By ``id``, the parameters of the models that other optimizers have announced.

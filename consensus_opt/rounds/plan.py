@@ -54,11 +54,8 @@ class Plan(NamedTuple):
         clock: The step to which it belongs.
         lr: The learning rate on which ranks have agreed.
         changes: What ``Rounds`` assigns when it launches the round.
-        part: Which elements it sends.
         compressors: One for each bucket of that part, or one for the whole model.
         forgets_frozen: Whether parameters that have stopped training leave the rounds after it.
-        pull: alpha.
-        push: lambda.
         outcome: The control's decision: the number of exchanges.
         matrices: One for each exchange; None for the mean over all workers.
         weight: The weight of this worker in x_C, 1 on average; None for equal weights.

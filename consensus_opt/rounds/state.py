@@ -45,13 +45,10 @@ class State(NamedTuple):
     Attributes:
         buffers: Copies of the parameters by name: an outer "start", a "centre", a "snapshot".
         clock: Calls of ``step()`` so far; all timing counts in it.
-        rounds: Rounds that were applied.
         exchanges: Exchanges so far: the phase of a time-varying topology. A streamed method counts
             the parts that it has sent.
         period: What the timing needs to schedule the next round.
         peak_lr: The largest learning rate of any round, for schedules.
-        workers: Number of workers.
-        worker: The rank of this worker.
         has_averaged: Whether these workers have made a round together since the last reset.
         control: The state of a periodic method's control.
         steering: The state of a streamed method's control.

@@ -48,7 +48,6 @@ class WriteBack:
     """Averages the parameters in place, in the foreground; subclasses work on copies.
 
     Args:
-        parameters: The parameters of the round.
         snapshot: Their values when the round began, for :class:`AddChange`.
         scratch: Holds the copies from round to round.
 

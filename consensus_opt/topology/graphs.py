@@ -38,12 +38,7 @@ class Topology(ABC):
         return 1
 
     def mixing(self, n: int, phase: int = 0) -> MixingMatrix:
-        """Return the matrix of the exchange numbered ``phase`` (0, 1, ...), from a bounded cache.
-
-        Raises:
-            TypeError: If n is not an integer.
-            ValueError: If the topology does not support n workers.
-        """
+        """Return the matrix of the exchange numbered ``phase``, from 0 on; it is cached."""
         self.validate(n)
         return _mixing(self, n, phase % self.cycle(n))
 
@@ -122,11 +117,7 @@ class Star(Undirected):
 
 @dataclass(frozen=True)
 class Torus(Undirected):
-    """A grid that wraps around: up to four neighbours. A torus of one row is a ring.
-
-    Args:
-        rows: Number of rows, which divides the number of workers; by default the most square grid.
-    """
+    """A grid that wraps around, with this many ``rows``; by default the most square one."""
 
     rows: int | None = None
 
@@ -151,8 +142,7 @@ class Torus(Undirected):
 class StaticExponential(_ByRows):
     """Rank i weighs itself and ranks i + 1, i + 2, i + 4, ... (mod n) equally; directed.
 
-    Source: Ying et al., "Exponential Graph is Provably Efficient for Decentralized Deep Training",
-    NeurIPS 2021.
+    Source: Ying et al., NeurIPS 2021, on exponential graphs for decentralized training.
     """
 
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
@@ -163,9 +153,7 @@ class StaticExponential(_ByRows):
 class OnePeerExponential(_ByRows):
     """In phase k, rank i averages with rank i + 2^k (mod n): one message a rank, directed.
 
-    The cycle of ceil(log2 n) phases gives the exact mean if n is a power of two.
-
-    Source: Ying et al., NeurIPS 2021.
+    Its cycle gives the exact mean if n is a power of two. Source: Ying et al., NeurIPS 2021.
     """
 
     def cycle(self, n: int) -> int:

@@ -40,8 +40,6 @@ class Buckets:
         rows: The same memory as vectors of reals, shape ``batch + (k,)``, in memory
             order. A tensor that is not dense has a copy; see :meth:`load`.
         device: The first GPU among the tensors, or else the CPU.
-        nbytes: Total bytes of the tensors.
-        numel: Total elements of the rows.
         cuts: What is in each bucket: indices of tensors, each with a start and an end.
         views: For each bucket those slices of ``rows``.
     """

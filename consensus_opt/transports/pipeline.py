@@ -48,16 +48,10 @@ class Preamble(Protocol):
 
 
 class Pipeline:
-    """Keeps a window of buckets in flight.
+    """Keeps a ``window`` of buckets in flight, and calls ``on_complete`` after the last one.
 
-    Args:
-        transfers: For each bucket a generator. It starts an operation, yields it, and resumes when
-            the operation is complete.
-        window: Number of buckets in flight at the same time.
-        on_complete: Called once, after the last bucket.
-
-    Attributes:
-        waited: Seconds that callers have blocked in ``wait``.
+    Each bucket's transfer is a generator. It starts an operation, yields it, and resumes when the
+    operation is complete. ``waited`` counts the seconds that callers have blocked in ``wait``.
     """
 
     def __init__(
@@ -97,13 +91,9 @@ class Pipeline:
         other backends a thread waits for each message. If the transport allows neither, only the
         first buckets are in flight until :meth:`wait`.
 
-        Args:
-            transport: Carries the buckets.
-            device: The device of the buckets.
-            used: Tensors that the side stream uses, and whose owner may be freed meanwhile.
-            preamble: Runs in the thread; it needs a transport for which there is one.
-            avoids_nccl: Whether the thread sends them through host memory even beside NCCL. They
-                have to be point-to-point messages.
+        ``used`` are the side stream's tensors, whose owner may be freed meanwhile. A ``preamble``
+        runs in the thread, so it needs a transport that has one. If it ``avoids_nccl``, the thread
+        sends point-to-point messages through host memory even beside NCCL.
         """
         # An evaluation may drain in inference mode, and what is made then is written later.
         transport.drain = torch.inference_mode(False)(self.wait)
@@ -142,8 +132,7 @@ class Pipeline:
     def settle(self) -> bool:
         """Wait for the background thread and stream, which needs no call on other ranks.
 
-        Returns:
-            Whether all buckets are complete. If not, none has got past its first operation.
+        Return whether all buckets are complete. If not, none has got past its first operation.
         """
         self._is_awaited.set()
         if self._join is not None:
@@ -253,13 +242,9 @@ def mixed(
 ) -> Iterator[Pending]:
     """Average one bucket between the workers, each rank of a worker one shard of it.
 
-    Args:
-        transport: Reaches the other workers.
-        values: The values of the bucket.
-        target: Gets the result; it may be ``values``.
-        matrices: One for each exchange; None for the mean over all workers.
-        compression: The compressor of this bucket.
-        weight: This worker's weight, shape ``batch``, 1 on average; None for equal weights.
+    ``target`` gets the result, and may be ``values``. Without ``matrices``, one for each exchange,
+    it is the mean over all workers. This worker's ``weight`` has the shape ``batch``, and is 1 on
+    average.
     """
     if weight is not None:
         values = target.copy_(weighted(values, weight))

@@ -35,8 +35,7 @@ Message = tuple[int, Tensor]
 class PointToPoint(Transport):
     """A transport whose backend can send a tensor from one rank to another.
 
-    Attributes:
-        local_headers: Whether neighbours can compare headers faster than all ranks can.
+    It has ``local_headers`` if neighbours can compare headers faster than all ranks can.
     """
 
     local_headers = True

@@ -68,7 +68,6 @@ class Transport(ABC):
 
     Attributes:
         rank: Number of this worker, ``0 <= rank < size``.
-        size: Number of workers ``n``.
         batch: Leading shape of every tensor: ``()`` for a real rank, ``(n,)`` for stacked workers.
         bytes_sent: Payload bytes that the workers of this process have sent. An all-reduce counts
             as a ring all-reduce, ``2 (n - 1) / n`` times the tensor; headers and scalars do not
@@ -79,7 +78,6 @@ class Transport(ABC):
             they cannot be confused with the script's own.
         waits_on_device: Whether ``wait()`` blocks only the current CUDA stream, as with NCCL.
         bucket_bytes: Size of a communication bucket: the largest message, in bytes.
-        window: Number of buckets in flight at the same time.
         drain: Waits for the buckets in flight, of whichever optimizer; None if there are none.
         backend: The backend's name for the log; by default the class name is shown.
         agreed: The layout of the last streamed round; only ``rounds/`` uses it.
@@ -178,7 +176,6 @@ class Transport(ABC):
         return values
 
     def mean(self, flat: Tensor) -> None:
-        """Run :meth:`start_mean`, and wait for it."""
         self.wait_for_round()
         self.start_mean(flat, flat).wait()
 

@@ -71,11 +71,7 @@ class GradientAverager:
 
     The coordinator says when to average. Then all ranks make the same calls, whichever gradients
     they have: they all-reduce each predicted bucket in order, gather who has what, and all-reduce
-    the rest.
-
-    Attributes:
-        key: Identifies the optimizer on all ranks of the worker.
-        transport: Carries the gradients.
+    the rest. They know the optimizer by its ``key``.
     """
 
     key = ""
@@ -229,7 +225,6 @@ class GradientAverager:
         return sum(bucket.nbytes for bucket in self._buckets)
 
     def status(self) -> Status:
-        """Describe this rank's gradients to the other ranks."""
         if self._call is None:
             return Status(is_repeated=max(self._reached.values()) > self._passes_per_step)
         edits = {p: self._edit(p) for p in self._parameters()}

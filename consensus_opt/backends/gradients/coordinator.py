@@ -103,11 +103,7 @@ class Averager(Protocol):
 
 
 class Coordinator:
-    """Negotiates for all optimizers of a worker, over the transport that was connected last.
-
-    Attributes:
-        averagers: By their keys.
-    """
+    """Negotiates for all optimizers of a worker, over the transport that was connected last."""
 
     def __init__(self) -> None:
         self.averagers: WeakValueDictionary[str, Averager] = WeakValueDictionary()

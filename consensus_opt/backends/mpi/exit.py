@@ -36,13 +36,8 @@ class Exits:
     """Announces this rank's exit, and detects those of others. Ranks are those of ``COMM_WORLD``.
 
     Two ranks start equally many operations with each other. One that exits sends its count, which
-    tells the other whether its own operations can still complete.
-
-    Args:
-        mpi: The module ``mpi4py.MPI``.
-
-    Attributes:
-        timeout: The longest of all transports, in seconds.
+    tells the other whether its own operations can still complete. ``timeout`` is the longest one of
+    all transports.
     """
 
     def __init__(self, mpi: Any) -> None:

@@ -34,9 +34,7 @@ _ABANDONED: list[MPI.Request] = []
 
 
 class MPITransport(BackendTransport):
-    """Workers are the ranks of an MPI communicator.
-
-    Creating one is a collective call over the communicator.
+    """Workers are the ranks of an MPI communicator; creating one is collective over it.
 
     Args:
         comm: Any intra-communicator of mpi4py; ``MPI.COMM_WORLD`` if not given.
@@ -44,12 +42,6 @@ class MPITransport(BackendTransport):
         bucket_bytes: Size of a message.
         gpu_aware: Whether gossip may pass GPU memory to MPI; by default the library is queried.
             Otherwise, and in collectives, GPU tensors are staged in pinned host memory.
-
-    Raises:
-        TypeError: If ``comm`` is not an intra-communicator.
-        ValueError: If this rank is not in it.
-        RuntimeError: If MPI is not running, or does not allow calls from this thread.
-        PeerError: If the other ranks do not create theirs.
     """
 
     backend = "MPI"

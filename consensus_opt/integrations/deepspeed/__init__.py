@@ -57,30 +57,18 @@ def initialize(
     mesh_param: Any = None,
     config_params: Any = None,
 ) -> tuple[Any, Any, Any, Any]:
-    """Create an engine as ``deepspeed.initialize`` does: one of several that average parameters.
+    """Create an engine as ``deepspeed.initialize`` does, with the same arguments; collective.
 
-    The arguments are those of ``deepspeed.initialize``; the configuration has one more block::
-
-        "consensus": {"method": "controlled_streaming"}
-
-    ``"method"`` names a method, whose arguments are further keys; so are ``"replica_size"``, the
-    number of ranks that hold one model or ``"node"``, ``"total_steps"``,
-    ``"timeout"``, ``"broadcast"`` and ``"telemetry"`` (a callable, or the path of a file of JSON
-    lines, which rank 0 writes, and with ``{rank}`` in it each rank). ``"train_batch_size"`` is the
-    batch of all workers, and ``training_data`` is divided among them. Without
-    ``"gradient_clipping"`` DeepSpeed clips each worker's gradients at norm 1. A collective call.
+    The ``"consensus"`` block of the configuration names a ``"method"``. Its further keys are the
+    method's arguments, and ``"replica_size"``, ``"total_steps"``, ``"timeout"``, ``"broadcast"``
+    and ``"telemetry"`` as for ConsensusOptimizer. The last may also be the path of a file.
 
     After ``import consensus_opt``, DeepSpeed's own ``initialize`` reads the block too. This one
     also requires the block, and links each worker's checkpoints from ``save_dir/replica_M``.
 
-    Returns:
-        The engine, its optimizer, data loader and scheduler, as ``deepspeed.initialize`` returns
-        them. ``consensus_of(engine)`` returns the ConsensusOptimizer.
-
     Raises:
         ImportError: If DeepSpeed is not installed, older than 0.19, or lacks a name that is used.
         ValueError: If the arguments or the configuration ask for what cannot work here.
-        RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
     return start(dict(locals()), replica_links=True)
 
@@ -125,13 +113,7 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
 
 
 def consensus_of(engine: Any) -> EngineOptimizer:
-    """Return the ConsensusOptimizer of an engine that ``initialize`` created.
-
-    ``with consensus_of(engine).averaged():`` evaluates the mean model, at every ZeRO stage.
-
-    Raises:
-        TypeError: If the engine was created without the block.
-    """
+    """Return the ConsensusOptimizer of an engine that was created with the block."""
     found = vars(engine).get(_ATTRIBUTE) if hasattr(engine, "__dict__") else None
     if not isinstance(found, EngineOptimizer):
         raise TypeError(

@@ -221,18 +221,10 @@ def _all_gather(value: Any) -> list[Any]:
 
 @torch.no_grad()
 def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:
-    """Return the mean of all workers' weights in a checkpoint; ``zero_to_fp32`` gives worker 0's.
+    """Return the mean of all workers' weights in ``checkpoint_dir``, by default of the latest tag.
 
-    It runs in one process, without an engine, and needs the memory of two models in fp32. Like
-    DeepSpeed's own tools it unpickles the files: use it on checkpoints that you trust.
-
-    Args:
-        checkpoint_dir: What ``engine.save_checkpoint`` was given.
-        tag: Which checkpoint; the latest by default.
-
-    Raises:
-        FileNotFoundError: If there is no such checkpoint, or a worker's files are missing.
-        ValueError: If the model has experts, which ``zero_to_fp32`` cannot consolidate either.
+    It runs in one process, needs the memory of two models in fp32, and refuses a model with
+    experts. Like DeepSpeed's own tools it unpickles the files, so you have to trust them.
     """
     root = Path(checkpoint_dir)
     tag = layout.latest(root) if tag is None else str(tag)

@@ -69,9 +69,6 @@ def engine_config(config: Mapping[str, Any], workers: int, optimizer: object) ->
     It has no ``"consensus"`` block, and ``"train_batch_size"`` is divided by the number of workers.
     ``"zero_allow_untested_optimizer"`` is set for the elementwise optimizers of torch.optim. The
     throughput timer does not synchronize the device, which would wait for the round in flight.
-
-    Raises:
-        ValueError: If something is configured that cannot work here; says why, and what to write.
     """
     _refuse(config)
     engine = {key: value for key, value in config.items() if key != BLOCK}
@@ -103,10 +100,6 @@ def replica_size(config: Mapping[str, Any], given: Any, world: int, experts: int
     The default is the ranks of a node with ZeRO on several nodes, and otherwise 1: a single node
     would else be a single worker. A worker has all experts, so its size is a multiple of
     ``experts``, the number of ranks over which they are spread.
-
-    Raises:
-        TypeError: If the size is neither an integer nor "node".
-        ValueError: If it does not divide the number of ranks.
     """
     local = next((int(os.environ[name]) for name in LOCAL_SIZES if name in os.environ), 1)
     sharded = int(at(config, "zero_optimization.stage") or 0) > 0

@@ -25,14 +25,12 @@ class Masters:
     """The DeepSpeed engine as ConsensusOptimizer sees it: an optimizer over the master weights.
 
     Attributes:
-        engine: The DeepSpeed engine.
         lr: Learning rate of the current or last update. It is read beforehand, because
             ``engine.step()`` also advances the scheduler.
         gradient_norm: Norm of that step's gradients before clipping, if the method needs it;
             infinite after an overflow.
         optimizer_step: The step of the engine's optimizer, while a script calls it in place of
             ``engine.step()``.
-        applied: Whether the last step changed parameters.
         is_stale: Whether a round has changed the masters since the weights were rebuilt.
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.

@@ -26,10 +26,6 @@ def as_method(given: object) -> Method:
         {"class_path": "consensus_opt.quantized_gradients", "init_args": {"bits": 8}}
         {"quantized_gradients": {"bits": 8}}
         {"gradient_bits": 8}
-
-    Raises:
-        TypeError: If it is no method, text or mapping.
-        ValueError: If it names no method, or an argument is not allowed.
     """
     if isinstance(given, Method):
         return given

@@ -1,8 +1,4 @@
-"""Horovod's ``DistributedOptimizer`` with a consensus method inside.
-
-The one line that a user changes is the import: ``import consensus_opt.integrations.horovod as hvd``
-in place of ``import horovod.torch as hvd``. Whatever this module does not define is Horovod's own.
-"""
+"""A replacement for ``horovod.torch``; whatever it does not define is Horovod's own."""
 
 from __future__ import annotations
 
@@ -107,50 +103,31 @@ def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class DistributedOptimizer(ConsensusOptimizer):
-    """Replaces ``horovod.torch.DistributedOptimizer``: averages models, not gradients.
+    """Replaces ``horovod.torch.DistributedOptimizer`` by a ConsensusOptimizer.
 
-    Differences from Horovod's optimizer:
-
-    - Gradients stay inside a worker, and are final when ``backward()`` returns. Calls of
-      ``synchronize()`` and ``skip_synchronize()`` may stay. To make all models equal to their
-      mean, call ``synchronize_models()``.
-    - ``zero_grad()`` is legal at any time, and gradients may accumulate over any number of backward
-      passes: the method's period counts calls of ``step()``.
-    - ``hvd.broadcast_parameters(model.state_dict(), 0)`` and
-      ``hvd.broadcast_optimizer_state(optimizer, 0)`` work; the latter changes no parameter. At
-      the start or after a load it sends the method's state and the clock too.
-    - A rank in ``hvd.join()`` takes part in rounds with its current model. Under
-      ``quantized_gradients()`` it adds zeros to the gradients, as with Horovod's optimizer.
-    - Under ``hvd.elastic`` the first step after each start or reset compares the ranks, takes the
-      latest clock, and restarts the topology's cycle and the control over the current workers;
-      starting from equal models is left to ``TorchState``. A failed peer raises an error that
-      ``hvd.elastic.run`` handles.
+    Gradients are final when ``backward()`` returns, and calls of ``synchronize()`` and
+    ``skip_synchronize()`` may stay. ``hvd.broadcast_optimizer_state`` sends the method's state too,
+    but only at the start or after a load. Under ``hvd.elastic``, the first step after each reset
+    takes the latest clock, and restarts the controller and the topology's cycle.
 
     Args:
         optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
             which averages gradients inside a node while models are averaged over ``process_set``.
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
-        backward_passes_per_step: With ``replica_size``, gradients are averaged only after this many
-            backward passes. ``num_groups`` and ``groups`` are ignored.
+        backward_passes_per_step: Gradients are averaged only after this many backward passes.
+            ``num_groups`` and ``groups`` are ignored.
         sparse_as_dense: Under ``quantized_gradients()``, sparse gradients become dense.
-        compression: Only ``Compression.none``. ``quantized_gradients()`` also takes
-            ``Compression.fp16``, and sends its own 4 or 8 bits in place of the 16.
+        compression: Only ``Compression.none``; ``quantized_gradients()`` also accepts ``fp16``.
         op: Only ``Average``.
         gradient_predivide_factor: Only 1. ``quantized_gradients()`` takes any: its sums cannot
             overflow, and the factor does not change the mean.
         process_set: The ranks that average; all if not given. Any other rank trains alone.
-        method: What to do, for example ``local_sgd(period=4)``, ``gossip_sgd("ring")``, ``dppf()``.
-        replica_size: Number of ranks that are one worker and average their gradients in every step,
-            or "node" for the ranks of each node; 1 if not given.
+        method: Any method, such as ``quantized_gradients()`` or ``dppf()``.
+        replica_size: Number of ranks per worker, or "node" for all ranks of a node; default 1.
         timeout: Seconds to wait for a peer; by default 600, or Horovod's timeouts if longer.
-        transport: What carries the rounds. "gloo" is a group of our own, which waits for no cycle
-            of Horovod; if it cannot connect, Horovod carries them, with a warning. "horovod" is
-            ``HorovodTransport``. The default is "gloo", except between more than two workers of a
-            Horovod that runs over MPI. A ``Transport`` is used as it is.
+        transport: The backend between workers: "gloo", "horovod" or a ``Transport``. The default is
+            "gloo", except between more than two workers of a Horovod that runs over MPI.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
-
-    Raises:
-        ValueError: If an argument only applies to Horovod's all-reduce of gradients.
     """
 
     def __init__(

@@ -36,7 +36,6 @@ class Modes:
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """Put the modules in training mode for the duration of the block."""
         before = self._current()
         self._set([True] * len(before))
         try:

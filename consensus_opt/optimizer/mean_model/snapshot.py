@@ -49,7 +49,6 @@ class Snapshot:
             _OPEN.add(self)
 
     def add(self, tensors: Sequence[Tensor]) -> None:
-        """Keep these parameters too."""
         self._note_storage(tensors)
         self._copy(tensors)
 

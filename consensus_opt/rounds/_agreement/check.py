@@ -51,10 +51,8 @@ class Check:
     """Compares this rank's header with those of all others, without changing any state.
 
     Args:
-        context: This worker's context.
         state: This worker's state, with the clock of the call.
         call: What this rank is about to do.
-        parameters: Those that take part.
         extra: Describes what else has to be identical.
         sends: What extensions send with each parameter.
         lr: The learning rate that this rank proposes.
@@ -62,7 +60,6 @@ class Check:
         is_ahead: Whether the payload is sent without waiting for the check.
 
     Attributes:
-        own: The header of this rank.
         part: What was sent ahead.
         period: The period before the call, which a discarded round restores.
         headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
@@ -233,8 +230,7 @@ class Check:
     def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
         """Compare headers with the neighbours only, instead of ``start`` ... ``result``.
 
-        Raises:
-            RankMismatchError: Soon on every rank. Names the first neighbour that differs, and how.
+        A difference raises ``RankMismatchError`` here, and soon on every rank.
         """
         transport = cast(PointToPoint, self._context.transport)
         rows = transport.gather_neighbours(self._own_row(), mixing).tolist()

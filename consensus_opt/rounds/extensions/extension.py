@@ -1,4 +1,8 @@
-"""The interface of extensions."""
+"""The interface of extensions.
+
+Their hooks run in this order: ``before_step``, ``before_update``, ``after_update``, ``sends``,
+``before_round``, ``after_round``, ``after_step``. With ``mix_first``, a round precedes the update.
+"""
 
 from __future__ import annotations
 

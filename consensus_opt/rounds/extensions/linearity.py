@@ -47,7 +47,6 @@ class Linearity:
 
     @property
     def has_given_up(self) -> bool:
-        """Whether no further step is measured."""
         return self._attempts >= _ATTEMPTS
 
     @torch.no_grad()

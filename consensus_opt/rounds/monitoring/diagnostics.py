@@ -150,7 +150,6 @@ class Diagnostics:
             )
 
     def warn_once(self, what: str, text: str) -> None:
-        """Warn, unless there was a warning about ``what`` before."""
         if what not in self._warned:
             self._warned.add(what)
             warnings.warn(text, stacklevel=3)

@@ -31,7 +31,6 @@ class Monitor:
     """Makes the record of each round, and passes it to the sinks and to the log.
 
     Attributes:
-        sinks: Called with a record after each round.
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
         saves: Warns if the script saves a worker's own model.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.

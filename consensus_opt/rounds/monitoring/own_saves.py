@@ -27,11 +27,7 @@ _WARNING = (
 
 
 class OwnSaves:
-    """Follows the calls of ``state_dict()`` of an optimizer and of its model.
-
-    Attributes:
-        are_workers_equal: Whether the last step has ended in an exact average.
-    """
+    """Follows the calls of ``state_dict()`` of an optimizer and of its model."""
 
     def __init__(self) -> None:
         self.are_workers_equal = True

@@ -39,8 +39,7 @@ LOG.setLevel(LOG.level or logging.INFO)
 class RunLog:
     """Totals of this process since its first step. It outlives the optimizer, and holds no tensor.
 
-    Attributes:
-        bytes_sent: Payload of all rounds.
+    ``bytes_sent`` counts the payload of all rounds.
     """
 
     _mean_formed_at = 0.0

@@ -18,54 +18,45 @@ from typing import Any
 
 @dataclass(frozen=True)
 class RoundRecord:
-    """One round, as one process saw it. For stacked workers, root mean squares and totals.
+    """One round, or one step of identical workers, as one process saw it.
+
+    A field is None where it does not apply. Stacked workers get root mean squares and totals.
 
     Attributes:
         step: The clock when the round ended, and at least ``due_step``: a logger can still take it.
         round: Number of this round, from 1.
         exchanges: Exchanges that the round made.
-        distance: Consensus distance Xi after the last exchange and before the force; 0 after hard
-            all-reduce averaging. For streamed methods, Xi where the latest gradients were computed.
-            None where nothing measured it.
-        distance_source: "exact", or "sketch": an estimate within about 3 %, or in streamed rounds
-            within 10 %.
-        target: The control's upper bound for the distance; None if it was inactive.
-        radius: ``||x_m - x_C||`` before a push (x_C is the mean, or stands for it under gossip), by
-            a sketch; None where there is no push.
+        distance: The consensus distance after the last exchange and before the force, so 0 after an
+            all-reduce. Streaming methods measure it where the latest gradients were computed.
+        distance_source: "exact", or "sketch" for an estimate within 3 %, or 10 % under streaming.
+        target: The control's upper bound for the distance.
+        radius: This worker's distance from the average before a push.
         pull: alpha of this round.
         push: lambda of this round.
-        pushed: Whether this round pushed the worker: not where ``push`` is 0, and not where the
-            worker stood exactly on x_C, so that there was no direction.
+        pushed: Whether this round pushed the worker, which needs a push and a radius above 0.
         bytes_sent: Payload that this process sent in this round.
-        wait_seconds: Time that this process waited for others in this round; not that in which it
-            computed while the round was in flight.
-        fastest_step: Seconds that a step took the fastest rank since the last round, without
-            waiting, of the ranks that a round compares; None where it compares none.
+        wait_seconds: Time for which this process blocked in this round.
+        fastest_step: Seconds that a step took the fastest of the compared ranks, without waiting.
         slowest_step: The same for the slowest rank.
-        slowest_rank: The straggler, for which the others wait; where a worker has several ranks,
-            the number of that worker.
+        slowest_rank: The number of that rank's worker, for which the others wait.
         due_step: The step to which the round belongs; before ``step`` only with ``delay``.
         share: The share of the model that each exchange sent.
         is_awaited: Whether the step blocked until the round was applied.
         method: The name of the method.
-        rank: The number of this process, counted worker by worker; None for stacked workers. In an
-            elastic job it changes with the members.
+        rank: The number of this process, counted worker by worker; an elastic job can change it.
         workers: Their number in this round.
         ranks_per_worker: The ranks that make up one worker.
-        total_steps: The length of training, if the optimizer knows it.
+        total_steps: The length of training.
         limit: The argument that kept control from sending more, such as "max_exchanges=4".
         ddp_step_bytes: What this process would send to other workers in each step under DDP.
         seconds: Time since the last record; for the first one, since ``started``.
-        idle_seconds: The part of it lost to waiting: on a CPU ``wait_seconds``, on a GPU the time
-            for which the device stood still, which is known a round later.
+        idle_seconds: The part of it lost to waiting. On a GPU it is the time for which the device
+            stood still, which is known a round later.
         time: When the round ended, in seconds since 1970.
         started: When this optimizer began its first step; it tells the starts of a run apart.
-        bits: Under ``controlled_streaming()`` and ``quantized_gradients()``, the bits that the
-            round sent per parameter, on average.
-        gradient_bytes: What DDP's all-reduce sends in the steps since the last record in which the
-            workers' gradients were the same, because something else still averages them.
-        quantization_error: Under ``quantized_gradients()``, where each step has a record, the norm
-            of what this rank's message dropped, over that of its gradient; measured every 16 steps.
+        bits: The bits that the round sent per parameter, on average.
+        gradient_bytes: What the script has sent because it still all-reduces its gradients.
+        quantization_error: The relative error of this rank's gradients, measured every 16 steps.
     """
 
     step: int
@@ -109,13 +100,9 @@ _NO_CURVES = {"step", "due_step", "rank", "ranks_per_worker", "total_steps", "ti
 
 @dataclass(frozen=True)
 class JsonLines:
-    """Appends each record to a file, one JSON object a line; what is not finite is null.
+    """Appends each record to the file ``path`` as a line of JSON, for ``consensus-opt report``.
 
-    ``consensus-opt report`` reads such files.
-
-    Args:
-        path: The file; its folders are created. Each line is written at once, so that a run
-            that was killed leaves complete lines.
+    It creates the folders, and writes each line at once. What is not finite becomes null.
     """
 
     path: str | Path
@@ -131,13 +118,7 @@ class JsonLines:
 
 
 class TensorBoard:
-    """Writes each measurement of a record as the scalar ``consensus/NAME`` at the record's step.
-
-    Needs the package tensorboard.
-
-    Args:
-        log_dir: Folder of the event files.
-    """
+    """Writes each measurement to ``log_dir`` as the scalar ``consensus/NAME``."""
 
     def __init__(self, log_dir: str | Path) -> None:
         from torch.utils.tensorboard.writer import SummaryWriter

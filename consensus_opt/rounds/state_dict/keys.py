@@ -16,8 +16,7 @@ from consensus_opt.transports.tensors import local
 class Keys:
     """Finds a parameter by its name; where that is unknown, by its position in the optimizer.
 
-    Attributes:
-        unknown: The loaded keys for which there is no parameter.
+    ``unknown`` collects the loaded keys for which there is no parameter.
     """
 
     def __init__(self, inventory: Inventory) -> None:

@@ -94,13 +94,11 @@ class Writes(NamedTuple):
         return state._replace(is_new=is_new, is_pending=is_pending)
 
     def saved(self) -> dict[str, Any]:
-        """Return the state in plain types."""
         held = {"sums": self.sums, "recent": self.recent, "is_pending": self.is_pending}
         return {name: each.tolist() for name, each in held.items() if each is not None}
 
     @classmethod
     def loaded(cls, saved: dict[str, Any]) -> Writes:
-        """Invert :meth:`saved`."""
         held: dict[str, Any] = {
             name: torch.as_tensor(np.array(values), device="cpu") for name, values in saved.items()
         }

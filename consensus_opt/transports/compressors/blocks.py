@@ -51,7 +51,6 @@ class Blocks:
     """Reads and changes ranges of blocks in the parameters' own memory.
 
     Attributes:
-        x: The parameters.
         group: Ranges begin and end at multiples of this many blocks.
         widths: The number of values in each tensor.
         starts: The first block of each tensor.

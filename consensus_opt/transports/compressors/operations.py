@@ -39,10 +39,6 @@ class Operations:
 
     A ``message`` has the shape ``batch + (rows, BLOCK_BYTES)``, and what was ``received`` has an
     axis for its senders before the rows. A ``gate`` that holds False leaves x as it is.
-
-    Attributes:
-        blocks: The parameters, as blocks.
-        rows: The number of rows in a worker's message.
     """
 
     _encode, _advance = staticmethod(encode), staticmethod(advance)

@@ -61,13 +61,8 @@ def check_kernels(
 ) -> bool:
     """Tell whether some kernels are wanted, and work on this device; warn if they do not work.
 
-    Args:
-        purpose: What the kernels are for, in the words of the warning.
-        difference: Names a result in which they differ from the plain operations, if there is one.
-        device: Where they are to run.
-
-    Raises:
-        ValueError: If the environment variable that turns them off has an unknown value.
+    The warning names their ``purpose``. ``difference`` names a result in which they differ from the
+    plain operations, if there is one.
     """
     if (switch := os.environ.get(_SWITCH) or "1") not in ("0", "1"):
         raise ValueError(
