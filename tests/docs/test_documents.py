@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
 import runpy
 from collections.abc import Callable, Iterator
@@ -23,6 +24,7 @@ from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality.tables import losses, quantized
 from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import main
+from consensus_opt.integrations.autopatch import block
 from tests.docs import training_script
 
 ROOT = Path(__file__).parents[2]
@@ -225,6 +227,14 @@ def test_each_page_is_in_the_navigation() -> None:
 
     navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     assert sorted(leaves(navigation)) == [name_of(path) for path in PAGES]  # type: ignore[type-var]
+
+
+def test_the_configurations_in_the_guide_to_deepspeed_give_their_methods() -> None:
+    page = (ROOT / "docs" / "guides" / "deepspeed.md").read_text()
+    configs = [json.loads(text) for text in re.findall(r"^```json\n(.*?)^```", page, re.M | re.S)]
+    configs += [{"consensus": json.loads(text)} for text in re.findall(r'`({"method".*?)`', page)]
+    names = {block.consensus(config, workers=2)[0].name for config in configs}
+    assert names == {"quantized_gradients", "dppf", "controlled_streaming", "consensus_control"}
 
 
 def test_the_plan_on_the_page_begins_as_its_command_prints(
