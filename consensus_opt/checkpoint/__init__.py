@@ -19,6 +19,7 @@ from __future__ import annotations
 import copy
 import os
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -42,13 +43,19 @@ _OPTIMIZER = "optimizer.pt"
 
 
 def save(
-    folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, extra: Any = None
+    folder: str | Path,
+    model: nn.Module,
+    optimizer: ConsensusOptimizer,
+    extra: Any = None,
+    *,
+    evaluate: Callable[[], object] | None = None,
 ) -> Path:
     """Save all workers and the mean model in a new subfolder of ``folder``, and return its path.
 
     It saves the unsharded ``model``, its ``optimizer``, and any further parameters of that
     optimizer. ``extra`` is other state of this worker. It may hold only tensors, NumPy values and
-    plain types, or nothing is written and ``TypeError`` is raised.
+    plain types, or nothing is written and ``TypeError`` is raised. Every rank calls ``evaluate``
+    while its model holds the mean, which saves the transfer of a separate ``averaged()`` block.
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
@@ -56,10 +63,12 @@ def save(
         _handshake(optimizer, Call.SAVE)
         _handshake(optimizer, Call.START)  # this takes the largest clock; they differ after a join
     state = _step_folder(folder, optimizer.clock)
-    return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra))
+    return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra, evaluate))
 
 
-def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Path) -> None:
+def _save(
+    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, state: Path
+) -> None:
     if optimizer.workers.is_left_out:
         return
     transport = _handshake(optimizer, Call.SAVE)
@@ -71,6 +80,8 @@ def _save(model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, state: Pa
     with optimizer.averaged():
         frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
         mean = copy.deepcopy(others.state_dict())
+        if evaluate is not None:
+            evaluate()
     identical = {}
     if optimizer.method.keeps_workers_identical:
         identical = _write_optimizer(state, optimizer)

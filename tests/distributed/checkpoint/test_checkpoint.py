@@ -41,13 +41,21 @@ def everything(model: nn.Module) -> dict[str, Tensor]:
 def train_and_save(rank: int, folder: str) -> dict[str, Any]:
     model, optimizer = make()
     train(model, optimizer, range(STOP), rank)
-    path = checkpoint.save(folder, model, optimizer, extra={"rank": rank})
+    evaluated: list[dict[str, Tensor]] = []
+    path = checkpoint.save(
+        folder,
+        model,
+        optimizer,
+        {"rank": rank},
+        evaluate=lambda: evaluated.append(everything(model)),
+    )
     at_stop = everything(model), optimizer.state_dict()["consensus"]
     seen = sorted(file.name for file in path.iterdir())  # all ranks are done: all files are there
     with optimizer.averaged():
         mean = everything(model)
     train(model, optimizer, range(STOP, STEPS), rank)
-    return {"stop": at_stop, "seen": seen, "mean": mean, "end": everything(model)}
+    found = {"stop": at_stop, "seen": seen, "mean": mean, "evaluated": evaluated}
+    return found | {"end": everything(model)}
 
 
 def load_and_train(rank: int, folder: str, stop: int = STEPS) -> dict[str, Any]:
@@ -63,6 +71,15 @@ def load_and_train(rank: int, folder: str, stop: int = STEPS) -> dict[str, Any]:
 def saved(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[dict[str, Any]]]:
     folder = tmp_path_factory.mktemp("states")
     return folder, run_ranks(3, train_and_save, str(folder))
+
+
+def test_every_rank_evaluates_the_mean_model_once_while_it_saves(
+    saved: tuple[Path, list[dict[str, Any]]],
+) -> None:
+    for rank in saved[1]:
+        (evaluated,) = rank["evaluated"]
+        torch.testing.assert_close(evaluated, rank["mean"], rtol=0, atol=0)
+        assert not torch.equal(evaluated["0.weight"], rank["stop"][0]["0.weight"])
 
 
 def test_a_state_is_one_file_a_worker_and_one_mean_and_no_other_file(
