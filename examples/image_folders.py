@@ -16,14 +16,22 @@ parser = argparse.ArgumentParser(description="Write Fashion-MNIST as image folde
 parser.add_argument("folder", type=Path)
 parser.add_argument("--train", type=int, default=2000, help="training images")
 parser.add_argument("--val", type=int, default=500, help="validation images")
+parser.add_argument("--test", type=int, default=0, help="images for test/, at most 10,000")
 parser.add_argument("--source", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
 options = parser.parse_args()
 
-for split, prefix, count in ("train", "train", options.train), ("val", "t10k", options.val):
+splits = {"train": ("train", range(options.train)), "val": ("t10k", range(options.val))}
+if options.test:  # the validation images are then the last ones of the data set's training file
+    if options.train + options.val > 60_000:
+        parser.error("with --test, --train and --val share 60,000 images; ask for fewer")
+    splits["val"] = "train", range(60_000 - options.val, 60_000)
+    splits["test"] = "t10k", range(options.test)
+
+for split, (prefix, numbers) in splits.items():
     packed = (options.source / f"{prefix}-images-idx3-ubyte.gz").read_bytes()
     labels = gzip.decompress((options.source / f"{prefix}-labels-idx1-ubyte.gz").read_bytes())[8:]
     images = np.frombuffer(gzip.decompress(packed), np.uint8, offset=16).reshape(-1, 28, 28)
-    for number in range(min(count, len(images))):
+    for number in numbers[: len(images)]:
         place = options.folder / split / str(labels[number])
         place.mkdir(parents=True, exist_ok=True)
         Image.fromarray(images[number]).save(place / f"{number:05}.png")

@@ -3,8 +3,9 @@
     torchrun --nnodes 2 --nproc-per-node 8 --node-rank $NODE --master-addr host1 \
         examples/imagenet.py /data/imagenet --method quantized_gradients --replica-size node
 
-The folder holds train/CLASS/IMAGE and val/CLASS/IMAGE. The same command resumes. docs/recipes.md
-has the commands for horovodrun, deepspeed, mpirun and Slurm, and a small folder to try them on.
+The folder holds train/CLASS/IMAGE and val/CLASS/IMAGE. If it also has test/, the final model is
+judged on that. The same command resumes. docs/recipes.md has the commands for horovodrun,
+deepspeed, mpirun and Slurm, and a small folder to try them on.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from __future__ import annotations
 import argparse
 import json
 import time
-from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from imagenet_data import load
+from imagenet_data import held_out, training_batches
 from imagenet_jobs import JOBS, DeepSpeed, Job
 from imagenet_recipes import RECIPES, SHORT, Recipe, sgd
 from torch import nn
@@ -49,6 +50,7 @@ def parse() -> argparse.Namespace:
     add("--period", type=int, help="short for --set period=N; alone it selects local_sgd")
     add("--baseline", action="store_true", help="no method: average gradients in every step")
     add("--fp16-allreduce", action="store_true", help="the baseline sends its gradients in fp16")
+    add("--powersgd", type=int, metavar="RANK", help="the baseline uses DDP's PowerSGD hook")
     add("--replica-size", type=value, help="ranks that are one worker: node, or a number")
     add("--batch-size", type=int, default=128, help="images of a rank in a step (128)")
     add("--checkpoints", type=Path, default="runs/imagenet", help="also for records and model.pt")
@@ -56,6 +58,9 @@ def parse() -> argparse.Namespace:
     add("--model", help="another model of torchvision, or OWNER/NAME or a folder of Hugging Face")
     add("--size", type=int, help="side of all images, in place of the recipe's")
     add("--epochs", type=int, help="in place of the recipe's")
+    add("--lr", type=float, help="in place of the recipe's, for the recipe's batch")
+    add("--weight-decay", type=float, help="in place of the recipe's")
+    add("--seed", type=int, default=0, help="of new weights, the batches and their crops (0)")
     add("--stop-after", type=int, metavar="N", help="end this job after so many epochs")
     add("--quick", action="store_true", help=f"defaults for a try on CPUs: {QUICK}")
     add("--local_rank", help=argparse.SUPPRESS)  # the deepspeed launcher passes it
@@ -70,6 +75,9 @@ def parse() -> argparse.Namespace:
         parser.error('with --deepspeed, write the method and "replica_size" in the JSON')
     if options.fp16_allreduce and (not options.baseline or options.engine == "mpi"):
         parser.error("--fp16-allreduce is for --baseline, and MPI has no sum in fp16; leave it out")
+    uses_ddp = options.baseline and options.engine == "torch" and not options.deepspeed
+    if options.powersgd and (not uses_ddp or options.fp16_allreduce):
+        parser.error("--powersgd is a hook of DDP; use it with --baseline alone, under torchrun")
     try:
         options.method = None if options.baseline or options.deepspeed else method_of(options)
     except ValueError as error:
@@ -114,7 +122,8 @@ def choose(options: argparse.Namespace) -> Recipe:
         )
     if options.size:
         recipe = replace(recipe, sizes=(options.size,) * 3)
-    return replace(recipe, model=options.model or recipe.model)
+    given = {"model": options.model, "lr": options.lr, "weight_decay": options.weight_decay}
+    return replace(recipe, **{key: each for key, each in given.items() if each is not None})
 
 
 def build(recipe: Recipe, classes: int, quick: bool) -> nn.Module:
@@ -122,7 +131,7 @@ def build(recipe: Recipe, classes: int, quick: bool) -> nn.Module:
     if "/" in recipe.model:
         from imagenet_pretrained import pretrained
 
-        return pretrained(recipe.model, classes)
+        return pretrained(recipe.model, classes, recipe.zero_head)
     more = {"image_size": recipe.sizes[0]} if recipe.model.startswith("vit") else {}
     if quick and recipe.model.startswith("resnet"):  # tiny batches make it diverge
         more["zero_init_residual"] = True
@@ -140,7 +149,7 @@ def validate(model: nn.Module, shard: DataLoader[Any], job: Job) -> str:
         sums[1] += nn.functional.cross_entropy(outputs, labels, reduction="sum")
         sums[2] += len(labels)
     right, loss, count = job.sum(sums).tolist()
-    return f"{right / count:.1%} (loss {loss / count:.3f})"
+    return f"{right / count:.2%} (loss {loss / count:.3f})"
 
 
 def main() -> None:
@@ -153,12 +162,13 @@ def main() -> None:
             job.config.pop("torch_autocast", None)  # bf16 is very slow on many CPUs
     else:
         job = JOBS[options.engine](folder, options.replica_size, recipe.clip)
-    job.fp16_allreduce = options.fp16_allreduce
-    train, shard, classes = load(recipe, options, job.rank, job.size)
+    job.fp16_allreduce, job.powersgd = options.fp16_allreduce, options.powersgd
+    train = training_batches(recipe, options, job.rank, job.size)
+    shard = held_out("val", recipe, options, job.rank, job.size)
     lr, steps = recipe.peak_lr(job.size * options.batch_size), recipe.epochs * len(train)
 
-    torch.manual_seed(0)  # the same model on all ranks
-    model = build(recipe, classes, options.quick)
+    torch.manual_seed(options.seed)  # the same model on all ranks
+    model = build(recipe, len(train.dataset.classes), options.quick)
     model.to(job.device, memory_format=torch.channels_last)
     if recipe.ema:  # as long a window as torchvision's: 1/25.6 of training
         decay = max(0.0, 1 - 25.6 * EMA_EVERY / steps)
@@ -173,11 +183,24 @@ def main() -> None:
     if saved and job.rank == 0:
         print(f"resuming after epoch {saved['epoch']}", flush=True)
 
+    def evaluate(found: list[str], is_last: bool) -> None:
+        """Validate and export the models, which now hold the mean of all workers on all ranks."""
+        models = {"model": job.whole_model()} | ({"ema": ema.module} if recipe.ema else {})
+        for name, each in models.items():
+            title = "its EMA" if name == "ema" else "mean model" if job.consensus else name
+            found.append(f"{title} {validate(each, shard, job)}")
+            if job.rank == 0:
+                checkpoint.write(folder / f"{name}.pt", each.state_dict())
+        if is_last and (options.data / "test").exists():
+            test = held_out("test", recipe, options, job.rank, job.size)
+            found.append(f"test {validate(models['model'], test, job)}")
+
     criterion = recipe.criterion()
     for epoch in range(saved.get("epoch", 0), recipe.epochs)[: options.stop_after]:
         started = time.perf_counter()
-        torch.manual_seed(epoch * job.size + job.rank)  # a resumed job draws the same crops
-        train.sampler.set_epoch(epoch)
+        draw = options.seed * recipe.epochs + epoch  # a resumed job draws the same batches
+        torch.manual_seed(draw * job.size + job.rank)
+        train.sampler.set_epoch(draw)
         model.train()
         for number, (images, labels) in enumerate(train):
             for group in job.optimizer.param_groups:
@@ -191,14 +214,8 @@ def main() -> None:
         found = [f"epoch {epoch + 1}: loss {loss.item():.3f}"]
         seconds = time.perf_counter() - started
 
-        with job.consensus.averaged() if job.consensus else nullcontext():
-            models = {"model": job.whole_model()} | ({"ema": ema.module} if recipe.ema else {})
-            for name, each in models.items():  # now the mean of all workers, on all ranks
-                title = "its EMA" if name == "ema" else "mean model" if job.consensus else name
-                found.append(f"{title} {validate(each, shard, job)}")
-                if job.rank == 0:
-                    checkpoint.write(folder / f"{name}.pt", each.state_dict())
-        job.save({"epoch": epoch + 1, "ema": ema.state_dict() if recipe.ema else None})
+        extra = {"epoch": epoch + 1, "ema": ema.state_dict() if recipe.ema else None}
+        job.evaluate_and_save(partial(evaluate, found, epoch + 1 == recipe.epochs), extra)
         if job.rank == 0:
             print(f"{', '.join(found)}, {seconds:.1f} s", flush=True)
     job.sum(torch.zeros(1, device=job.device))  # no rank leaves while another one saves

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 from imagenet_recipes import Recipe
-from torch.utils.data import DataLoader, DistributedSampler, Subset, default_collate
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, default_collate
 from torchvision.datasets import ImageFolder
 from torchvision.transforms import v2
 
@@ -18,35 +18,41 @@ PIXELS = [
 ]
 
 
-def load(
+def training_batches(
     recipe: Recipe, options: argparse.Namespace, rank: int, ranks: int
-) -> tuple[DataLoader[Any], DataLoader[Any], int]:
-    """This rank's training batches, its shard of the validation set, and the number of classes."""
-    crop, resize, test_crop = recipe.sizes
+) -> DataLoader[Any]:
+    """This rank's batches of the folder train/."""
+    crop = recipe.sizes[0]
     augment = {"randaugment": [v2.RandAugment()], "trivial": [v2.TrivialAugmentWide()], "": []}
     cut = v2.RandomResizedCrop(crop) if recipe.random_crop else v2.Resize((crop, crop))
     flip = [cut, v2.RandomHorizontalFlip(), *augment[recipe.augment]]
     erase = v2.RandomErasing(recipe.erase)
-    train = ImageFolder(options.data / "train", v2.Compose([*flip, *PIXELS, erase]))
-    test = ImageFolder(
-        options.data / "val", v2.Compose([v2.Resize(resize), v2.CenterCrop(test_crop), *PIXELS])
-    )
-    classes = len(train.classes)
+    images = ImageFolder(options.data / "train", v2.Compose([*flip, *PIXELS, erase]))
+    classes = len(images.classes)
     mix = [v2.MixUp(alpha=recipe.mixup, num_classes=classes)] if recipe.mixup else []
     mix += [v2.CutMix(alpha=recipe.cutmix, num_classes=classes)] if recipe.cutmix else []
-    common = {
-        "batch_size": options.batch_size,
-        "num_workers": options.jobs,
-        "pin_memory": torch.cuda.is_available(),
-    }
-    batches = DataLoader(
-        train,
-        sampler=DistributedSampler(train, ranks, rank, drop_last=True),
+    return _loader(
+        images,
+        options,
+        sampler=DistributedSampler(images, ranks, rank, drop_last=True),
         drop_last=True,
         collate_fn=Mixed(mix) if mix else None,
-        **common,
     )
-    return batches, DataLoader(Subset(test, range(rank, len(test), ranks)), **common), classes
+
+
+def held_out(
+    split: str, recipe: Recipe, options: argparse.Namespace, rank: int, ranks: int
+) -> DataLoader[Any]:
+    """This rank's shard of the folder val/ or test/."""
+    _, resize, crop = recipe.sizes
+    steps = v2.Compose([v2.Resize(resize), v2.CenterCrop(crop), *PIXELS])
+    images = ImageFolder(options.data / split, steps)
+    return _loader(Subset(images, range(rank, len(images), ranks)), options)
+
+
+def _loader(images: Dataset[Any], options: argparse.Namespace, **more: Any) -> DataLoader[Any]:
+    pin = torch.cuda.is_available()
+    return DataLoader(images, options.batch_size, num_workers=options.jobs, pin_memory=pin, **more)
 
 
 class Mixed:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from pathlib import Path
@@ -27,7 +28,7 @@ class Job:
     """One rank of a job. `consensus` is its ConsensusOptimizer, and None in the baseline."""
 
     rank, size, consensus = 0, 1, None
-    fp16_allreduce = False
+    fp16_allreduce, powersgd = False, None
 
     def __init__(self, folder: Path, replica_size: int | str | None, clip: float) -> None:
         self.folder, self.replica_size, self.clip = folder, replica_size, clip
@@ -49,10 +50,14 @@ class Job:
         self.optimizer = optimizer
         sends_gradients = not method or method.keeps_workers_identical
         if dist.is_initialized() and (self.replica_size or sends_gradients):
-            self.forward = DistributedDataParallel(model)
+            self.forward = DistributedDataParallel(model, init_sync=False)  # one seed made all
             self.forward.broadcast_buffers = not method  # averaged() averages them instead
             if self.fp16_allreduce:
                 self.forward.register_comm_hook(None, fp16_compress_hook)
+            if self.powersgd:
+                from imagenet_powersgd import register_powersgd
+
+                register_powersgd(self.forward, self.powersgd, steps)
         if method:
             self.consensus = self.optimizer = ConsensusOptimizer(
                 optimizer, method, model=self.forward, **self.options(steps)
@@ -95,19 +100,24 @@ class Job:
             dist.all_reduce(values)
         return values
 
-    def save(self, extra: dict[str, Any]) -> None:
+    def evaluate_and_save(self, evaluate: Callable[[], None], extra: dict[str, Any]) -> None:
+        """Call `evaluate` while the model holds the mean of all workers, and save a checkpoint."""
         extra |= {"scaler": self.scaler.state_dict()}
         if self.consensus:
-            saved = checkpoint.save(self.folder, self.model, self.consensus, extra)
+            saved = checkpoint.save(
+                self.folder, self.model, self.consensus, extra, evaluate=evaluate
+            )
             older = sorted(each for each in self.folder.glob("step-*") if each < saved)
             for each in older[:-1]:  # keeps the last two; another rank may delete it first
                 shutil.rmtree(each, ignore_errors=True)
-        elif self.rank == 0:
+            return
+        evaluate()
+        if self.rank == 0:
             states = self.model.state_dict(), self.optimizer.state_dict(), extra
             checkpoint.write(self.folder / "baseline.pt", states)
 
     def load(self) -> dict[str, Any]:
-        """Resume, and return what `save` was given; an empty dict if there is no checkpoint."""
+        """Resume, and return the saved `extra`; an empty dict if there is no checkpoint."""
         try:
             if self.consensus:
                 extra = checkpoint.load(self.folder, self.model, self.consensus)
@@ -219,7 +229,9 @@ class DeepSpeed(Job):
             self.gathered.load_state_dict(self.model.state_dict())
         return self.gathered
 
-    def save(self, extra: dict[str, Any]) -> None:
+    def evaluate_and_save(self, evaluate: Callable[[], None], extra: dict[str, Any]) -> None:
+        with self.consensus.averaged() if self.consensus else nullcontext():
+            evaluate()
         tag = "odd" if extra["epoch"] % 2 else "even"  # keeps the last two
         self.engine.save_checkpoint(self.folder, tag, {"extra": extra})
 

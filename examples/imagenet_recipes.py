@@ -14,6 +14,10 @@ def sgd(groups: list[dict], **options: float) -> Optimizer:
     return SGD(groups, momentum=0.9, **options)
 
 
+def fused_adamw(groups: list[dict], **options: float) -> Optimizer:
+    return AdamW(groups, fused=True, **options)
+
+
 def lamb(groups: list[dict], **options: float) -> Optimizer:
     from timm.optim import Lamb  # pip install timm
 
@@ -36,6 +40,8 @@ class Recipe:
         binary: Binary cross-entropy for each class, in place of softmax.
         ema: Whether an exponential moving average of the weights is kept.
         random_crop: Whether training sees a random part of each image, or all of it.
+        zero_head: Whether a pretrained model's new head starts at zero. A random one sends large
+            gradients into the pretrained layers, and the damage differs from seed to seed.
     """
 
     source: str
@@ -59,6 +65,7 @@ class Recipe:
     clip: float = 0.0
     ema: bool = False
     random_crop: bool = True
+    zero_head: bool = False
 
     def peak_lr(self, batch: int) -> float:
         """Highest learning rate for `batch` images in a step of all workers together.
@@ -183,5 +190,35 @@ SHORT = {  # these fine-tune pretrained weights, in minutes on a CPU
         sizes=(42, 42, 42),
         clip=1.0,
         random_crop=False,
+    ),
+    "resnet50_finetune": Recipe(
+        source="python -m benchmarks.real_size --parts tuning",
+        accuracy=None,
+        model="timm/resnet50.tv_in1k",
+        epochs=4,
+        batch=64,
+        lr=0.01,
+        weight_decay=1e-4,
+        warmup=0.6,
+        sizes=(64, 64, 64),
+        smoothing=0.1,
+        random_crop=False,
+        zero_head=True,
+    ),
+    "vit_b_finetune": Recipe(
+        source="python -m benchmarks.real_size --parts tuning",
+        accuracy=None,
+        model="google/vit-base-patch16-224",
+        epochs=4,
+        batch=64,
+        lr=2e-4,
+        weight_decay=0.05,
+        optimizer=fused_adamw,
+        warmup=0.4,
+        sizes=(48, 48, 48),
+        smoothing=0.1,
+        clip=1.0,
+        random_crop=False,
+        zero_head=True,
     ),
 }
