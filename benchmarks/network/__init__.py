@@ -96,6 +96,12 @@ def address(worker: int) -> str:
     return f"10.0.0.{worker + 1}"
 
 
+def bytes_sent(worker: str) -> int:
+    """Return the bytes that a worker of `cluster` has put on its link."""
+    (link,) = json.loads(_run("ip", "-n", worker, "-s", "-j", "link", "show", _LINK))
+    return int(link["stats64"]["tx"]["bytes"])
+
+
 def remove_stale() -> None:
     """Remove the namespaces of runs whose process is gone."""
     listed = _run("ip", "netns", "list").split()

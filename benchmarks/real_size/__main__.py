@@ -1,0 +1,50 @@
+"""ResNet-50 and ViT-B/16 with `examples/imagenet.py`: accuracy, and whole jobs by the clock.
+
+    python -m benchmarks.real_size --json benchmarks/results/real_size.json --kept
+
+Without --kept it makes the runs that the file lacks, which needs root, `make engines` and the
+Hugging Face Hub. All of them take many hours on two cores; the part `clock` needs idle ones.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from benchmarks import network
+from benchmarks.common import store
+from benchmarks.nodes.recipes import shell
+from benchmarks.real_size import jobs, report, studies
+
+_WEIGHTS = (
+    "hf download timm/resnet50.tv_in1k model.safetensors\n"
+    "hf download google/vit-base-patch16-224 config.json model.safetensors"
+)
+_DONE = "{task} under {launcher}, {method} {flags}, seed {seed}, {mbit} Mbit/s: {seconds:.0f} s"
+
+
+def main() -> None:
+    parser = store.command_line("real_size", __doc__, jobs=False)
+    add = parser.add_argument
+    add("--parts", nargs="+", choices=studies.PARTS, default=list(studies.PARTS), help="to run")
+    add("--tasks", nargs="+", choices=jobs.TASKS, default=list(jobs.TASKS), help="to run")
+    add("--launchers", nargs="+", choices=jobs.LAUNCHERS, help="to run; all by default")
+    add("--figure", type=Path, default=Path("runs/real_size.png"), help="accuracy over minutes")
+    options = store.parse(parser)
+    if not options.kept:
+        if obstacle := network.obstacle():
+            sys.exit(obstacle)
+        shell(_WEIGHTS).checked()
+        (cache := Path("runs/real_size").resolve()).mkdir(parents=True, exist_ok=True)
+        for job in (job for part in options.parts for job in studies.PARTS[part]()):
+            is_wanted = job.launcher in (*(options.launchers or jobs.LAUNCHERS), "python")
+            is_kept = studies.run_of(job, store.read(options.json))
+            if job.task in options.tasks and is_wanted and not is_kept:
+                store.extend(options, jobs.run, [(job, cache)], _DONE)
+    runs = store.read(options.json)
+    print(*report.tables(runs), sep="\n\n")
+    report.draw(options.figure, runs)
+
+
+if __name__ == "__main__":
+    main()

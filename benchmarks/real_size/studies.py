@@ -1,0 +1,73 @@
+"""The jobs of each part of the study. A part uses the runs of another where it can."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+
+from benchmarks.common.store import Run, select
+from benchmarks.real_size.jobs import FAST, NO_NETWORK, Job
+
+QUANTIZED, STREAMING = METHODS = "quantized_gradients", "controlled_streaming"
+SEEDS = (0, 1, 2)
+TUNING_SEED = 9
+LINKS = (10, 2)
+RATES = {"resnet": {10: 50, 2: 250}, "vit": {10: 100, 2: 500}}
+"""The Mbit/s that make about these links."""
+CLOCKED = {
+    ("resnet", "horovodrun"): ("fp32", "fp16", *METHODS),
+    ("vit", "deepspeed"): ("fp32", "fp16", *METHODS),
+    ("resnet", "torchrun"): ("fp32", "fp16", "PowerSGD", *METHODS),
+    ("resnet", "mpirun"): ("fp32", *METHODS),
+}
+ONE_EPOCH = "--stop-after 1"
+_OVER_AN_HOUR = {("resnet", "fp32", 10), ("vit", "fp32", 10), ("vit", "fp16", 10)}
+COMPARED = {
+    ("resnet", "torchrun", 2): ("fp32", *METHODS, "PowerSGD"),
+    ("resnet", "torchrun", 4): ("fp32", *METHODS),
+    ("vit", "deepspeed", 2): ("fp32", *METHODS),
+}
+_TRIED = {
+    ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02"),
+    ("vit", "torchrun"): ("--lr 1e-4", "--lr 2e-4", "--lr 4e-4"),
+}
+
+
+def tuning() -> Iterator[Job]:
+    """The baseline alone, on a seed of its own."""
+    for (task, launcher), tries in _TRIED.items():
+        yield from (Job(task, launcher, "fp32", TUNING_SEED, flags=flags) for flags in tries)
+
+
+def accuracy() -> Iterator[Job]:
+    """For one seed, all methods get the same weights and batches."""
+    for (task, launcher, nodes), methods in COMPARED.items():
+        yield from (Job(task, launcher, each, seed, nodes) for seed in SEEDS for each in methods)
+
+
+def timed(task: str, launcher: str, method: str, link: int) -> Job:
+    """Return a job by the clock. Each link has its own seed, so both count for the accuracy too."""
+    flags = ONE_EPOCH if (task, method, link) in _OVER_AN_HOUR else ""
+    return Job(task, launcher, method, LINKS.index(link), mbit=RATES[task][link], flags=flags)
+
+
+def limit(task: str, launcher: str) -> Job:
+    """Return the job without a network. Only DeepSpeed has a part in a training on one rank."""
+    return Job(task, launcher if launcher == "deepspeed" else "python", NO_NETWORK, 0)
+
+
+def clock() -> Iterator[Job]:
+    for (task, launcher), methods in CLOCKED.items():
+        yield limit(task, launcher)
+        yield from (timed(task, launcher, each, link) for link in LINKS for each in methods)
+
+
+PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy}
+
+
+def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
+    """Return the run of a job. For one that is not timed, a run behind any link will do."""
+    wanted = asdict(job)
+    if job.mbit == FAST:
+        del wanted["mbit"]
+    return next(iter(select(runs, **wanted)), None)

@@ -1,0 +1,57 @@
+"""The study of ResNet-50 and ViT-B runs its jobs, and reads them rightly."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.common import store
+from benchmarks.real_size import jobs, report, studies
+from benchmarks.real_size.jobs import TASKS, Job
+from tests.benchmarks.test_network import as_root  # noqa: F401
+from tests.examples.test_examples import needs_images
+
+SQUEEZENET_BYTES = 4 * 727_626
+
+
+@needs_images
+@pytest.mark.usefixtures("as_root")
+def test_a_job_between_two_nodes_gives_its_epochs_and_its_bytes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small = {"batch": 8, "epochs": 2, "train": 80, "val": 40, "test": 60}
+    flags = "--model squeezenet1_1 --size 32 --epochs 2 --lr 0.001"
+    monkeypatch.setitem(TASKS, "resnet", replace(TASKS["resnet"], **small, flags=flags))
+    monkeypatch.setitem(jobs.BASELINES, "PowerSGD", "--baseline --powersgd 1")
+    run = jobs.run(Job("resnet", "torchrun", "PowerSGD", seed=1), tmp_path)
+    assert len(run["val"]) == len(run["training"]) == 2
+    assert 0 < run["ends"][0] <= run["ends"][1] <= run["seconds"]
+    assert 2 < run["loss"] < 3, "ten classes, and too short to learn"
+    assert 2 < run["sent"] / SQUEEZENET_BYTES < 4, "of 20 steps, two are not compressed"
+
+
+def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:
+    output = (
+        "100.5 other lines\n112.0 [0]<stdout>:epoch 1: loss 2, model 40.25% (loss 1.9), 9.0 s\n"
+    )
+    found = jobs.read(output, started=100)
+    assert found == {"ends": [12.0], "val": [40.25], "training": [9.0]}
+    assert report.seconds(found | {"task": "vit", "seconds": 13}) == 13 + 3 * 9
+
+
+def test_a_timed_run_counts_for_the_accuracy_only_if_it_is_whole() -> None:
+    whole, stopped = (asdict(studies.timed("vit", "deepspeed", "fp32", link)) for link in (2, 10))
+    found = (
+        studies.run_of(Job("vit", "deepspeed", "fp32", seed), [whole, stopped]) for seed in (0, 1)
+    )
+    assert list(found) == [None, whole]
+    assert not studies.run_of(studies.timed("vit", "deepspeed", "fp32", 2), [whole | {"mbit": 100}])
+
+
+def test_each_kept_run_belongs_to_a_job() -> None:
+    runs = store.read(report.KEPT)
+    used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part()]
+    assert runs
+    assert [run for run in runs if run not in used] == []
