@@ -265,7 +265,8 @@ def dppf(
     our variant, in which alpha falls from 1 and the radius rises from 0. **Pass ``total_steps``**:
     without it both follow the learning rate, and a constant rate gives no push.
 
-    Source: Dimlioglu & Choromanska, UAI 2026, arXiv 2507.20424.
+    Source: Dimlioglu & Choromanska, "Communication-Efficient Distributed Training for Collaborative
+    Flat Optima Recovery in Deep Learning", UAI 2026.
 
     Args:
         period: Steps between rounds.
