@@ -49,12 +49,6 @@ class Task:
     train: int
     val: int = 500
     test: int = 10_000
-    flags: str = ""
-
-    @property
-    def steps(self) -> int:
-        """The steps of one epoch."""
-        return self.train // self.batch
 
 
 TASKS = {
@@ -87,14 +81,14 @@ def commands(job: Job, images: Path, folder: Path) -> list[str]:
     task, hosts = TASKS[job.task], [network.address(node) for node in range(job.nodes)]
     script = f"examples/imagenet.py {images} --recipe {task.recipe}"
     script += f" --batch-size {task.batch // job.nodes} --seed {job.seed}"
-    script = " ".join(filter(None, [script, _method_flags(job, folder), task.flags, job.flags]))
+    script = " ".join(filter(None, [script, _method_flags(job, folder), job.flags]))
     if job.method == NO_NETWORK:  # each node trains a model of its own, on its half of the images
         alone = "deepspeed --num_accelerators 1" if job.launcher == "deepspeed" else "python"
         return [f"{alone} {script} --checkpoints {folder}/{m}" for m in range(job.nodes)]
     script += f" --checkpoints {folder}/checkpoints"
     if job.launcher == "horovodrun":
         where = f"-H {','.join(f'{host}:1' for host in hosts)} --network-interface eth0"
-        polling = "--cycle-time-ms 20"  # with the default of 1 ms it takes a sixth of a node's core
+        polling = "--cycle-time-ms 20"  # at the default of 1 ms, polling slows a node of one core
         return [f"horovodrun --gloo -np {job.nodes} {where} {polling} python {script}"]
     if job.launcher == "mpirun":
         where = f"-H {','.join(hosts)} --bind-to none --mca btl_tcp_if_include eth0"

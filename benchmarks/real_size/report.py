@@ -15,13 +15,8 @@ from benchmarks.real_size.jobs import BASELINES, NO_NETWORK, TASKS, Job
 from benchmarks.real_size.studies import LINKS, METHODS, RATES, SEEDS, run_of
 
 KEPT = Path(__file__).parents[1] / "results" / "real_size.json"
-_COLOURS = dict(
-    zip(
-        ("fp32", "fp16", "PowerSGD", *METHODS, NO_NETWORK),
-        ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2", "#009e73"),
-        strict=True,
-    )
-)
+_COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
+_COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
@@ -69,13 +64,7 @@ def seconds(run: Run) -> float:
     return float(run["seconds"] + missing * fmean(run["training"]))
 
 
-def step(run: Run) -> float:
-    """Return the mean seconds of a training step."""
-    return fmean(run["training"]) / TASKS[run["task"]].steps
-
-
 def clock(runs: Sequence[Run]) -> str:
-    columns = "fp32", "fp16", "PowerSGD", *METHODS
     rows = []
     for link in LINKS:
         for (task, launcher), methods in studies.CLOCKED.items():
@@ -84,12 +73,12 @@ def clock(runs: Sequence[Run]) -> str:
             }
             if any(timed.values()):
                 alone = run_of(studies.limit(task, launcher), runs)
-                cells = [_cell(timed[each]) if each in timed else "" for each in columns]
+                cells = [_cell(timed[each]) if each in timed else "" for each in _COLUMNS]
                 alone_cell = f"{seconds(alone) / 60:.1f}" if alone else "not run"
                 rows.append(
                     [TASKS[task].model, launcher, str(RATES[task][link]), *cells, alone_cell]
                 )
-    return report.markdown(["model", "launcher", "Mbit/s", *map(title, columns), NO_NETWORK], rows)
+    return report.markdown(["model", "launcher", "Mbit/s", *map(title, _COLUMNS), NO_NETWORK], rows)
 
 
 def _cell(run: Run | None) -> str:

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from benchmarks.common.store import Run, select
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, Job
 
-QUANTIZED, STREAMING = METHODS = "quantized_gradients", "controlled_streaming"
+METHODS = "quantized_gradients", "controlled_streaming"
 SEEDS = (0, 1, 2)
 TUNING_SEED = 9
 LINKS = (10, 2)

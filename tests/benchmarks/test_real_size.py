@@ -23,9 +23,9 @@ def test_a_job_between_two_nodes_gives_its_epochs_and_its_bytes(
 ) -> None:
     small = {"batch": 8, "epochs": 2, "train": 80, "val": 40, "test": 60}
     flags = "--model squeezenet1_1 --size 32 --epochs 2 --lr 0.001"
-    monkeypatch.setitem(TASKS, "resnet", replace(TASKS["resnet"], **small, flags=flags))
+    monkeypatch.setitem(TASKS, "resnet", replace(TASKS["resnet"], **small))
     monkeypatch.setitem(jobs.BASELINES, "PowerSGD", "--baseline --powersgd 1")
-    run = jobs.run(Job("resnet", "torchrun", "PowerSGD", seed=1), tmp_path)
+    run = jobs.run(Job("resnet", "torchrun", "PowerSGD", seed=1, flags=flags), tmp_path)
     assert len(run["val"]) == len(run["training"]) == 2
     assert 0 < run["ends"][0] <= run["ends"][1] <= run["seconds"]
     assert 2 < run["loss"] < 3, "ten classes, and too short to learn"
