@@ -23,7 +23,7 @@ from imagenet_data import held_out, training_batches
 from imagenet_jobs import JOBS, DeepSpeed, Job
 from imagenet_recipes import RECIPES, SHORT, Recipe, sgd
 from torch import nn
-from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn
+from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn, update_bn
 from torch.utils.data import DataLoader
 from torchvision.models import get_model
 
@@ -61,6 +61,7 @@ def parse() -> argparse.Namespace:
     add("--lr", type=float, help="in place of the recipe's, for the recipe's batch")
     add("--weight-decay", type=float, help="in place of the recipe's")
     add("--seed", type=int, default=0, help="of new weights, the batches and their crops (0)")
+    add("--update-bn", action="store_true", help="recompute BatchNorm's statistics at the end")
     add("--stop-after", type=int, metavar="N", help="end this job after so many epochs")
     add("--quick", action="store_true", help=f"defaults for a try on CPUs: {QUICK}")
     add("--local_rank", help=argparse.SUPPRESS)  # the deepspeed launcher passes it
@@ -152,10 +153,28 @@ def validate(model: nn.Module, shard: DataLoader[Any], job: Job) -> str:
     return f"{right / count:.2%} (loss {loss / count:.3f})"
 
 
-def main() -> None:
-    options = parse()
-    recipe, folder = choose(options), options.checkpoints
-    folder.mkdir(parents=True, exist_ok=True)
+def evaluate(
+    job: Job, ema: AveragedModel | None, batches: dict[str, DataLoader[Any]], found: list[str]
+) -> None:
+    """Validate and export the models, which now hold the mean of all workers on all ranks.
+
+    Batches of "train" recompute BatchNorm's statistics first, and those of "test" judge the model.
+    """
+    models = {"model": job.whole_model()} | ({"ema": ema.module} if ema else {})
+    for name, each in models.items():
+        if "train" in batches:
+            update_bn(batches["train"], each, job.device)
+        title = "its EMA" if name == "ema" else "mean model" if job.consensus else name
+        found.append(f"{title} {validate(each, batches['val'], job)}")
+        if job.rank == 0:
+            checkpoint.write(job.folder / f"{name}.pt", each.state_dict())
+    if "test" in batches:
+        found.append(f"test {validate(models['model'], batches['test'], job)}")
+
+
+def connect(options: argparse.Namespace, recipe: Recipe) -> Job:
+    """This rank of the job, under the engine of the command line."""
+    (folder := options.checkpoints).mkdir(parents=True, exist_ok=True)
     if options.deepspeed:
         job = DeepSpeed(folder, options.deepspeed, options.batch_size, options.baseline)
         if options.recipe in SHORT and job.device.type == "cpu":
@@ -163,37 +182,33 @@ def main() -> None:
     else:
         job = JOBS[options.engine](folder, options.replica_size, recipe.clip)
     job.fp16_allreduce, job.powersgd = options.fp16_allreduce, options.powersgd
+    return job
+
+
+def main() -> None:
+    options = parse()
+    recipe = choose(options)
+    job = connect(options, recipe)
     train = training_batches(recipe, options, job.rank, job.size)
-    shard = held_out("val", recipe, options, job.rank, job.size)
+    batches = {"val": held_out("val", recipe, options, job.rank, job.size)}
     lr, steps = recipe.peak_lr(job.size * options.batch_size), recipe.epochs * len(train)
 
     torch.manual_seed(options.seed)  # the same model on all ranks
     model = build(recipe, len(train.dataset.classes), options.quick)
     model.to(job.device, memory_format=torch.channels_last)
+    ema = None
     if recipe.ema:  # as long a window as torchvision's: 1/25.6 of training
         decay = max(0.0, 1 - 25.6 * EMA_EVERY / steps)
         ema = AveragedModel(model, avg_fn=get_ema_avg_fn(decay), use_buffers=True)
     job.prepare(model, recipe.make_optimizer(model, lr), options.method, steps)
-    if recipe.ema and job.consensus:
+    if ema and job.consensus:
         job.consensus.models.append(ema)  # averaged() then gives the EMA of the mean model
 
     saved = job.load()
-    if saved and recipe.ema:
+    if saved and ema:
         ema.load_state_dict(saved["ema"])
     if saved and job.rank == 0:
         print(f"resuming after epoch {saved['epoch']}", flush=True)
-
-    def evaluate(found: list[str], is_last: bool) -> None:
-        """Validate and export the models, which now hold the mean of all workers on all ranks."""
-        models = {"model": job.whole_model()} | ({"ema": ema.module} if recipe.ema else {})
-        for name, each in models.items():
-            title = "its EMA" if name == "ema" else "mean model" if job.consensus else name
-            found.append(f"{title} {validate(each, shard, job)}")
-            if job.rank == 0:
-                checkpoint.write(folder / f"{name}.pt", each.state_dict())
-        if is_last and (options.data / "test").exists():
-            test = held_out("test", recipe, options, job.rank, job.size)
-            found.append(f"test {validate(models['model'], test, job)}")
 
     criterion = recipe.criterion()
     for epoch in range(saved.get("epoch", 0), recipe.epochs)[: options.stop_after]:
@@ -207,15 +222,19 @@ def main() -> None:
                 group["lr"] = lr * recipe.lr_factor(epoch + number / len(train))
             images = images.to(job.device, memory_format=torch.channels_last, non_blocking=True)
             job.step(loss := job.loss(images, labels.to(job.device, non_blocking=True), criterion))
-            if recipe.ema and number % EMA_EVERY == 0:
+            if ema and number % EMA_EVERY == 0:
                 if epoch < recipe.warmup:
                     ema.n_averaged.zero_()  # copies the weights
                 ema.update_parameters(job.whole_model())
         found = [f"epoch {epoch + 1}: loss {loss.item():.3f}"]
         seconds = time.perf_counter() - started
 
-        extra = {"epoch": epoch + 1, "ema": ema.state_dict() if recipe.ema else None}
-        job.evaluate_and_save(partial(evaluate, found, epoch + 1 == recipe.epochs), extra)
+        if epoch + 1 == recipe.epochs and options.update_bn:
+            batches["train"] = train
+        if epoch + 1 == recipe.epochs and (options.data / "test").exists():
+            batches["test"] = held_out("test", recipe, options, job.rank, job.size)
+        extra = {"epoch": epoch + 1, "ema": ema.state_dict() if ema else None}
+        job.evaluate_and_save(partial(evaluate, job, ema, batches, found), extra)
         if job.rank == 0:
             print(f"{', '.join(found)}, {seconds:.1f} s", flush=True)
     job.sum(torch.zeros(1, device=job.device))  # no rank leaves while another one saves

@@ -1,4 +1,4 @@
-"""What column scales do for quantized gradients, and what they cost. See docs/results.md.
+"""What column scales do for quantized gradients, and what they cost. See benchmarks/README.md.
 
 Runs that the JSON file holds are not repeated. The pretrained models come from Hugging Face.
 """

@@ -7,11 +7,9 @@ to buffers, or GroupNorm, which has none.
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import linear, pad, relu
+from torch.nn.functional import pad, relu
 
 from benchmarks.common.data import Split
 
@@ -95,22 +93,6 @@ def resnet8(channels: int = 1, width: int = 16) -> nn.Module:
     return nn.Sequential(*stem, *blocks, *pool, nn.Linear(4 * width, 10))
 
 
-def resnet18() -> nn.Module:
-    """The layers and initialization of torchvision's ResNet-18 for ten classes: 11 M parameters.
-
-    On images of 32 x 32 its last stage has one pixel, so that 7 M weights only meet the padding.
-    """
-    stem = nn.Conv2d(3, 64, 7, 2, 3, bias=False), nn.BatchNorm2d(64), nn.ReLU()
-    widths = 64, 64, 64, 128, 128, 256, 256, 512, 512
-    blocks = (_ProjectingBlock(a, b) for a, b in pairwise(widths))
-    pool = (nn.AdaptiveAvgPool2d(1), nn.Flatten())
-    model = nn.Sequential(*stem, nn.MaxPool2d(3, 2, 1), *blocks, *pool, nn.Linear(512, 10))
-    for layer in model.modules():
-        if isinstance(layer, nn.Conv2d):
-            nn.init.kaiming_normal_(layer.weight, mode="fan_out", nonlinearity="relu")
-    return model
-
-
 class GPT(nn.Module):
     """A causal transformer with two layers, for the 128 characters of ASCII."""
 
@@ -187,29 +169,6 @@ class _Block(nn.Module):
         shortcut = x[:, :, :: self.stride, :: self.stride]
         shortcut = pad(shortcut, (0, 0, 0, 0, 0, self.added))
         return relu(shortcut + self.residual(x))
-
-
-class _ProjectingBlock(_Block):
-    def __init__(self, inputs: int, outputs: int) -> None:
-        super().__init__(inputs, outputs, "batch")
-        if outputs == 512:
-            self.residual[0] = _FewPixels(inputs, outputs, 3, self.stride, bias=False)
-            self.residual[3] = _FewPixels(outputs, outputs, 3, bias=False)
-        self.shortcut = nn.Sequential()
-        if self.added:
-            self.shortcut.append(nn.Conv2d(inputs, outputs, 1, self.stride, bias=False))
-            self.shortcut.append(nn.BatchNorm2d(outputs))
-
-    def forward(self, x: Tensor) -> Tensor:
-        return relu(self.shortcut(x) + self.residual(x))
-
-
-class _FewPixels(nn.Conv2d):
-    """A padded 3x3 convolution as a matrix product: on one pixel, four times as fast on a CPU."""
-
-    def forward(self, x: Tensor) -> Tensor:
-        patches = pad(x, (1, 1, 1, 1)).unfold(2, 3, self.stride[0]).unfold(3, 3, self.stride[1])
-        return linear(patches.movedim(1, 3).flatten(3), self.weight.flatten(1)).movedim(3, 1)
 
 
 def _conv(inputs: int, outputs: int, stride: int) -> nn.Module:

@@ -1,4 +1,4 @@
-"""Every method of the package on one small task, for the table in docs/results.md.
+"""Every method of the package on one small task, for the table in benchmarks/README.md.
 
     python -m benchmarks.methods --json benchmarks/results/methods.json --kept
 

@@ -9,6 +9,7 @@ takes 1, 2 or 4 steps. The model is a GPT, whose steps sleep as in `pace.py`.
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ from pathlib import Path
 
 from benchmarks import network
 from benchmarks.common import report, store
-from benchmarks.nodes.gradients_rank import bandwidth
+from benchmarks.nodes import gradients_rank
 from benchmarks.nodes.launch import launch
 
 JOBS = {
@@ -36,10 +37,11 @@ LINKS = (1, 2, 4)
 def measure(job: str, turns: int = 7, links: Sequence[int] = LINKS) -> list[store.Run]:
     """Return the median seconds of a step: without a network, and with each way to average."""
     launcher, stage, ranks = JOBS[job]
-    with tempfile.TemporaryDirectory() as folder, network.cluster(2, bandwidth(1)) as nodes:
+    bandwidth = gradients_rank.bandwidth(1)
+    with tempfile.TemporaryDirectory() as folder, network.cluster(2, bandwidth) as nodes:
         file = Path(folder, "runs.json")
-        arguments = [launcher, str(stage), str(turns), ",".join(map(str, links)), str(file), *nodes]
-        launch(launcher, nodes, Path(folder), "benchmarks.nodes.gradients_rank", arguments, ranks)
+        words = gradients_rank.__file__, launcher, stage, turns, ",".join(map(str, links)), file
+        launch(launcher, nodes, Path(folder), shlex.join(map(str, (*words, *nodes))), ranks)
         return [{"job": job, **run} for run in json.loads(file.read_text())]
 
 

@@ -17,7 +17,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from benchmarks import network
 from benchmarks.common.measuring import Action, medians
 from benchmarks.nodes.pace import SECONDS, Pace
-from benchmarks.nodes.rank import NO_ROUNDS, Step, engine_config, step_of, step_of_engine, wrap
+from benchmarks.nodes.steps import NO_ROUNDS, Step, engine_config, step_of, step_of_engine, wrap
 from benchmarks.race.contenders import size_in_bytes
 from benchmarks.tolerances.tasks import TASKS
 from consensus_opt import quantized_gradients
@@ -27,7 +27,7 @@ from consensus_opt.transports import Transport
 TASK = replace(TASKS["language_model"], lr=1e-6, batch=4)
 WARM_UP = 3
 DDP_BUCKETS = 12
-"""As in the race. With DDP's default of 25 MB, a ViT-B has 13 buckets, and this model two."""
+"""With DDP's default of 25 MB, a ViT-B has 13 buckets, and this model two."""
 
 
 def options_of(launcher: str, stage: int, model: nn.Module) -> dict[str, object]:

@@ -1,18 +1,18 @@
-"""Starts one job on two network namespaces, with the command that a user types on a cluster."""
+"""Starts one job on network namespaces, with the commands that a user types on a cluster."""
 
 from __future__ import annotations
 
+import os
 import shlex
-import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.common.launchers import execute, free_port
+from benchmarks import network
+from benchmarks.common.launchers import ROOT, Run, execute
 
-LAUNCHERS = ("torchrun", "deepspeed", "horovodrun", "mpirun")
-HOSTS = ("10.0.0.1", "10.0.0.2")
-_BIN = Path(sys.executable).parent
+LAUNCHERS = ("horovodrun", "deepspeed", "torchrun", "mpirun")
+HOSTS = network.address(0), network.address(1)
+VISION = ROOT / "tools" / "vision"
 _SSH = """#!/bin/bash
 # Stands for ssh between the namespaces. A host is named by its address, so that the name resolves.
 while [[ $1 != 10.0.0.* ]]; do shift; done
@@ -23,66 +23,52 @@ exec ip netns exec "$namespace" unshare --uts bash -c "hostname $host; PATH=${0%
 """
 
 
+def shell(block: str, timeout: float = 480, port: int = 0, **environment: str) -> Run:
+    """Run commands as the reader of docs/recipes.md does, after its setup."""
+    paths = [str(ROOT), str(VISION), *filter(None, [os.environ.get("PYTHONPATH")])]
+    environment["PYTHONPATH"] = os.pathsep.join(paths)
+    return execute(["bash", "-ec", block], timeout, environment, port)
+
+
 def write_ssh(folder: Path, nodes: Sequence[str]) -> dict[str, str]:
-    """Write `folder/ssh`, which runs a command on one of `HOSTS`; return the variables it needs."""
+    """Write `folder/ssh`, which runs a command on a node; return the variables that it needs."""
     (folder / "ssh").write_text(_SSH)
     (folder / "ssh").chmod(0o755)
     return {"NAMESPACES": nodes[0], "GLOO_SOCKET_IFNAME": "eth0"}
 
 
-def launch(
-    launcher: str,
-    nodes: Sequence[str],
-    folder: Path,
-    module: str,
-    arguments: Sequence[str],
-    ranks: int = 2,
-) -> None:
-    """Run a module on so many ranks in each of the two namespaces of `network.cluster`."""
-    (folder / "hostfile").write_text("".join(f"{host} slots={ranks}\n" for host in HOSTS))
-    port, environment = free_port(), write_ssh(folder, nodes)
-
-    def run(host: str, line: Sequence[str]) -> None:
-        execute([str(folder / "ssh"), host, shlex.join(line)], 540, environment, port).checked()
-
-    lines = _commands(launcher, folder / "hostfile", port, module, arguments, ranks)
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(run, HOSTS, lines))
+def on_nodes(lines: Sequence[str], folder: Path, timeout: float, **environment: str) -> Run:
+    """Run the m-th command on node m, with NODE=m. `environment` includes that of `write_ssh`."""
+    script = [
+        f"NODE={m} {folder}/ssh {network.address(m)} {shlex.quote(line)} & pids+=($!)"
+        for m, line in enumerate(lines)
+    ]
+    script.append('for pid in "${pids[@]}"; do wait $pid; done')
+    return shell("\n".join(script), timeout, HF_HUB_OFFLINE="1", **environment)
 
 
-def _commands(
-    launcher: str, hostfile: Path, port: int, module: str, arguments: Sequence[str], ranks: int
-) -> list[list[str]]:
-    """Return the command of each node, or of the first alone where it starts the other by ssh."""
-    program = [sys.executable, "-m", module, *arguments]
-    if launcher == "mpirun":
-        options = [
-            "--bind-to",
-            "none",
-            "--mca",
-            "btl",
-            "self,vader,tcp",
-            "--mca",
-            "btl_tcp_if_include",
-            "eth0",
-        ]
-        return [["mpirun", "-n", str(2 * ranks), "--hostfile", str(hostfile), *options, *program]]
+def commands(launcher: str, program: str, folder: Path, nodes: int, ranks: int) -> list[str]:
+    """Return the command of each node, or of the first alone where it starts the others by ssh.
+
+    `program` is a script with its arguments, and `ranks` is the number on each node.
+    """
+    hosts = [network.address(m) for m in range(nodes)]
+    slots = f"-np {nodes * ranks} -H {','.join(f'{host}:{ranks}' for host in hosts)}"
     if launcher == "horovodrun":
-        options = [
-            "--gloo",
-            "-np",
-            str(2 * ranks),
-            "--network-interface",
-            "eth0",
-            "--disable-cache",
-            "--start-timeout",
-            "300",
-        ]
-        return [[str(_BIN / launcher), *options, "--hostfile", str(hostfile), *program]]
-    options = [f"--master_addr={HOSTS[0]}", f"--master_port={port}"]
+        options = "--network-interface eth0 --disable-cache --start-timeout 300"
+        return [f"horovodrun --gloo {slots} {options} python {program}"]
+    if launcher == "mpirun":
+        options = "--bind-to none --mca btl_tcp_if_include eth0 -x PATH -x PYTHONPATH"
+        return [f"mpirun {slots} {options} python {program}"]
     if launcher == "torchrun":
-        options += ["--nnodes=2", f"--nproc-per-node={ranks}"]
+        start = f"torchrun --nnodes {nodes} --nproc-per-node {ranks}"
     else:
-        options += ["--no_ssh", "--no_local_rank", f"--hostfile={hostfile}"]
-    start = [str(_BIN / launcher), *options]
-    return [[*start, f"--node_rank={node}", "--module", module, *arguments] for node in (0, 1)]
+        (folder / "hosts").write_text("".join(f"{host} slots={ranks}\n" for host in hosts))
+        start = f"deepspeed --no_ssh --no_local_rank --hostfile {folder}/hosts"
+    return [f"{start} --node_rank {m} --master_addr {hosts[0]} {program}" for m in range(nodes)]
+
+
+def launch(launcher: str, nodes: Sequence[str], folder: Path, program: str, ranks: int) -> None:
+    """Run a script on so many ranks in each namespace of `network.cluster`."""
+    lines = commands(launcher, program, folder, len(nodes), ranks)
+    on_nodes(lines, folder, 540, **write_ssh(folder, nodes)).checked()

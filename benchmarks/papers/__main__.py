@@ -29,7 +29,6 @@ _FIRST = (
     ("fitted_resnet", SEEDS, _GAIN),
     ("resnet20", SEEDS[:1], None),
     ("fitted_vit", SEEDS, _GAIN),
-    ("resnet18", SEEDS[:1], None),
     ("resnet20", SEEDS[:2], None),
 )
 """The runs that say most, so that a part of the study is of use: seeds, and methods or all."""
@@ -45,7 +44,7 @@ def in_order(options: Namespace) -> Iterator[list[tuple[str, str, int]]]:
             yield [
                 (name, method, seed)
                 for seed, method in product(seeds, methods or task.methods)
-                if seed in task.seeds[: task.fewer_seeds.get(method)]
+                if seed in task.seeds
             ]
 
 
@@ -70,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for group in () if options.kept else in_order(options):
         make([tuning.settings(make, *each) for each in group])
     runs = store.read(options.json)
-    print(*report.tables(runs), sep="\n\n")
+    print(*report.tables(runs), report.regularized(runs), sep="\n\n")
     if options.figure:
         report.draw(runs, options.figure)
 

@@ -25,8 +25,8 @@ from consensus_opt import (
 )
 from consensus_opt.methods.schedules import Constant
 
-DDP, POWER_SGD, OURS = "DDP", "PowerSGD", "controlled_streaming()"
-QUANTIZED = "quantized_gradients()"
+DDP, OURS = "DDP", "controlled_streaming()"
+QUANTIZED = "quantized_gradients(column_scales=False)"
 IN_STEPS = "controlled_streaming(target=0.33)"
 FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control in the second phase"
 DRAWN = ("ring", FIRST_PHASE, SECOND_PHASE)
@@ -51,8 +51,6 @@ class Comparison:
         held_out: Training images that no run trains on; tuning chooses by their accuracy.
         sizes: Images and epochs. The first with which DDP reaches the goal is taken, or the last.
         goal: DDP's least accuracy in %, on "train" or "test".
-        fewer_seeds: Methods that run only on so many of the first seeds.
-        rank: The rank of the matrices that PowerSGD sends.
         tunes: What is tuned: each method's "rate", or the "regularization" of DDP and DPPF.
         tuned_as: Methods whose rate is not tuned, and whose rate they take.
     """
@@ -71,8 +69,6 @@ class Comparison:
     held_out: int = 5_000
     goal: tuple[str, float] = ("train", 0)
     seeds: Sequence[int] = (1, 2, 3)
-    fewer_seeds: Mapping[str, int] = field(default_factory=dict)
-    rank: int = 1
     tunes: Literal["rate", "regularization"] | None = None
     tuned_as: Mapping[str, str] = field(default_factory=dict)
 
@@ -173,9 +169,8 @@ _RESNET20 = Comparison(
     title="ResNet-20, 8 workers",
     methods={
         DDP: None,
-        QUANTIZED: lambda _: quantized_gradients(),
+        QUANTIZED: lambda _: quantized_gradients(column_scales=False),
         OURS: lambda _: controlled_streaming(),
-        POWER_SGD: None,
     },
     model=partial(models.ResNet20, 3, 10, "batch"),
     optimizer=_NESTEROV,
@@ -190,16 +185,6 @@ _RESNET20 = Comparison(
     goal=("test", 88),
     seeds=(1, 2),
 )
-_RESNET18 = replace(
-    _RESNET20,
-    title="ResNet-18, 8 workers",
-    model=models.resnet18,
-    batch=64,
-    sizes=[(50_000, 5)],
-    seeds=(1, 2, 3),
-    fewer_seeds={POWER_SGD: 1},
-    rank=4,
-)
 
 COMPARISONS = {
     "control": _CONTROL,
@@ -208,5 +193,4 @@ COMPARISONS = {
     "dppf_resnet": _UNDERFIT_RESNET,
     "dppf_vit": _UNDERFIT_VIT,
     "resnet20": _RESNET20,
-    "resnet18": _RESNET18,
 }

@@ -22,13 +22,11 @@ _COLUMNS = {
     "lr": ("learning rate", "g"),
     "decay": ("weight decay", "g"),
     "share": ("radius ÷ DDP's norm", "g"),
-    "rank": ("rank", "g"),
-    "epochs": ("epochs", "g"),
 }
 _SHOWN = {
     "rate": ("train", "distance", "bytes", "lr"),
     "regularization": ("train", "distance", "norm", "bytes", "decay"),
-    None: ("train", "distance", "bytes", "rank", "lr", "epochs"),
+    None: ("train", "bytes"),
 }
 """The columns of a comparison, by what it tunes."""
 _OF_TRIES = ("decay", "share", "distance", "norm", "train", "validation")
@@ -46,6 +44,20 @@ def tables(runs: Sequence[Run]) -> list[str]:
             radii.append([task.title, *_by_radius(select(tries, decay=task.decay))])
     headings = "validation accuracy, %", DDP, *(f"radius {share}" for share in sorted(SHARES))
     return found + [report.markdown(headings, radii)] * bool(radii)
+
+
+def regularized(runs: Sequence[Run]) -> str:
+    """Return the accuracies of both models that overfit, side by side."""
+    names = [name for name, task in COMPARISONS.items() if task.tunes == "regularization"]
+    reported = [run for run in runs if run["seed"] != TUNING_SEED]
+
+    def cell(name: str, method: str) -> str:
+        own = select(_at_final_size(select(reported, comparison=name)), method=method)
+        test = report.spread([run["test"] for run in own])
+        return f"{test} ({fmean(run['train'] for run in own):.1f})" if own else ""
+
+    rows = [[each, *(cell(name, each) for name in names)] for each in COMPARISONS[names[0]].methods]
+    return report.markdown(["method", *(COMPARISONS[name].title for name in names)], rows)
 
 
 def _by_radius(tries: Sequence[Run]) -> list[str]:

@@ -21,8 +21,8 @@ from benchmarks.common import cifar
 from benchmarks.common.evaluate import accuracy, with_own_statistics
 from benchmarks.common.simulated import Batch
 from benchmarks.common.store import Run
-from benchmarks.papers.comparisons import COMPARISONS, DRAWN, POWER_SGD, Comparison
-from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized, Workers
+from benchmarks.papers.comparisons import COMPARISONS, DRAWN, Comparison
+from benchmarks.papers.workers import DataParallel, Quantized, Workers
 from benchmarks.train.trainer import lr_factor
 from consensus_opt import RoundRecord
 
@@ -95,12 +95,10 @@ class Training:
         task, run = self.task, self.run
         model = MixedPrecision(task.model())
         optimizer = partial(task.optimizer, lr=run["lr"], weight_decay=run["decay"])
-        if run["method"] == POWER_SGD:
-            return PowerSGD(model, task.workers, optimizer, run["rank"])
         if (method := task.methods[run["method"]]) is None:
             return DataParallel(model, task.workers, optimizer)
-        if bits := method(run).gradient_bits:
-            return Quantized(model, task.workers, optimizer, bits)
+        if method(run).gradient_bits:
+            return Quantized(model, task.workers, optimizer, method(run))
         options = {"total_steps": self.total, "telemetry": self._note_target}
         return Workers(model, task.workers, method(run), optimizer, **options)
 

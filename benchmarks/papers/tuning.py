@@ -10,7 +10,6 @@ from benchmarks.common.store import Run
 from benchmarks.papers.comparisons import (
     COMPARISONS,
     DDP,
-    POWER_SGD,
     TUNED_DDP,
     TUNED_DPPF,
 )
@@ -37,8 +36,6 @@ def settings(make: Make, name: str, method: str, seed: int) -> Run:
     if method == TUNED_DPPF:
         best = max(dppf_tries(make, name), key=_VALIDATION)
         return run | {key: best[key] for key in ("decay", "share", "radius")}
-    if method == POWER_SGD:
-        return run | {"rank": task.rank}
     return run
 
 

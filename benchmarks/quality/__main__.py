@@ -31,8 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if options.real:
         calls = rows.missing(runs, wanted, options.seeds, real=True)
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
-    print(tables.losses(runs, options.seeds), end="\n\n")
-    print(tables.quantized(runs, options.seeds), end="\n\n")
+    print(tables.defaults(runs, options.seeds), end="\n\n")
+    print(tables.variants(runs, options.seeds), end="\n\n")
     print(tables.ablated(runs))
 
 

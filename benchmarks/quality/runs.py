@@ -25,7 +25,6 @@ from consensus_opt.quantized._exchange import Exchange
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
-QUANTIZED = FOUR_BITS.removesuffix(")")
 """How the methods of the second table begin."""
 
 

@@ -1,4 +1,4 @@
-"""The tables of all trainings, for docs/results.md."""
+"""The tables of all trainings, for docs/results.md and benchmarks/README.md."""
 
 from __future__ import annotations
 
@@ -13,24 +13,11 @@ from benchmarks.quality.runs import (
     DDP,
     FOUR_BITS,
     LINE,
-    QUANTIZED,
-    WITHOUT_COLUMNS,
     ddp_workers,
-    recipe,
 )
 from benchmarks.quality.tasks import HELD_OUT, TASKS
 
 MISSING, DIVERGED = "not run", "diverged"
-HEADINGS = (
-    "task",
-    "workers",
-    "method",
-    "bytes ÷ DDP's",
-    "steps that wait",
-    "loss - DDP's",
-    "accuracy - DDP's, points",
-    "seeds",
-)
 Pairs = list[tuple[Run, Run]]
 """Runs, each with DDP's of the same seed."""
 
@@ -71,39 +58,39 @@ def fraction(pairs: Pairs) -> str:
     return f"1/{1 / sent:.0f}" if 0 < sent < 0.3 else f"{sent:.2f}"
 
 
-def losses(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
-    """Return a line for each method of `ROWS`, and for each other one that has run."""
-    lines = [(*row[:2], each, False) for row in ROWS for each in row.methods]
-    lines += sorted(
+def _lines(runs: Sequence[Run], seeds: Sequence[int]) -> list[tuple[str, int, str, bool]]:
+    """Return task, workers, method and `real` of each row, and of all else that has run."""
+    lines = {(*row[:2], each, False) for row in ROWS for each in row.methods}
+    lines |= {
         (run["task"], run["workers"], run["method"], run.get("real", False))
         for run in runs
         if run["task"] in TASKS and run["seed"] in seeds
-        if not run["method"].startswith((DDP, QUANTIZED, *ablations.ABLATIONS))
-    )
-    lines.sort(key=lambda line: ([*TASKS].index(line[0]), line[1]))
-    rows = [[*_title(*each), *_cells(paired(runs, seeds, *each))] for each in dict.fromkeys(lines)]
-    return report.markdown(HEADINGS, rows)
-
-
-def quantized(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
-    """Return the runs of quantized gradients, each beside `WITHOUT_COLUMNS` and `LINE`."""
-    own = (run for run in runs if run["method"].startswith(QUANTIZED) and run["seed"] in seeds)
-    lines = {
-        (run["task"], run["workers"], run["method"].replace(WITHOUT_COLUMNS, FOUR_BITS))
-        for run in own
+        if not run["method"].startswith((DDP, *ablations.ABLATIONS))
     }
+    return sorted(lines, key=lambda line: ([*TASKS].index(line[0]), line))
+
+
+def defaults(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return the gap to DDP of both methods. Brackets count the seeds where some are missing."""
     rows = []
-    for task, workers, method in sorted(lines, key=lambda line: ([*TASKS].index(line[0]), line)):
-        pairs, without, streamed = (
-            paired(runs, seeds, task, workers, each, False)
-            for each in (method, WITHOUT_COLUMNS, LINE)
-        )
-        cells = _gap(pairs), _gap(without) * (method == FOUR_BITS), _gap(streamed)
-        bits = str(recipe(method).gradient_bits)
-        rows.append([task, str(workers), bits, *cells, str(len(pairs))])
-    others = "the same with `column_scales=False`", f"the same for `{LINE}`"
-    headings = "task", "workers", "bits", "loss - DDP's", *others, "seeds"
-    return report.markdown(headings, rows)
+    for task, workers in dict.fromkeys(line[:2] for line in _lines(runs, seeds)):
+        both = [paired(runs, seeds, task, workers, each, False) for each in (FOUR_BITS, LINE)]
+        cells = (_gap(each) + f" ({len(each)})" * (0 < len(each) < len(seeds)) for each in both)
+        rows.append([_name(task), str(workers), *cells, _traffic(both[1])])
+    headings = f"`{FOUR_BITS}`", f"`{LINE}`", "its bytes; blocking steps"
+    return report.markdown(["task", "workers", *headings], rows)
+
+
+def variants(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return the gap to DDP of the other methods and arguments, and of runs on real ranks."""
+    rows = []
+    for task, workers, method, real in _lines(runs, seeds):
+        if real or method not in (FOUR_BITS, LINE):
+            pairs = paired(runs, seeds, task, workers, method, real)
+            names = _name(task), f"{workers}{', real ranks' * real}", f"`{method}`"
+            rows.append([*names, _gap(pairs), _traffic(pairs), str(len(pairs))])
+    headings = "method", "loss - DDP's", "bytes; blocking steps", "seeds"
+    return report.markdown(["task", "workers", *headings], rows)
 
 
 def ablated(runs: Sequence[Run]) -> str:
@@ -133,19 +120,14 @@ def _gap(pairs: Pairs) -> str:
     return f"{loss}; {points} points" if points else loss
 
 
-def _title(task: str, workers: int, method: str, real: bool) -> list[str]:
-    arguments = method.removeprefix("controlled_streaming(")
-    shown = f"`{method if arguments == method else arguments[:-1]}`"
-    name = task + " (held out)" * (task in HELD_OUT and task != "lars")  # it has a rule now
-    return [name, f"{workers}{', real ranks' * real}", "default" if method == LINE else shown]
+def _name(task: str) -> str:
+    return task + " (held out)" * (task in HELD_OUT and task != "lars")  # it has a rule now
 
 
-def _cells(pairs: Pairs) -> list[str]:
-    if not pairs:
-        return ["", "", MISSING, "", "0"]
-    if has_diverged(pairs):
-        return ["", "", DIVERGED, "", str(len(pairs))]
-    waits = f"{mean(pairs, 'waits'):.0%}"
-    waits += f", {exchanges(pairs):.1f} exchanges" * (round(exchanges(pairs), 1) > 1)
-    loss, points = report.spread(gaps(pairs, "loss"), 3), report.spread(gaps(pairs, "accuracy"))
-    return [fraction(pairs), waits, loss, points, str(len(pairs))]
+def _traffic(pairs: Pairs) -> str:
+    if not pairs or has_diverged(pairs):
+        return ""
+    if "waits" not in pairs[0][0]:
+        return fraction(pairs)
+    several = f", {exchanges(pairs):.1f} exchanges" * (round(exchanges(pairs), 1) > 1)
+    return f"{fraction(pairs)}; {mean(pairs, 'waits'):.0%}{several}"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks import network
 from benchmarks.common import store
-from benchmarks.nodes.recipes import shell
+from benchmarks.nodes.launch import LAUNCHERS, shell
 from benchmarks.real_size import jobs, report, studies
 
 _WEIGHTS = (
@@ -28,7 +28,7 @@ def main() -> None:
     add = parser.add_argument
     add("--parts", nargs="+", choices=studies.PARTS, default=list(studies.PARTS), help="to run")
     add("--tasks", nargs="+", choices=jobs.TASKS, default=list(jobs.TASKS), help="to run")
-    add("--launchers", nargs="+", choices=jobs.LAUNCHERS, help="to run; all by default")
+    add("--launchers", nargs="+", choices=LAUNCHERS, help="to run; all by default")
     add("--figure", type=Path, default=Path("runs/real_size.png"), help="accuracy over minutes")
     options = store.parse(parser)
     if not options.kept:
@@ -37,7 +37,7 @@ def main() -> None:
         shell(_WEIGHTS).checked()
         (cache := Path("runs/real_size").resolve()).mkdir(parents=True, exist_ok=True)
         for job in (job for part in options.parts for job in studies.PARTS[part]()):
-            is_wanted = job.launcher in (*(options.launchers or jobs.LAUNCHERS), "python")
+            is_wanted = job.launcher in (*(options.launchers or LAUNCHERS), "python")
             is_kept = studies.run_of(job, store.read(options.json))
             if job.task in options.tasks and is_wanted and not is_kept:
                 store.extend(options, jobs.run, [(job, cache)], _DONE)

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import tempfile
 import time
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from benchmarks import network
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
-from benchmarks.nodes.launch import write_ssh
-from benchmarks.nodes.recipes import shell
+from benchmarks.nodes import launch
 
-LAUNCHERS = ("horovodrun", "deepspeed", "torchrun", "mpirun")
 NO_NETWORK = "no network"
 BASELINES = {
     NO_NETWORK: "--baseline",
@@ -28,19 +24,22 @@ BASELINES = {
 """At rank 32, PowerSGD sends about as many bytes of ResNet-50 as 4 bits do."""
 FAST = 10_000
 """The Mbit/s of a job that is not timed."""
-ENVIRONMENT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**36), "HF_HUB_OFFLINE": "1"}
+ENVIRONMENT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**36)}
 """Freed memory is kept for the next tensor, as on a GPU. Otherwise page faults take up to half of
-a step, and most of all of DeepSpeed's own. The nodes do not reach the Hub."""
+a step, and most of all of DeepSpeed's own."""
+_POLLING = {"HOROVOD_CYCLE_TIME": "20"}
+"""In milliseconds. At the default of 1, Horovod's polling slows a node of one core."""
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
 _EPOCH = re.compile(r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% .* ([\d.]+) s$", re.M)
-_TEST = re.compile(r"test ([\d.]+)% \(loss ([\d.]+|nan)\)")
+_TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
+_VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
 _STAMPED = 'while IFS= read -r line; do echo "${EPOCHREALTIME/,/.} $line"; done'
 _HOURS = 3
 
 
 @dataclass(frozen=True)
 class Task:
-    """A recipe of `examples/imagenet_recipes.py`, its images, and the batch of all nodes."""
+    """A recipe of `examples/imagenet_recipes.py`, with the batch of all nodes and its images."""
 
     model: str
     recipe: str
@@ -51,9 +50,11 @@ class Task:
     test: int = 10_000
 
 
+OVERFIT = "overfit"
 TASKS = {
     "resnet": Task("ResNet-50", "resnet50_finetune", batch=64, epochs=4, train=3840),
     "vit": Task("ViT-B/16", "vit_b_finetune", batch=64, epochs=4, train=2048),
+    OVERFIT: Task("ResNet-50", "resnet50_finetune", batch=16, epochs=15, train=640, val=100),
 }
 
 
@@ -76,29 +77,21 @@ class Job:
     flags: str = ""
 
 
+def arguments(job: Job, images: Path, folder: Path) -> str:
+    """Return the command line of the script, up to its checkpoints."""
+    task = TASKS[job.task]
+    words = f"{images} --recipe {task.recipe} --epochs {task.epochs} --seed {job.seed}"
+    words += f" --batch-size {task.batch // job.nodes} {_method_flags(job, folder)}"
+    return f"{words} {job.flags}{' --update-bn' * (job.task == OVERFIT)} --checkpoints {folder}"
+
+
 def commands(job: Job, images: Path, folder: Path) -> list[str]:
     """Return the command of each node; some launchers start all nodes from the first."""
-    task, hosts = TASKS[job.task], [network.address(node) for node in range(job.nodes)]
-    script = f"examples/imagenet.py {images} --recipe {task.recipe}"
-    script += f" --batch-size {task.batch // job.nodes} --seed {job.seed}"
-    script = " ".join(filter(None, [script, _method_flags(job, folder), job.flags]))
+    script = f"examples/imagenet.py {arguments(job, images, folder)}"
     if job.method == NO_NETWORK:  # each node trains a model of its own, on its half of the images
         alone = "deepspeed --num_accelerators 1" if job.launcher == "deepspeed" else "python"
-        return [f"{alone} {script} --checkpoints {folder}/{m}" for m in range(job.nodes)]
-    script += f" --checkpoints {folder}/checkpoints"
-    if job.launcher == "horovodrun":
-        where = f"-H {','.join(f'{host}:1' for host in hosts)} --network-interface eth0"
-        polling = "--cycle-time-ms 20"  # at the default of 1 ms, polling slows a node of one core
-        return [f"horovodrun --gloo -np {job.nodes} {where} {polling} python {script}"]
-    if job.launcher == "mpirun":
-        where = f"-H {','.join(hosts)} --bind-to none --mca btl_tcp_if_include eth0"
-        return [f"mpirun -n {job.nodes} {where} -x PATH -x PYTHONPATH python {script}"]
-    if job.launcher == "torchrun":
-        start = f"torchrun --nnodes {job.nodes} --nproc-per-node 1"
-    else:
-        (folder / "hosts").write_text("".join(f"{host} slots=1\n" for host in hosts))
-        start = f"deepspeed --no_ssh --hostfile {folder}/hosts"
-    return [f"{start} --node_rank {m} --master_addr {hosts[0]} {script}" for m in range(job.nodes)]
+        return [f"{alone} {script}/{m}" for m in range(job.nodes)]
+    return launch.commands(job.launcher, script, folder, job.nodes, ranks=1)
 
 
 def _method_flags(job: Job, folder: Path) -> str:
@@ -120,7 +113,7 @@ def images_of(job: Job, cache: Path) -> Path:
     if not folder.exists():
         partial = folder.with_suffix(".partial")
         counts = f"--train {train} --val {val} --test {test}"
-        shell(f"python examples/image_folders.py {partial} {counts}").checked()
+        launch.shell(f"python examples/image_folders.py {partial} {counts}").checked()
         partial.rename(folder)
     return folder
 
@@ -129,25 +122,24 @@ def run(job: Job, cache: Path) -> store.Run:
     """Make the job. Its time runs from the launcher's start to the end of the last process."""
     images = images_of(job, cache)
     with tempfile.TemporaryDirectory(dir=cache) as name:
+        first, *others = commands(job, images, folder := Path(name))
+        lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
         with network.cluster(job.nodes, job.mbit * 1e6 / 8) as nodes:
-            lines, started = commands(job, images, folder := Path(name)), time.time()
-            output = _on_nodes(lines, folder, nodes)
+            environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _POLLING
+            started = time.time()
+            output = launch.on_nodes(lines, folder, _HOURS * 3600, **environment).checked().output
             seconds, sent = time.time() - started, network.bytes_sent(nodes[0])
         found = asdict(job) | read(output, started)
+        if job.task == OVERFIT:
+            found |= _flatness(arguments(job, images, folder))
     return found | {"seconds": round(seconds, 1), "sent": sent, "processor": processor()}
 
 
-def _on_nodes(lines: Sequence[str], folder: Path, nodes: Sequence[str]) -> str:
-    """Run a command on each node. Return the first one's output, with the time before each line."""
-    first, *others = (
-        f"{folder}/ssh {network.address(m)} {shlex.quote(line)} 2>&1"
-        for m, line in enumerate(lines)
-    )
-    script = ["set -o pipefail"]
-    script += [f"{line} | sed 's/^/other node: /' & pids+=($!)" for line in others]
-    script += [f"{first} | {_STAMPED}", 'for pid in "${pids[@]}"; do wait $pid; done']
-    environment = write_ssh(folder, nodes) | ENVIRONMENT
-    return shell("\n".join(script), _HOURS * 3600, **environment).checked().output
+def _flatness(arguments: str) -> store.Run:
+    """Return the training accuracy of the exported model, its norm and its Inverse Mean Valley."""
+    line = f"torchrun --standalone --nproc-per-node 2 examples/valley.py {arguments}"
+    (found,) = _VALLEY.findall(launch.shell(line, **ENVIRONMENT).checked().output)
+    return dict(zip(("fitted", "norm", "valley"), map(float, found), strict=True))
 
 
 def read(output: str, started: float) -> store.Run:

@@ -4,56 +4,67 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, stdev
 from typing import Any
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import studies
-from benchmarks.real_size.jobs import BASELINES, NO_NETWORK, TASKS, Job
+from benchmarks.real_size.jobs import BASELINES, NO_NETWORK, OVERFIT, TASKS, Job
 from benchmarks.real_size.studies import LINKS, METHODS, RATES, SEEDS, run_of
 
 KEPT = Path(__file__).parents[1] / "results" / "real_size.json"
+MISSING = "not run"
+Seeds = dict[int, float]
+Goal = tuple[str, str, float, bool]
+"""The runs, what they should reach, what they did reach, and whether that is enough."""
 _COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
 _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (table(runs) for table in (tuning, accuracy, clock))
+    yield from (table(runs) for table in (tuning, accuracy, clock, goals, dppf))
 
 
 def title(method: str) -> str:
     return method if method in BASELINES else f"`{method}()`"
 
 
+def _model(task: str) -> str:
+    return TASKS[task].model + " that overfits" * (task == OVERFIT)
+
+
 def tuning(runs: Sequence[Run]) -> str:
     found = (run for job in studies.tuning() if (run := run_of(job, runs)))
     rows = [
-        [TASKS[run["task"]].model, f"`{run['flags']}`", f"{run['test']:.2f}", f"{run['loss']:.3f}"]
+        [_model(run["task"]), f"`{run['flags']}`", f"{run['test']:.2f}", f"{run['loss']:.3f}"]
         for run in found
     ]
     return report.markdown(["model", "baseline with", "accuracy, %", "loss"], rows)
 
 
-def accuracies(runs: Sequence[Run], task: str, launcher: str, nodes: int, method: str) -> list[Any]:
-    """Return the accuracy of each seed; None where it has not run."""
+def accuracies(runs: Sequence[Run], task: str, launcher: str, nodes: int, method: str) -> Seeds:
+    """Return the accuracy of each seed that has run."""
     found = (run_of(Job(task, launcher, method, seed, nodes), runs) for seed in SEEDS)
-    return [run and run["test"] for run in found]
+    return {run["seed"]: run["test"] for run in found if run}
+
+
+def gaps(own: Seeds, baseline: Seeds) -> list[float]:
+    return [own[seed] - baseline[seed] for seed in own if seed in baseline]
 
 
 def accuracy(runs: Sequence[Run]) -> str:
     rows = []
-    for (task, launcher, nodes), methods in studies.COMPARED.items():
-        baseline = accuracies(runs, task, launcher, nodes, "fp32")
+    for setting, methods in studies.COMPARED.items():
+        baseline, (task, _, nodes) = accuracies(runs, *setting, "fp32"), setting
         for method in methods:
-            own = accuracies(runs, task, launcher, nodes, method)
-            gaps = [a - b for a, b in zip(own, baseline, strict=True) if a and b]
-            if own := list(filter(None, own)):
-                seeds = ", ".join(f"{each:.2f}" for each in own)
-                gap = f"{fmean(gaps):+.2f}" if gaps and method != "fp32" else ""
-                names = TASKS[task].model, str(nodes), title(method)
-                rows.append([*names, seeds, report.spread(own, 2), gap])
+            if own := accuracies(runs, *setting, method):
+                seeds = ", ".join(f"{own[seed]:.2f}" if seed in own else MISSING for seed in SEEDS)
+                gap = report.spread(gaps(own, baseline), 2) * (method != "fp32")
+                names = _model(task), str(nodes), title(method)
+                rows.append([*names, seeds, report.spread([*own.values()], 2), gap])
     headings = "model", "nodes", "gradients or method", "accuracy of each seed, %", "mean"
     return report.markdown([*headings, "minus fp32, points"], rows)
 
@@ -64,28 +75,88 @@ def seconds(run: Run) -> float:
     return float(run["seconds"] + missing * fmean(run["training"]))
 
 
+def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
+    """Yield task, launcher, link and the run of each method, wherever fp32 has been timed."""
+    for link, ((task, launcher), methods) in product(LINKS, studies.CLOCKED.items()):
+        jobs = {each: studies.timed(task, launcher, each, link) for each in methods}
+        jobs[NO_NETWORK] = studies.limit(task, launcher)
+        found = {name: run for name, job in jobs.items() if (run := run_of(job, runs))}
+        if "fp32" in found:
+            yield task, launcher, link, found
+
+
 def clock(runs: Sequence[Run]) -> str:
     rows = []
-    for link in LINKS:
-        for (task, launcher), methods in studies.CLOCKED.items():
-            timed = {
-                each: run_of(studies.timed(task, launcher, each, link), runs) for each in methods
-            }
-            if any(timed.values()):
-                alone = run_of(studies.limit(task, launcher), runs)
-                cells = [_cell(timed[each]) if each in timed else "" for each in _COLUMNS]
-                alone_cell = f"{seconds(alone) / 60:.1f}" if alone else "not run"
-                rows.append(
-                    [TASKS[task].model, launcher, str(RATES[task][link]), *cells, alone_cell]
-                )
-    return report.markdown(["model", "launcher", "Mbit/s", *map(title, _COLUMNS), NO_NETWORK], rows)
+    for task, launcher, link, found in timed(runs):
+        wanted = *studies.CLOCKED[task, launcher], NO_NETWORK
+        cells = [_cell(found, each) * (each in wanted) for each in (*_COLUMNS, NO_NETWORK)]
+        rows.append([f"{_model(task)}, {launcher}", str(RATES[task][link]), *cells])
+    return report.markdown(["job", "Mbit/s", *map(title, _COLUMNS), NO_NETWORK], rows)
 
 
-def _cell(run: Run | None) -> str:
-    if run is None:
-        return "not run"
-    reached = f"{run['test']:.1f} %" if "test" in run else "from one epoch"
-    return f"{seconds(run) / 60:.1f} ({reached})"
+def _cell(found: dict[str, Run], method: str) -> str:
+    if not (run := found.get(method)):
+        return MISSING
+    minutes = f"{seconds(run) / 60:.1f}"
+    if method == NO_NETWORK:
+        return minutes
+    factor = f"**{seconds(found['fp32']) / seconds(run):.1f}x**, " * (method != "fp32")
+    return factor + minutes + (f" ({run['test']:.1f} %)" if "test" in run else " (from one epoch)")
+
+
+def goals(runs: Sequence[Run]) -> str:
+    """Return what the study set out to reach, as far as its runs are there."""
+    rows = [
+        [where, goal, f"{value:.2f}", "met" if is_met else "**missed**"]
+        for where, goal, value, is_met in (*_accuracy_goals(runs), *_time_goals(runs))
+    ]
+    return report.markdown(["runs", "goal", "measured", "verdict"], rows)
+
+
+def _accuracy_goals(runs: Sequence[Run]) -> Iterator[Goal]:
+    for setting in studies.COMPARED:
+        baseline = accuracies(runs, *setting, "fp32")
+        where = f"{_model(setting[0])}, {setting[2]} nodes"
+        if len(baseline) == len(SEEDS):
+            scatter = stdev(baseline.values())
+            yield where, "fp32's seeds scatter by at most 0.4 points", scatter, scatter <= 0.4
+        for method, bound in zip(METHODS, (0.3, 0.5), strict=True):
+            if len(found := gaps(accuracies(runs, *setting, method), baseline)) == len(SEEDS):
+                lost = -fmean(found)
+                yield where, f"{title(method)} loses at most {bound} points", lost, lost <= bound
+
+
+def _time_goals(runs: Sequence[Run]) -> Iterator[Goal]:
+    for task, launcher, link, found in timed(runs):
+        if not set(METHODS) <= set(found):
+            continue
+        best = min(METHODS, key=lambda method: seconds(found[method]))
+        where, ours = f"{_model(task)}, {launcher}, link {link}, {title(best)}", found[best]
+        bounds = {"fp32": 5, "fp16": 2.6, "PowerSGD": 1} if link == 10 else {}
+        for rival in (each for each in bounds if each in found):
+            gain, bound = seconds(found[rival]) / seconds(ours), bounds[rival]
+            yield where, f"speed ÷ that of {rival} is at least {bound}", gain, gain >= bound
+        if link == 2 and NO_NETWORK in found:
+            cost = seconds(ours) / seconds(found[NO_NETWORK])
+            yield where, "time ÷ that without a network is at most 1.15", cost, cost <= 1.15
+
+
+def dppf(runs: Sequence[Run]) -> str:
+    found = {
+        method: [run for seed in SEEDS if (run := run_of(studies.regularized(method, seed), runs))]
+        for method in studies.REGULARIZED
+    }
+    ddp, rows = {run["seed"]: run["test"] for run in found["fp32"]}, []
+    for method, own in found.items():
+        if own and ddp:
+            values = {key: [run[key] for run in own] for key in own[0]}
+            gap = gaps(dict(zip(values["seed"], values["test"], strict=True)), ddp)
+            cells = [report.spread(values["test"], 2), report.spread(gap, 2) * (method != "fp32")]
+            cells += [f"{fmean(values['fitted']):.1f}", f"{fmean(values['sent']) / 1e9:.1f}"]
+            name = "DDP" if method == "fp32" else f"`{method}(2)`"
+            rows.append([name, *cells, report.spread(values["valley"], 2), str(len(own))])
+    headings = "test accuracy, %", "minus DDP's", "training accuracy, %", "GB sent by a node"
+    return report.markdown([_model(OVERFIT), *headings, "Inverse Mean Valley", "seeds"], rows)
 
 
 def draw(path: Path, runs: Sequence[Run]) -> None:

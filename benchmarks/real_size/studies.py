@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
 from benchmarks.common.store import Run, select
-from benchmarks.real_size.jobs import FAST, NO_NETWORK, Job
+from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
 
 METHODS = "quantized_gradients", "controlled_streaming"
 SEEDS = (0, 1, 2)
@@ -30,7 +30,12 @@ COMPARED = {
 _TRIED = {
     ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02"),
     ("vit", "torchrun"): ("--lr 1e-4", "--lr 2e-4", "--lr 4e-4"),
+    (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in ("1e-4", 0.03, 0.1)),
 }
+_DECAY = "--weight-decay 0.03"
+"""The best of those tried."""
+_ROUNDS = f"{_DECAY} --period 2"
+REGULARIZED = {"fp32": _DECAY, "local_sgd": _ROUNDS, "dppf": _ROUNDS}
 
 
 def tuning() -> Iterator[Job]:
@@ -62,7 +67,16 @@ def clock() -> Iterator[Job]:
         yield from (timed(task, launcher, each, link) for link in LINKS for each in methods)
 
 
-PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy}
+def regularized(method: str, seed: int) -> Job:
+    """Return a job of a ResNet-50 that overfits. All methods get the baseline's weight decay."""
+    return Job(OVERFIT, "torchrun", method, seed, flags=REGULARIZED[method])
+
+
+def dppf() -> Iterator[Job]:
+    return (regularized(method, seed) for seed in SEEDS for method in REGULARIZED)
+
+
+PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy, "dppf": dppf}
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:

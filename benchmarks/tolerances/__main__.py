@@ -1,4 +1,4 @@
-"""What each tolerance of `controlled_streaming()` sends and costs. See docs/results.md.
+"""What each tolerance of `controlled_streaming()` sends and costs. See benchmarks/README.md.
 
 Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed.
 """

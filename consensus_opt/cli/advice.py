@@ -241,7 +241,7 @@ def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> 
     if any(option.tolerance for option in found):
         notes += [
             "The step counts and bytes of controlled_streaming() come from the worst task in "
-            f"docs/results.md ({prices.measured_as(cluster.nodes)} workers, small models)."
+            f"benchmarks/README.md ({prices.measured_as(cluster.nodes)} workers, small models)."
         ]
         if cluster.nodes > max(prices.WORKERS):
             notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]

@@ -37,5 +37,5 @@ def test_each_variant_changes_the_summed_updates(monkeypatch: pytest.MonkeyPatch
 
 def test_the_page_has_the_tables_of_the_kept_runs(capsys: pytest.CaptureFixture[str]) -> None:
     columns.main([f"--json={ROOT / 'benchmarks' / 'results' / 'columns.json'}", "--kept"])
-    page = (ROOT / "docs" / "results.md").read_text()
+    page = (ROOT / "benchmarks" / "README.md").read_text()
     assert [table for table in capsys.readouterr().out.split("\n\n") if table not in page] == []

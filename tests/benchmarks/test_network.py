@@ -20,8 +20,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks import network
-from benchmarks.nodes import __main__ as nodes
 from benchmarks.nodes import gradients
+from benchmarks.nodes.launch import launch
 from benchmarks.quality import real, runs
 from benchmarks.rounds import __main__ as rounds
 from tests.benchmarks.marks import long
@@ -172,8 +172,13 @@ def test_other_users_are_told_why_nothing_can_be_measured(monkeypatch: pytest.Mo
     ],
 )
 @pytest.mark.usefixtures("as_root")
-def test_a_resnet_trains_between_two_nodes_with_a_node_as_one_worker(launcher: str) -> None:
-    run = nodes.measure(launcher, steps=8, turns=1)
+def test_a_resnet_trains_between_two_nodes_with_a_node_as_one_worker(
+    launcher: str, tmp_path: Path
+) -> None:
+    program = f"tests/benchmarks/two_nodes.py {launcher} {tmp_path}/run.json"
+    with network.cluster(2, 1e9 / 8) as nodes:
+        launch(launcher, nodes, tmp_path, program, ranks=2)
+    run = json.loads((tmp_path / "run.json").read_text())
     assert run["workers"] == 2
     assert run["loss"] == pytest.approx(2.2217, abs=0.002)  # as with DDP inside each node
 

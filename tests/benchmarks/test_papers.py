@@ -13,10 +13,9 @@ import pytest
 import torch
 from matplotlib.image import imread
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.functional import cross_entropy, pad
 
-from benchmarks.common import cifar, models, store
+from benchmarks.common import cifar, store
 from benchmarks.common.data import Split
 from benchmarks.common.store import Run
 from benchmarks.papers import __main__ as papers
@@ -27,21 +26,20 @@ from benchmarks.papers.comparisons import (
     DDP,
     FIRST_PHASE,
     OURS,
-    POWER_SGD,
     QUANTIZED,
     SECOND_PHASE,
     TUNED_DDP,
     TUNED_DPPF,
 )
 from benchmarks.papers.tuning import TUNING_SEED
-from benchmarks.papers.workers import DataParallel, PowerSGD, Quantized
+from benchmarks.papers.workers import DataParallel, Quantized
 from consensus_opt import ConsensusOptimizer, quantized_gradients
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 from tests.support.problems import flat
 
 KEPT = Path(papers.__file__).parents[1] / "results" / "papers.json"
-SMALL = {"seed": 1, "lr": 0.01, "decay": 1e-3, "images": 16, "epochs": 4, "rank": 1, "radius": 0.1}
+SMALL = {"seed": 1, "lr": 0.01, "decay": 1e-3, "images": 16, "epochs": 4, "radius": 0.1}
 
 
 def small_model() -> nn.Module:
@@ -85,9 +83,8 @@ def test_an_augmented_image_is_a_shifted_and_perhaps_mirrored_copy() -> None:
     assert torch.equal(found.unique(dim=0), allowed.unique(dim=0))
 
 
-def test_the_large_resnets_have_their_known_sizes() -> None:
-    made = COMPARISONS["resnet20"].model(), models.resnet18()
-    assert [len(flat(each)) for each in made] == [269_722, 11_181_642]
+def test_the_resnet_20_has_its_known_size() -> None:
+    assert len(flat(COMPARISONS["resnet20"].model())) == 269_722
 
 
 @pytest.mark.usefixtures("few_images")
@@ -128,7 +125,6 @@ def test_each_method_trains_and_control_acts_in_its_phase(name: str, tmp_path: P
         ("fitted_resnet", "QSR"),
         ("fitted_resnet", "dppf()"),
         ("resnet20", OURS),
-        ("resnet20", POWER_SGD),
         ("resnet20", QUANTIZED),
     ],
 )
@@ -161,13 +157,10 @@ def start() -> tuple[nn.Module, Tensor, Tensor]:
 
 
 def under_ddp(rank: int) -> list[Any]:
-    """At rank 3 one tensor is compressed, so its random start is the same in any bucket order."""
-    found, state = [], PowerSGDState(None, 3, 2, orthogonalization_epsilon=1e-8)
-    for method in DDP, POWER_SGD, QUANTIZED:
+    found = []
+    for method in DDP, QUANTIZED:
         model, x, y = start()
         network = nn.parallel.DistributedDataParallel(model)
-        if method == POWER_SGD:
-            network.register_comm_hook(state, powerSGD_hook)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
         if method == QUANTIZED:
             optimizer = ConsensusOptimizer(optimizer, quantized_gradients(), model=network)
@@ -176,21 +169,21 @@ def under_ddp(rank: int) -> list[Any]:
             cross_entropy(network(images), labels).backward()
             optimizer.step()
         found.append(flat(model))
-    return [*found, state.compression_stats()[0]]
+    return found
 
 
 def test_identical_workers_on_one_model_train_as_on_real_ranks() -> None:
-    (*expected, compression), _ = run_ranks(2, under_ddp)
+    expected, _ = run_ranks(2, under_ddp)
     (model, x, y), optimizer = start(), partial(torch.optim.SGD, lr=0.5)
-    simulated = DataParallel(model, 2, optimizer), PowerSGD(model, 2, optimizer, rank=3)
-    simulated += (Quantized(model, 2, optimizer, bits=4),)
+    simulated = (
+        DataParallel(model, 2, optimizer),
+        Quantized(model, 2, optimizer, quantized_gradients()),
+    )
     for workers, weights in zip(simulated, expected, strict=True):
         for images, labels in zip(x, y, strict=True):
             workers.step(images.flatten(0, 1)[None], labels.flatten()[None])
         torch.testing.assert_close(workers.flat.detach()[0], weights, rtol=0, atol=1e-4)
-    assert (expected[0] - expected[1]).abs().max() > 0.01
-    assert (expected[0] - expected[2]).abs().max() > 0.001
-    assert simulated[1].bytes() == pytest.approx(1 / compression)
+    assert (expected[0] - expected[1]).abs().max() > 0.001
 
 
 def test_tuning_encloses_each_best_rate_and_a_stopped_study_resumes(

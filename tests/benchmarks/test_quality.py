@@ -168,7 +168,7 @@ def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
     assert [name for name in tuned if f"`{name} = " not in "".join(ablations.ABLATIONS)] == []
     kept = store.read(KEPT)
     assert rows.missing(kept, rows.ABLATED_ROWS, ablations.SEEDS) == []
-    assert tables.ablated(kept) in (ROOT / "docs" / "results.md").read_text()
+    assert tables.ablated(kept) in (ROOT / "benchmarks" / "README.md").read_text()
 
 
 @pytest.mark.parametrize("name", ablations.ABLATIONS)
@@ -205,12 +205,12 @@ def test_the_tables_compare_each_seed_with_ddps() -> None:
         run("adamw", 8, LINE, 3, loss=1.01),
         run("adamw", 32, LINE, 3, loss=None),
     ]
-    printed = tables.losses(kept)
+    printed = tables.defaults(kept)
     expected = [
-        "| resnet | 8 | default | 1/100 | 50%, 2.0 exchanges | 0.200 ± 0.141 | -0.3 ± 0.1 | 2 |",
-        "| muon | 8 | default |  |  | not run |",
-        "| adamw | 8 | default | 1/50 |",
-        "| adamw | 32 | default |  |  | diverged |",
+        "| resnet | 8 | not run | 0.200 ± 0.141; -0.3 ± 0.1 points (2) | 1/100; 50%, 2.0 exchanges",
+        "| muon | 8 | not run | not run |  |",
+        "| adamw | 8 | not run | 0.010 (1) | 1/50; 0% |",
+        "| adamw | 32 | not run | diverged (1) |  |",
     ]
     assert [each for each in expected if each not in printed] == []
 
@@ -226,7 +226,7 @@ def test_the_command_makes_each_run_once(
     quality.main([*arguments, "--methods=local_sgd(2)"])
     made, printed = store.read(file), capsys.readouterr().out
     assert [each["method"] for each in made] == [DDP, LINE, "local_sgd(2)"]
-    assert "| language-model | 2 | `local_sgd(2)` | 0.50 |" in printed
+    assert re.search(r"\| language-model \| 2 \| `local_sgd\(2\)` \| \S+ \| 0.50; ", printed)
     quality.main(arguments)
     assert store.read(file) == made
     assert printed.endswith(capsys.readouterr().out)

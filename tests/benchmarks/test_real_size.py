@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.common import store
 from benchmarks.real_size import jobs, report, studies
-from benchmarks.real_size.jobs import TASKS, Job
+from benchmarks.real_size.jobs import OVERFIT, TASKS, Job
 from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.examples.test_examples import needs_images
 
@@ -18,18 +18,20 @@ SQUEEZENET_BYTES = 4 * 727_626
 
 @needs_images
 @pytest.mark.usefixtures("as_root")
-def test_a_job_between_two_nodes_gives_its_epochs_and_its_bytes(
+def test_a_job_between_two_nodes_gives_its_epochs_its_bytes_and_its_flatness(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     small = {"batch": 8, "epochs": 2, "train": 80, "val": 40, "test": 60}
-    flags = "--model squeezenet1_1 --size 32 --epochs 2 --lr 0.001"
-    monkeypatch.setitem(TASKS, "resnet", replace(TASKS["resnet"], **small))
+    flags = "--model squeezenet1_1 --size 32 --lr 0.001"
+    monkeypatch.setitem(TASKS, OVERFIT, replace(TASKS[OVERFIT], **small))
     monkeypatch.setitem(jobs.BASELINES, "PowerSGD", "--baseline --powersgd 1")
-    run = jobs.run(Job("resnet", "torchrun", "PowerSGD", seed=1, flags=flags), tmp_path)
+    run = jobs.run(Job(OVERFIT, "torchrun", "PowerSGD", seed=1, flags=flags), tmp_path)
     assert len(run["val"]) == len(run["training"]) == 2
     assert 0 < run["ends"][0] <= run["ends"][1] <= run["seconds"]
     assert 2 < run["loss"] < 3, "ten classes, and too short to learn"
     assert 2 < run["sent"] / SQUEEZENET_BYTES < 4, "of 20 steps, two are not compressed"
+    assert 0 < run["valley"] < 100
+    assert run["norm"] == pytest.approx(73, abs=5), "of SqueezeNet's initial weights"
 
 
 def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:

@@ -61,7 +61,7 @@ def test_plan_has_the_cost_of_the_worst_kept_task(kind: str, workers: int) -> No
 
 def test_the_page_has_the_table_of_all_runs(capsys: pytest.CaptureFixture[str]) -> None:
     main([f"--json={KEPT}", "--kept"])
-    assert capsys.readouterr().out in (ROOT / "docs" / "results.md").read_text()
+    assert capsys.readouterr().out in (ROOT / "benchmarks" / "README.md").read_text()
     wanted = [run for workers in prices.WORKERS for run in runs.wanted(list(TASKS), workers)]
     kept = store.read(KEPT)
     assert [len(store.select(kept, **run)) for run in wanted] == [1] * len(kept)

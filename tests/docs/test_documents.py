@@ -14,14 +14,13 @@ from statistics import fmean, stdev
 import pytest
 import yaml
 
-from benchmarks import summary
 from benchmarks.common import store
 from benchmarks.methods import __main__ as methods
-from benchmarks.nodes import __main__ as nodes
-from benchmarks.nodes import gradients, jobs
+from benchmarks.nodes import gradients
 from benchmarks.papers import report as papers
 from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
-from benchmarks.quality.tables import losses, quantized
+from benchmarks.quality import tables as quality
+from benchmarks.real_size import report as real_size
 from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import main
 from consensus_opt.integrations.autopatch import block
@@ -31,9 +30,11 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "consensus_opt"
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 GUIDES = [ROOT / "CONTRIBUTING.md", *PAGES]
-DOCUMENTS = [ROOT / "README.md", ROOT / "examples" / "README.md", ROOT / "CHANGELOG.md", *GUIDES]
+READMES = [ROOT / folder / "README.md" for folder in ("", "examples", "benchmarks")]
+DOCUMENTS = [*READMES, ROOT / "CHANGELOG.md", *GUIDES]
 EXTENSIONS = sorted((ROOT / "tests" / "docs" / "extensions").glob("*.py"))
 RESULTS = (ROOT / "docs" / "results.md").read_text()
+BENCHMARKS = (ROOT / "benchmarks" / "README.md").read_text()
 STAND_ALONE = ("CONTRIBUTING.md", "design.md")
 """Documents for developers, whose code imports all that it uses."""
 IMPORT = re.compile(r"^[+ ]*from (consensus_opt[\w.]*) import (\([^)]*\)|.+)$", re.M)
@@ -170,7 +171,9 @@ def results_under(heading: str) -> str:
 def test_measured_rows_are_those_of_the_results() -> None:
     """``python -m benchmarks.methods --kept`` prints them."""
     measured = methods.table(store.read(ROOT / "benchmarks" / "results" / "methods.json"))
-    rows = re.findall(r"^\|.*", results_under("Local SGD and gossip"), re.M)
+    rows = re.findall(
+        r"^\|.*", BENCHMARKS.split("### Local SGD and gossip")[1].split("\n#")[0], re.M
+    )
     assert len(rows) > 10
     assert [row for row in rows if row not in measured.splitlines()] == []
 
@@ -193,28 +196,29 @@ def test_the_gains_of_dppf_in_the_text_are_those_of_the_results(
 
 
 def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
-    tables = papers.tables(store.read(ROOT / "benchmarks" / "results" / "papers.json"))
-    page = "".join(map(results_under, ("Accuracy with SGD", "Consensus control", "DPPF")))
-    left_out = r"\| [^|]*(underfits|: tries) \|"
-    shown = [summary.with_sgd(), *(table for table in tables if not re.match(left_out, table))]
-    assert sorted(re.findall(r"^(?:\|.*\n)+", page, re.M)) == sorted(f"{t}\n" for t in shown)
+    runs = store.read(ROOT / "benchmarks" / "results" / "papers.json")
+    left_out = r"\| [^|]*(underfits|fits its images|: tries) \|"
+    shown = [table for table in papers.tables(runs) if not re.match(left_out, table)]
+    assert [table in RESULTS + BENCHMARKS for table in shown] == [True] * 3
+    assert papers.regularized(runs) in results_under("DPPF")
 
 
 @pytest.mark.parametrize(
-    ("table", "file", "heading"),
+    ("table", "file", "page"),
     [
-        (losses, "quality.json", "Accuracy of streaming"),
-        (quantized, "quality.json", "Accuracy of quantized gradients"),
-        (gradients.table, "gradients.json", "Step time"),
-        (nodes.table, "nodes.json", "Launchers and recipes"),
-        (jobs.table, "jobs.json", "Launchers and recipes"),
+        (real_size.accuracy, "real_size.json", RESULTS),
+        (real_size.tuning, "real_size.json", BENCHMARKS),
+        (real_size.goals, "real_size.json", BENCHMARKS),
+        (quality.defaults, "quality.json", RESULTS),
+        (quality.variants, "quality.json", BENCHMARKS),
+        (gradients.table, "gradients.json", RESULTS),
     ],
-    ids=["losses", "quantized", "steps", "launchers", "jobs"],
+    ids=lambda each: getattr(each, "__name__", ""),
 )
-def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, heading: str) -> None:
+def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, page: str) -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / file)
     assert runs
-    assert table(runs) in results_under(heading)
+    assert f"\n\n{table(runs)}\n\n" in page
 
 
 def test_each_page_is_in_the_navigation() -> None:
@@ -250,8 +254,8 @@ def test_the_plan_on_the_page_begins_as_its_command_prints(
 
 def test_the_simulated_steps_are_those_of_the_results() -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
-    assert step_cost.table(runs) in results_under("Step time")
-    assert step_cost.table(runs, is_quantized=True) in results_under("Step time")
+    assert step_cost.table(runs) in BENCHMARKS
+    assert step_cost.table(runs, is_quantized=True) in BENCHMARKS
 
 
 def test_the_slurm_job_on_the_page_is_that_of_the_examples() -> None:

@@ -12,11 +12,11 @@ from statistics import fmean
 import pytest
 import torch
 
-from benchmarks import summary
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
-from benchmarks.nodes.recipes import shell
-from benchmarks.quality.tables import gaps
+from benchmarks.nodes.launch import shell
+from benchmarks.quality.rows import SEEDS
+from benchmarks.quality.tables import gaps, paired
 from benchmarks.race import report as race
 from benchmarks.race.contenders import METHODS
 from consensus_opt.cli import estimates, units
@@ -78,7 +78,10 @@ def test_the_table_has_the_methods_and_speeds_of_plan() -> None:
 
 def test_the_loss_to_expect_with_adam_holds_in_the_kept_runs() -> None:
     (bound,) = set(re.findall(r"Adam, .* \[\D*([\d.]+)", README))
+    runs = store.read(race.KEPT.with_name("quality.json"))
     for task, workers, method in product(("adamw", "language-model"), (2, 8), METHODS):
-        assert fmean(gaps(summary.paired(task, method, workers), "loss")) <= float(bound)
+        assert fmean(gaps(paired(runs, SEEDS, task, workers, method, real=False), "loss")) <= float(
+            bound
+        )
     for each, method in product(race.races(store.read(race.KEPT)), METHODS):
         assert each.task == "resnet" or fmean(each.gaps(method, 1)) <= float(bound)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from torch import nn
 
-from benchmarks.nodes.recipes import VISION
+from benchmarks.nodes.launch import VISION
 from tests.examples.test_examples import run_script
 
 

@@ -15,7 +15,7 @@ import pytest
 import torch.distributed as dist
 
 from benchmarks.common.launchers import ROOT, execute, free_port
-from benchmarks.nodes.recipes import VISION
+from benchmarks.nodes.launch import VISION
 from tests.support.harness import run_ranks
 from tests.support.preload import FRESH_RANK_0
 from tests.support.thoroughness import LONG

@@ -13,8 +13,9 @@ import pytest
 import torch
 from torch.testing import assert_close
 
-from benchmarks.common.launchers import ROOT, Run, free_port
-from benchmarks.nodes import jobs, recipes
+from benchmarks.common.launchers import ROOT, free_port
+from benchmarks.nodes import recipes
+from benchmarks.nodes.launch import VISION, shell
 from consensus_opt.cli import main
 from tests.examples.imagenet_worker import run_with_tiny_model
 from tests.examples.test_examples import needs_images, run_script
@@ -49,7 +50,7 @@ def test_a_recipe_resumes_and_exports(
     if block.startswith("deepspeed"):  # ImageNet's recipe has an EMA, mixed labels and bf16 too
         block = block.replace("vit_short", "vit_b_16 --quick")
         block = block.replace("deepspeed", f"deepspeed --master_port {port}", 1)
-    output, out = recipes.shell(block, port=port).checked().output, recipes.output_folder(block)
+    output, out = shell(block, port=port).checked().output, recipes.output_folder(block)
 
     def model(folder: str) -> dict[str, torch.Tensor]:
         return torch.load(out / folder / "model.pt")
@@ -129,7 +130,7 @@ def test_pretrained_weights_are_loaded_and_get_a_new_head(runs: Path, tmp_path: 
 
 def _fine_tune(rank: int, runs: Path, folder: Path) -> None:
     """Random weights in local files stand for those of the Hub."""
-    sys.path[:0] = str(recipes.VISION), str(ROOT / "examples")
+    sys.path[:0] = str(VISION), str(ROOT / "examples")
     import imagenet_pretrained
     from safetensors.torch import save_file
     from torchvision.models import resnet18
@@ -153,12 +154,9 @@ def _fine_tune(rank: int, runs: Path, folder: Path) -> None:
         assert resnet.fc.out_features == 10
 
 
-def test_the_benchmark_finds_its_commands_and_reads_their_output() -> None:
-    for pattern in (*recipes.SHORT.values(), *recipes.IMAGENET.values(), *jobs.JOBS.values()):
+def test_the_benchmark_finds_its_commands() -> None:
+    for pattern in recipes.IMAGENET.values():
         assert recipes.output_folder(recipes.commands(pattern, Path("here"))).parts[0] == "here"
-    output = "[0]<stdout>:epoch 1: loss 2.1, mean model 40.0% (loss 1.9), 9.0 s\nother lines\n"
-    output += "epoch 2: loss 1.1, model 60.5% (loss 1.2), 3.0 s\n"
-    assert recipes.row("a", Run((), 0, output, 30), 4) == "| a | 40.0, 60.5 | 1.5 s | 30 s |"
 
 
 @pytest.mark.parametrize("name", ["vit_quantized.json", "vit_dppf.json", "vit_dppf_long.json"])
