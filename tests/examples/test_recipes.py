@@ -92,7 +92,7 @@ def _evaluate(rank: int, command: list[str]) -> str:
 def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
     listed = re.findall(r"`(--method [a-z][^`]*|--baseline)`", recipes.PAGE.read_text())
     flags = [each.split() for each in dict.fromkeys((*listed, "--method lsgd"))]
-    assert len(flags) == 10
+    assert len(flags) == 11
     run_ranks(2, _train_with_each, runs, flags, timeout=480)
     for number, words in enumerate(flags):
         assert (runs / str(number) / "model.pt").exists()
