@@ -212,7 +212,7 @@ def main() -> None:
 
     criterion = recipe.criterion()
     for epoch in range(saved.get("epoch", 0), recipe.epochs)[: options.stop_after]:
-        started = time.perf_counter()
+        started, forward = time.perf_counter(), 0.0
         draw = options.seed * recipe.epochs + epoch  # a resumed job draws the same batches
         torch.manual_seed(draw * job.size + job.rank)
         train.sampler.set_epoch(draw)
@@ -221,13 +221,16 @@ def main() -> None:
             for group in job.optimizer.param_groups:
                 group["lr"] = lr * recipe.lr_factor(epoch + number / len(train))
             images = images.to(job.device, memory_format=torch.channels_last, non_blocking=True)
-            job.step(loss := job.loss(images, labels.to(job.device, non_blocking=True), criterion))
+            before = time.thread_time()  # on a shared CPU, this shows how fast the core is now
+            loss = job.loss(images, labels.to(job.device, non_blocking=True), criterion)
+            forward += time.thread_time() - before
+            job.step(loss)
             if ema and number % EMA_EVERY == 0:
                 if epoch < recipe.warmup:
                     ema.n_averaged.zero_()  # copies the weights
                 ema.update_parameters(job.whole_model())
         found = [f"epoch {epoch + 1}: loss {loss.item():.3f}"]
-        seconds = time.perf_counter() - started
+        times = f"{time.perf_counter() - started:.1f} s (forward passes {forward:.2f} s of CPU)"
 
         if epoch + 1 == recipe.epochs and options.update_bn:
             batches["train"] = train
@@ -236,7 +239,7 @@ def main() -> None:
         extra = {"epoch": epoch + 1, "ema": ema.state_dict() if ema else None}
         job.evaluate_and_save(partial(evaluate, job, ema, batches, found), extra)
         if job.rank == 0:
-            print(f"{', '.join(found)}, {seconds:.1f} s", flush=True)
+            print(", ".join([*found, times]), flush=True)
     job.sum(torch.zeros(1, device=job.device))  # no rank leaves while another one saves
 
 

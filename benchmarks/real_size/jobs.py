@@ -30,7 +30,9 @@ a step, and most of all of DeepSpeed's own."""
 _POLLING = {"HOROVOD_CYCLE_TIME": "20"}
 """In milliseconds. At the default of 1, Horovod's polling slows a node of one core."""
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
-_EPOCH = re.compile(r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% .* ([\d.]+) s$", re.M)
+_EPOCH = re.compile(
+    r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% .* ([\d.]+) s \(\D+([\d.]+) s", re.M
+)
 _TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
 _VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
 _STAMPED = 'while IFS= read -r line; do echo "${EPOCHREALTIME/,/.} $line"; done'
@@ -143,13 +145,17 @@ def _flatness(arguments: str) -> store.Run:
 
 
 def read(output: str, started: float) -> store.Run:
-    """Return each epoch's end, validation accuracy and training time, and the final test."""
+    """Return each epoch's end, validation accuracy and training time, and the final test.
+
+    "forward" is the CPU time of all forward passes, which shows how fast the shared cores were.
+    """
     epochs = [[float(each) for each in line] for line in _EPOCH.findall(output)]
-    ends, accuracies, training = zip(*epochs, strict=True)
+    ends, accuracies, training, forward = zip(*epochs, strict=True)
     found: store.Run = {
         "ends": [round(end - started, 1) for end in ends],
         "val": list(accuracies),
         "training": list(training),
+        "forward": round(sum(forward), 2),
     }
     if test := _TEST.search(output):
         found |= {"test": float(test[1]), "loss": None if test[2] == "nan" else float(test[2])}

@@ -28,7 +28,7 @@ COMPARED = {
     ("vit", "deepspeed", 2): ("fp32", *METHODS),
 }
 _TRIED = {
-    ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02"),
+    ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02", "--lr 0.04"),
     ("vit", "torchrun"): ("--lr 1e-4", "--lr 2e-4", "--lr 4e-4"),
     (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in ("1e-4", 0.03, 0.1)),
 }

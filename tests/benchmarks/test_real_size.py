@@ -28,6 +28,7 @@ def test_a_job_between_two_nodes_gives_its_epochs_its_bytes_and_its_flatness(
     run = jobs.run(Job(OVERFIT, "torchrun", "PowerSGD", seed=1, flags=flags), tmp_path)
     assert len(run["val"]) == len(run["training"]) == 2
     assert 0 < run["ends"][0] <= run["ends"][1] <= run["seconds"]
+    assert run["forward"] > 0
     assert 2 < run["loss"] < 3, "ten classes, and too short to learn"
     assert 2 < run["sent"] / SQUEEZENET_BYTES < 4, "of 20 steps, two are not compressed"
     assert 0 < run["valley"] < 100
@@ -35,11 +36,10 @@ def test_a_job_between_two_nodes_gives_its_epochs_its_bytes_and_its_flatness(
 
 
 def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:
-    output = (
-        "100.5 other lines\n112.0 [0]<stdout>:epoch 1: loss 2, model 40.25% (loss 1.9), 9.0 s\n"
-    )
+    output = "100.5 other lines\n112.0 [0]<stdout>:epoch 1: loss 2, model 40.25% (loss 1.9), 9.0 s"
+    output += " (forward passes 2.50 s of CPU)\n"
     found = jobs.read(output, started=100)
-    assert found == {"ends": [12.0], "val": [40.25], "training": [9.0]}
+    assert found == {"ends": [12.0], "val": [40.25], "training": [9.0], "forward": 2.5}
     assert report.seconds(found | {"task": "vit", "seconds": 13}) == 13 + 3 * 9
 
 
