@@ -33,7 +33,7 @@ _TRIED = {
     (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in ("1e-4", 0.03, 0.1)),
 }
 _DECAY = "--weight-decay 0.03"
-"""The best of those tried."""
+"""Set it to the best one that `tuning` finds, before the part `dppf` runs."""
 _ROUNDS = f"{_DECAY} --period 2"
 REGULARIZED = {"fp32": _DECAY, "local_sgd": _ROUNDS, "dppf": _ROUNDS}
 

@@ -56,7 +56,7 @@ def save(
     optimizer. ``extra`` is other state of this worker. It may hold only tensors, NumPy values and
     plain types, or nothing is written and ``TypeError`` is raised. Every rank calls ``evaluate``
     while its model holds the mean, which saves the transfer of a separate ``averaged()`` block.
-    As in such a block, an error in it is raised only on its own rank.
+    An error in ``evaluate`` is raised only on the rank where it happens.
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
