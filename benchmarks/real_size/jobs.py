@@ -80,7 +80,7 @@ class Job:
 
 
 def arguments(job: Job, images: Path, folder: Path) -> str:
-    """Return the command line of the script, up to its checkpoints."""
+    """Return the arguments of the script. The last one is the folder of its checkpoints."""
     task = TASKS[job.task]
     words = f"{images} --recipe {task.recipe} --epochs {task.epochs} --seed {job.seed}"
     words += f" --batch-size {task.batch // job.nodes} {_method_flags(job, folder)}"
