@@ -32,6 +32,9 @@ from benchmarks.network.delay import cable
 _PREFIX = "consensus-opt"
 _LINK = "eth0"
 _PORT = 29500
+_FRAME = 1514
+PAYLOAD = 1448 / _FRAME
+"""The share of a full Ethernet frame that is TCP's data."""
 _KEEP_WINDOW = "echo 0 > /proc/sys/net/ipv4/tcp_slow_start_after_idle"
 """Or TCP would start slowly after each pause, which costs a rare message several round trips."""
 
@@ -85,8 +88,14 @@ def cluster(n: int, bandwidth: float, round_trip: float = 0.0) -> Iterator[list[
 
 
 def set_bandwidth(workers: Sequence[str], bandwidth: float) -> None:
-    """Limit both ends of each link of a `cluster`; also while ranks run in it."""
+    """Limit both ends of each link of a `cluster`; also while ranks run in it.
+
+    TCP's packets are kept within a burst. The token bucket would split larger ones into frames,
+    which takes several times the CPU, and which a real network card does in hardware.
+    """
+    frames = _burst(bandwidth) // _FRAME
     for m, worker in enumerate(workers):
+        _ip(worker, "link", "set", _LINK, "gso_max_segs", str(frames))
         _limit(f"{worker.rpartition('-')[0]}-switch", f"w{m}", bandwidth)
         _limit(worker, _LINK, bandwidth)
 
@@ -113,14 +122,19 @@ def remove_stale() -> None:
 
 def bandwidth_for(size: int, seconds: float) -> float:
     """Return the bytes a second at which TCP carries `size` bytes in this time, with headers."""
-    return size / seconds * 1514 / 1448
+    return size / seconds / PAYLOAD
 
 
 def token_bucket(bandwidth: float) -> list[str]:
-    """Return a limit for `tc`; after a pause, a frame or the bytes of 2 ms may pass at once."""
-    rate, burst = f"{round(8 * bandwidth)}bit", f"{round(min(max(1600, bandwidth / 500), 131e3))}b"
+    """Return a limit for `tc`."""
+    rate, burst = f"{round(8 * bandwidth)}bit", f"{_burst(bandwidth)}b"
     queue = f"{round(max(1e6, 0.05 * bandwidth))}b"  # 50 ms of a slow link would drop packets
     return ["tbf", "rate", rate, "burst", burst, "limit", queue]
+
+
+def _burst(bandwidth: float) -> int:
+    """Return the bytes that may pass at once after a pause: a frame, or those of 2 ms."""
+    return round(min(max(1600, bandwidth / 500), 131e3))
 
 
 def _limit(namespace: str, device: str, bandwidth: float) -> None:

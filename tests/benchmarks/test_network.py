@@ -119,6 +119,31 @@ def test_the_next_measurement_removes_what_a_killed_one_left() -> None:
     assert ours(os.getpid()) == []
 
 
+FLOW = """
+import socket, sys, time
+if sys.argv[1] == "0":
+    socket.create_server(("", 29500)).accept()[0].sendall(bytes(4_000_000))
+else:
+    while (connection := socket.socket()).connect_ex(("10.0.0.1", 29500)):
+        time.sleep(0.05)
+    while connection.recv(2**20):
+        pass
+"""
+
+
+@pytest.mark.usefixtures("as_root")
+@pytest.mark.timeout(120)
+def test_a_link_does_not_split_packets_into_frames() -> None:
+    """That would take a good part of the cores which the nodes need."""
+    with network.cluster(2, BANDWIDTH) as nodes:
+        lines = (["ip", "netns", "exec", node, sys.executable, "-c", FLOW] for node in nodes)
+        ends = [subprocess.Popen([*line, str(m)]) for m, line in enumerate(lines)]
+        assert [each.wait() for each in ends] == [0, 0]
+        shown = subprocess.check_output(["ip", "-n", nodes[0], "-s", "-j", "link", "show", "eth0"])
+    sent = json.loads(shown)[0]["stats64"]["tx"]
+    assert sent["bytes"] / sent["packets"] > 5 * 1514
+
+
 KNOCK = """
 import socket, sys, time
 start = time.monotonic()
