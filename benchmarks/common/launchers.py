@@ -8,6 +8,7 @@ when the run is over is killed.
 from __future__ import annotations
 
 import os
+import secrets
 import signal
 import socket
 import subprocess
@@ -25,6 +26,8 @@ KINDS = ("torchrun", "mpirun", "horovodrun-gloo", "horovodrun-mpi", "deepspeed")
 _BIN = Path(sys.executable).parent
 _MARK = "CONSENSUS_OPT_RUN"
 _OF_OTHER_LAUNCHERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT")
+_PORTS = range(10_000, 29_000)
+"""They are below the launchers' defaults, and below the ephemeral ports of Linux."""
 _FIXED = {
     "OMP_NUM_THREADS": "1",
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
@@ -149,11 +152,12 @@ def command(
 
 
 def free_port() -> int:
-    """A TCP port that nobody uses at the moment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+    """Return a TCP port that is free on all addresses, and that no connection gets by chance."""
+    family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
+    while True:
+        with socket.socket(family) as probe, suppress(OSError):
+            probe.bind(("", port := secrets.choice(_PORTS)))
+            return port
 
 
 def _environment() -> dict[str, str]:

@@ -191,11 +191,10 @@ def meet_at(rank: int, address: str, port: int) -> int:
 @pytest.mark.parametrize("address", ["::1", "[::1]"])
 def test_ranks_meet_at_an_ipv6_address(address: str) -> None:
     try:
-        with socket.create_server(("::1", 0), family=socket.AF_INET6) as probe:
-            port = probe.getsockname()[1]
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
-    assert run_ranks(2, meet_at, address, port) == [2, 2]
+    assert run_ranks(2, meet_at, address, free_port()) == [2, 2]
 
 
 def test_the_innermost_launcher_gives_the_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
