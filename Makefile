@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: run test check lint format bench gpu docs site reference dist engines newest clean help
 
 run: $(STAMPS)/report $(STAMPS)/kernels ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
-	@$(IN_ENV) python -m benchmarks.race.demo $(ARGS)
+	@$(IN_ENV) python -m benchmarks.demo $(ARGS)
 
 test: $(STAMPS)/test $(STAMPS)/kernels ## lint and every test, with every engine (ARGS="-k ring" for some)
 	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \

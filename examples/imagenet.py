@@ -104,7 +104,7 @@ def method_of(options: argparse.Namespace) -> Method:
 
 
 def default_method(options: argparse.Namespace, keys: set[str]) -> str:
-    """The method that we recommend for the recipe, unless --period or --set belongs to another."""
+    """The default method of the recipe, unless --period or --set belongs to another."""
     if options.period:
         return "local_sgd"
     if choose(options).optimizer is sgd and keys <= {"bits", "column_scales"}:

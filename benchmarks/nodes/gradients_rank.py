@@ -15,10 +15,10 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import network
+from benchmarks.common.contenders import size_in_bytes
 from benchmarks.common.measuring import Action, medians
 from benchmarks.nodes.pace import SECONDS, Pace
 from benchmarks.nodes.steps import NO_ROUNDS, Step, engine_config, step_of, step_of_engine, wrap
-from benchmarks.race.contenders import size_in_bytes
 from benchmarks.tolerances.tasks import TASKS
 from consensus_opt import quantized_gradients
 from consensus_opt.integrations.environment import place

@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from functools import partial
 
 from torch import Tensor, nn
 
 SECONDS = 0.2
 """What the forward and backward passes of a step take."""
-
-
-def paced(make_model: Callable[[], nn.Module]) -> nn.Module:
-    """Return a new model whose passes take `SECONDS`."""
-    Pace(model := make_model(), SECONDS)
-    return model
 
 
 class Pace:

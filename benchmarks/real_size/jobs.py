@@ -6,7 +6,7 @@ import json
 import re
 import tempfile
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from benchmarks import network
@@ -44,6 +44,8 @@ class Task:
     """A recipe of `examples/imagenet_recipes.py`, with the batch of all nodes and its images."""
 
     model: str
+    parameters: int
+    optimizer: str
     recipe: str
     batch: int
     epochs: int
@@ -53,10 +55,13 @@ class Task:
 
 
 OVERFIT = "overfit"
+_RESNET = Task("ResNet-50", 23_528_522, "SGD", "resnet50_finetune", batch=64, epochs=4, train=3840)
 TASKS = {
-    "resnet": Task("ResNet-50", "resnet50_finetune", batch=64, epochs=4, train=3840),
-    "vit": Task("ViT-B/16", "vit_b_finetune", batch=64, epochs=4, train=2048),
-    OVERFIT: Task("ResNet-50", "resnet50_finetune", batch=16, epochs=15, train=640, val=100),
+    "resnet": _RESNET,
+    "vit": Task("ViT-B/16", 85_806_346, "Adam", "vit_b_finetune", batch=64, epochs=4, train=2048),
+    OVERFIT: replace(
+        _RESNET, model="ResNet-50 that overfits", batch=16, epochs=15, train=640, val=100
+    ),
 }
 
 

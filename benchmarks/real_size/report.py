@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
-from benchmarks.real_size import studies
+from benchmarks.real_size import predictions, studies
 from benchmarks.real_size.jobs import BASELINES, NO_NETWORK, OVERFIT, TASKS, Job
 from benchmarks.real_size.studies import LINKS, METHODS, RATES, SEEDS, run_of
 
@@ -21,25 +21,22 @@ Seeds = dict[int, float]
 Goal = tuple[str, str, float, bool]
 """The runs, what they should reach, what they did reach, and whether that is enough."""
 _COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
+_PLANNED = "fp32", "fp16", *METHODS
 _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (table(runs) for table in (tuning, accuracy, clock, goals, dppf))
+    yield from (table(runs) for table in (tuning, accuracy, clock, plan, goals, dppf))
 
 
 def title(method: str) -> str:
     return method if method in BASELINES else f"`{method}()`"
 
 
-def _model(task: str) -> str:
-    return TASKS[task].model + " that overfits" * (task == OVERFIT)
-
-
 def tuning(runs: Sequence[Run]) -> str:
     found = (run for job in studies.tuning() if (run := run_of(job, runs)))
     rows = [
-        [_model(run["task"]), f"`{run['flags']}`", f"{run['test']:.2f}", f"{run['loss']:.3f}"]
+        [TASKS[run["task"]].model, f"`{run['flags']}`", f"{run['test']:.2f}", f"{run['loss']:.3f}"]
         for run in found
     ]
     return report.markdown(["model", "baseline with", "accuracy, %", "loss"], rows)
@@ -63,7 +60,7 @@ def accuracy(runs: Sequence[Run]) -> str:
             if own := accuracies(runs, *setting, method):
                 seeds = ", ".join(f"{own[seed]:.2f}" if seed in own else MISSING for seed in SEEDS)
                 gap = report.spread(gaps(own, baseline), 2) * (method != "fp32")
-                names = _model(task), str(nodes), title(method)
+                names = TASKS[task].model, str(nodes), title(method)
                 rows.append([*names, seeds, report.spread([*own.values()], 2), gap])
     headings = "model", "nodes", "gradients or method", "accuracy of each seed, %", "mean"
     return report.markdown([*headings, "minus fp32, points"], rows)
@@ -76,32 +73,60 @@ def seconds(run: Run) -> float:
 
 
 def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
-    """Yield task, launcher, link and the run of each method, wherever fp32 has been timed."""
+    """Yield task, launcher, link and the run of each method, wherever all have been timed."""
     for link, ((task, launcher), methods) in product(LINKS, studies.CLOCKED.items()):
         jobs = {each: studies.timed(task, launcher, each, link) for each in methods}
         jobs[NO_NETWORK] = studies.limit(task, launcher)
         found = {name: run for name, job in jobs.items() if (run := run_of(job, runs))}
-        if "fp32" in found:
+        if len(found) == len(jobs):
             yield task, launcher, link, found
 
 
 def clock(runs: Sequence[Run]) -> str:
     rows = []
     for task, launcher, link, found in timed(runs):
-        wanted = *studies.CLOCKED[task, launcher], NO_NETWORK
-        cells = [_cell(found, each) * (each in wanted) for each in (*_COLUMNS, NO_NETWORK)]
-        rows.append([f"{_model(task)}, {launcher}", str(RATES[task][link]), *cells])
-    return report.markdown(["job", "Mbit/s", *map(title, _COLUMNS), NO_NETWORK], rows)
+        cells = [_cell(found, each) if each in found else "" for each in (*_COLUMNS, NO_NETWORK)]
+        rate = f"{RATES[task][link]} ({predictions.link(found):.1f})"
+        rows.append([f"{TASKS[task].model}, {launcher}", rate, *cells])
+    return report.markdown(["job", "Mbit/s (link)", *map(title, _COLUMNS), NO_NETWORK], rows)
 
 
 def _cell(found: dict[str, Run], method: str) -> str:
-    if not (run := found.get(method)):
-        return MISSING
+    run = found[method]
     minutes = f"{seconds(run) / 60:.1f}"
     if method == NO_NETWORK:
         return minutes
     factor = f"**{seconds(found['fp32']) / seconds(run):.1f}x**, " * (method != "fp32")
     return factor + minutes + (f" ({run['test']:.1f} %)" if "test" in run else " (from one epoch)")
+
+
+def overheads(found: dict[str, Run]) -> dict[str, predictions.Overhead]:
+    """Return the overhead of each option that `plan` knows."""
+    known = (each for each in _PLANNED if each in found)
+    return {each: predictions.overhead(found[each], found[NO_NETWORK]) for each in known}
+
+
+def fastest(found: dict[str, Run]) -> str:
+    """Return the option of `plan` whose whole job took the least time."""
+    return min((each for each in _PLANNED if each in found), key=lambda each: seconds(found[each]))
+
+
+def plan(runs: Sequence[Run]) -> str:
+    """Return the measured and the predicted overheads, and the advice; a miss is in bold."""
+    rows = []
+    for task, launcher, link, found in timed(runs):
+        cells = dict.fromkeys(_PLANNED, "")
+        for method, each in overheads(found).items():
+            cells[method] = _marked(f"{each.measured:.2f}; {each.predicted:.2f}", each.is_close)
+        best, advised = fastest(found), predictions.advice(found)
+        verdict = _marked(f"{title(best)}; {title(advised)}", best == advised)
+        job = f"{TASKS[task].model}, {launcher}", str(RATES[task][link])
+        rows.append([*job, *cells.values(), verdict])
+    return report.markdown(["job", "Mbit/s", *map(title, _PLANNED), "fastest; recommended"], rows)
+
+
+def _marked(text: str, is_right: bool) -> str:
+    return text if is_right else f"**{text}**"
 
 
 def goals(runs: Sequence[Run]) -> str:
@@ -116,7 +141,7 @@ def goals(runs: Sequence[Run]) -> str:
 def _accuracy_goals(runs: Sequence[Run]) -> Iterator[Goal]:
     for setting in studies.COMPARED:
         baseline = accuracies(runs, *setting, "fp32")
-        where = f"{_model(setting[0])}, {setting[2]} nodes"
+        where = f"{TASKS[setting[0]].model}, {setting[2]} nodes"
         if len(baseline) == len(SEEDS):
             scatter = stdev(baseline.values())
             yield where, "fp32's seeds scatter by at most 0.4 points", scatter, scatter <= 0.4
@@ -128,17 +153,17 @@ def _accuracy_goals(runs: Sequence[Run]) -> Iterator[Goal]:
 
 def _time_goals(runs: Sequence[Run]) -> Iterator[Goal]:
     for task, launcher, link, found in timed(runs):
-        if not set(METHODS) <= set(found):
-            continue
         best = min(METHODS, key=lambda method: seconds(found[method]))
-        where, ours = f"{_model(task)}, {launcher}, link {link}, {title(best)}", found[best]
+        where, ours = f"{TASKS[task].model}, {launcher}, link {link}, {title(best)}", found[best]
         bounds = {"fp32": 5, "fp16": 2.6, "PowerSGD": 1} if link == 10 else {}
         for rival in (each for each in bounds if each in found):
             gain, bound = seconds(found[rival]) / seconds(ours), bounds[rival]
             yield where, f"speed ÷ that of {rival} is at least {bound}", gain, gain >= bound
-        if link == 2 and NO_NETWORK in found:
+        if link == 2:
             cost = seconds(ours) / seconds(found[NO_NETWORK])
             yield where, "time ÷ that without a network is at most 1.15", cost, cost <= 1.15
+            cost /= predictions.slowdown(ours, found[NO_NETWORK])
+            yield where, "the same, corrected for the speed of the cores", cost, cost <= 1.15
 
 
 def dppf(runs: Sequence[Run]) -> str:
@@ -156,20 +181,26 @@ def dppf(runs: Sequence[Run]) -> str:
             name = "DDP" if method == "fp32" else f"`{method}(2)`"
             rows.append([name, *cells, report.spread(values["valley"], 2), str(len(own))])
     headings = "test accuracy, %", "minus DDP's", "training accuracy, %", "GB sent by a node"
-    return report.markdown([_model(OVERFIT), *headings, "Inverse Mean Valley", "seeds"], rows)
+    return report.markdown([TASKS[OVERFIT].model, *headings, "Inverse Mean Valley", "seeds"], rows)
 
 
 def draw(path: Path, runs: Sequence[Run]) -> None:
     """Draw the validation accuracy over minutes behind link 10, for each model's first launcher."""
-    report.figure(path, [partial(_panel, runs, *each) for each in list(studies.CLOCKED)[:2]])
+    panels = [
+        partial(_panel, task, launcher, found)
+        for task, launcher, link, found in timed(runs)
+        if link == 10 and (task, launcher) in list(studies.CLOCKED)[:2]
+    ]
+    if panels:
+        report.figure(path, panels, columns=len(panels))
 
 
-def _panel(runs: Sequence[Run], task: str, launcher: str, axes: Any) -> None:
+def _panel(task: str, launcher: str, found: dict[str, Run], axes: Any) -> None:
     for method in studies.CLOCKED[task, launcher]:
-        if run := run_of(studies.timed(task, launcher, method, 10), runs):
-            minutes = [end / 60 for end in run["ends"]]
-            label = title(method).strip("`") + (", first epoch" if "test" not in run else "")
-            axes.plot(minutes, run["val"], "o-", color=_COLOURS[method], label=label)
-    heading = f"{TASKS[task].model} under {launcher}, two CPU nodes at {RATES[task][10]} Mbit/s"
+        run = found[method]
+        minutes = [end / 60 for end in run["ends"]]
+        label = title(method).strip("`") + (", first epoch" if "test" not in run else "")
+        axes.plot(minutes, run["val"], "o-", color=_COLOURS[method], label=label)
+    heading = f"{TASKS[task].model} under {launcher}, two nodes at {RATES[task][10]} Mbit/s"
     labels = {"xlabel": "minutes", "ylabel": "validation accuracy after each epoch, %"}
     report.style(axes, heading, "lower right", xlim=(0, None), **labels)

@@ -11,10 +11,9 @@ import numpy as np
 import torch.distributed as dist
 
 from benchmarks.common import store
+from benchmarks.common.contenders import DDP, STREAMING, Training, evaluate
 from benchmarks.common.store import Run, select
 from benchmarks.common.tasks import lengthened
-from benchmarks.race.contenders import DDP, STREAMING, Training
-from benchmarks.race.training import evaluate
 from benchmarks.tolerances.tasks import IMAGES, TASKS
 from consensus_opt import RoundRecord
 from consensus_opt.rounds.monitoring.prices import Price

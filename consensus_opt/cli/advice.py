@@ -62,14 +62,15 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     optimizer_note = _for_optimizer(optimizer, kind) * has_streaming
     if best.tolerance is not None:
         code = _code(cluster, best)
-        notes += f"{optimizer_note} {_loss(best)}", _round_trip(cluster, step)
+        loss = _loss(best, can_quantize="quantized_gradients" not in left_out)
+        notes += f"{optimizer_note} {loss}", _round_trip(cluster, step)
         notes.append(_setup(cluster, best))
     elif best.name == QUANTIZED:
         code = _code(cluster, best)
-        notes.append(_accuracy_first(found, best, kind))
+        notes.append(_accuracy_first(found, best))
         notes += f"{optimizer_note} {_identical(cluster)}".strip(), _setup(cluster, best)
     else:
-        notes += _accuracy_first(found, best, kind), optimizer_note
+        notes += _accuracy_first(found, best), optimizer_note
     notes += long_link(cluster, params, step), _source(cluster, params, step, found)
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
@@ -107,19 +108,13 @@ def _verdict(baseline: Option, best: Option) -> str:
     return f"{action}: the same loss in about {best.time / baseline.time:.0%} of the time."
 
 
-def _accuracy_first(found: list[Option], best: Option, kind: str) -> str:
+def _accuracy_first(found: list[Option], best: Option) -> str:
     fastest = min(found, key=lambda option: option.time)
     if fastest.tolerance is None or fastest.time > 0.99 * best.time:
         return ""
-    if kind == "SGD":
-        points = max(each[1].points for each in prices.PRICES[kind].values())
-        return (
-            "Accuracy comes first: streaming would be faster, but with SGD its default ended up to "
-            f"{points:.1f} points below the baseline's accuracy in our benchmarks."
-        )
     return (
-        f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is within "
-        "the noise of our measurements."
+        f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is too small "
+        "to make up for that."
     )
 
 
@@ -143,13 +138,14 @@ def _for_optimizer(optimizer: str | None, kind: str) -> str:
     return f"The estimates are for {kind}, the nearest to {optimizer} that we measured."
 
 
-def _loss(best: Option) -> str:
+def _loss(best: Option, can_quantize: bool) -> str:
     if best.steps < 1.005:
         return "In our benchmarks this method reached the baseline's loss."
     points = f", and {best.points:.1f} points below its accuracy" * (best.points >= 0.05)
+    safer = f" If you cannot risk that, use {QUANTIZED}." * (bool(points) and can_quantize)
     return (
         f"In our benchmarks this method ended up to {best.gap:.3f} above the baseline's "
-        f"loss{points}, which corresponds to about {best.steps - 1:.0%} more steps."
+        f"loss{points}, which corresponds to about {best.steps - 1:.0%} more steps.{safer}"
     )
 
 
@@ -224,7 +220,7 @@ def _setup(cluster: Cluster, best: Option) -> str:
     if cluster.gpus == 1:
         return text
     text += f" Each node is one worker, as with replica_size={cluster.gpus}."
-    if cluster.engine in ("horovod", "mpi"):
+    if cluster.on_cpus or cluster.engine in ("horovod", "mpi"):
         return text
     if best.tolerance and not cluster.uses_nccl:
         text += " Rounds go over gloo, so GLOO_SOCKET_IFNAME has to select this link."
@@ -245,7 +241,8 @@ def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> 
         ]
         if cluster.nodes > max(prices.WORKERS):
             notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]
-    notes += ["The costs of a step come from a simulated GPU."]
+    device = "one core of an AMD EPYC" if cluster.on_cpus else "a simulated GPU"
+    notes += [f"The costs of a step come from {device}."]
     if cluster.link(params, step) > estimates.SLOWEST_LINK:
         notes += ["No run had a link as slow as yours."]
     return " ".join([*notes, "Compare the loss of your own model in a short run."])

@@ -30,6 +30,7 @@ _OPTIMIZER = click.option(
 _SHARDED = click.option("--sharded", is_flag=True, help="A node shards the model: FSDP, or ZeRO.")
 _ELASTIC = click.option("--elastic", is_flag=True, help="Nodes may join and leave the job.")
 _OFFLOAD = click.option("--offload", is_flag=True, help="FSDP or DeepSpeed offloads the optimizer.")
+_CPU = click.option("--cpu", is_flag=True, help="The training runs on CPUs, and not on GPUs.")
 
 
 class _Job(NamedTuple):
@@ -38,6 +39,7 @@ class _Job(NamedTuple):
     sharded: bool
     elastic: bool
     offload: bool
+    cpu: bool
 
     def check(self, engine: str) -> None:
         if self.sharded and engine not in ("torch", "deepspeed"):
@@ -52,9 +54,8 @@ class _Job(NamedTuple):
             )
 
     def on(self, cluster: Cluster) -> Cluster:
-        return replace(
-            cluster, is_sharded=self.sharded, is_elastic=self.elastic, offloads=self.offload
-        )
+        cluster = replace(cluster, is_sharded=self.sharded, is_elastic=self.elastic)
+        return replace(cluster, offloads=self.offload, on_cpus=self.cpu)
 
 
 @click.command("plan")
@@ -65,6 +66,7 @@ class _Job(NamedTuple):
 @_SHARDED
 @_ELASTIC
 @_OFFLOAD
+@_CPU
 @_OPTIMIZER
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
 @click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
@@ -81,6 +83,7 @@ def show_plan(
     sharded: bool,
     elastic: bool,
     offload: bool,
+    cpu: bool,
     optimizer: str | None,
     workers: int | None,
     flow: str | None,
@@ -96,7 +99,7 @@ def show_plan(
     size = texts.get("params")
     params = units.count("25.6M" if size is None else size)
     step = units.duration(texts["step_time"])
-    job = _Job(sharded, elastic, offload)
+    job = _Job(sharded, elastic, offload, cpu)
     if nodes and not workers:
         if size is None:
             raise click.UsageError("--nodes needs the size of your model: add --params 124M.")
@@ -114,7 +117,7 @@ def show_plan(
     else:
         raise click.UsageError(
             "Give either --nodes, as in --nodes 2 --gpus 8, or --workers without --nodes, "
-            "--gpus, --engine, --sharded, --elastic, --offload and --optimizer."
+            "--gpus, --engine, --sharded, --elastic, --offload, --cpu and --optimizer."
         )
 
 
@@ -125,6 +128,7 @@ def show_plan(
 @_SHARDED
 @_ELASTIC
 @_OFFLOAD
+@_CPU
 @_OPTIMIZER
 @click.option("--timeout", default="30s", show_default=True, help="To wait for the other ranks.")
 def show_check(

@@ -1,7 +1,7 @@
 """The time to the baseline's loss on a cluster: steps to that loss, times the seconds of a step.
 
 The baseline is what the user runs today, an all-reduce of gradients in every step. Tests compare
-the steps with those on the simulated GPU and between CPUs (docs/results.md).
+the steps with those on the simulated GPU and of whole jobs on CPUs (benchmarks/README.md).
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ SEARCHED, PACKED = 12, 26
 """Bytes of GPU memory moved for a parameter: in each step, and for each bit that it sends."""
 MEMORY_SPEED, HOST_COPY_SPEED = 1.5e12, 12e9
 """Bytes/s of a kernel, and of a copy between the host and the GPU, as on an A100."""
+CPU_SPEED = 5e9
+"""Bytes/s of the C kernels on one core, from profiles of ResNet-50 on an AMD EPYC."""
 HOST = 0.005
 """Seconds in which the host sends a round's header, reads the answers and applies the round."""
 HOROVOD_CYCLE, HOROVOD_CROSSINGS = 0.001, 3
@@ -64,6 +66,7 @@ class Cluster:
         through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
         is_elastic: Whether nodes may join and leave during the training.
         offloads: Whether FSDP or DeepSpeed keeps the optimizer in host memory.
+        on_cpus: Whether each rank computes and compresses on a CPU core, in place of a GPU.
     """
 
     nodes: int
@@ -77,6 +80,7 @@ class Cluster:
     through_horovod: bool = False
     is_elastic: bool = False
     offloads: bool = False
+    on_cpus: bool = False
 
     @property
     def shards(self) -> int:
@@ -88,9 +92,13 @@ class Cluster:
         """What carries one-bit rounds: "nccl", or through host memory "gloo", "horovod", "mpi"."""
         if self.engine == "mpi" or self.through_horovod:
             return self.engine
-        return (
-            "gloo" if self.engine == "horovod" or (self.shards > 1 and self.nodes > 2) else "nccl"
-        )
+        needs_gloo = self.on_cpus or self.engine == "horovod"
+        return "gloo" if needs_gloo or (self.shards > 1 and self.nodes > 2) else "nccl"
+
+    @property
+    def kernel_speed(self) -> float:
+        """The bytes/s that a rank's kernels move."""
+        return CPU_SPEED if self.on_cpus else MEMORY_SPEED
 
     @property
     def uses_nccl(self) -> bool:
@@ -177,7 +185,7 @@ class Cluster:
         behind += whole * self.overlapped(params, step, is_delayed=False)
         sent = price.bits * params
         awaited = step + self.exchange(sent) + self.lost_to_pause(sent)
-        kernels = (SEARCHED + PACKED * price.load) * params / self.shards / MEMORY_SPEED
+        kernels = (SEARCHED + PACKED * price.load) * params / self.shards / self.kernel_speed
         return (1 - price.waits) * behind + price.waits * awaited + kernels
 
     def baseline(self, size: float, step: float) -> float:
@@ -185,6 +193,8 @@ class Cluster:
         sending = self.all_reduce(size) + self.cycle
         if self.engine == "mpi":  # it blocks, in host memory
             return step + sending + 2 * size / HOST_COPY_SPEED
+        if self.engine == "deepspeed":  # by default, it does not overlap
+            return step + sending
         return step + max(LAST_BUCKET * sending, sending - HIDDEN * step)
 
     def quantized(self, params: int, step: float) -> float:
@@ -192,7 +202,7 @@ class Cluster:
         stages = 1 if self.nodes == 2 else 2  # to the owners of the slices, and back
         as_signs = params * QUANTIZED_BYTES / BYTES  # so many signs have the same bytes
         sending = self.transfer(as_signs) + self.lost_to_pause(as_signs)
-        kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / MEMORY_SPEED
+        kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / self.kernel_speed
         if self.engine in ("torch", "deepspeed"):  # NCCL sends one message after the other
             values = math.ceil(params / self.shards)
             buckets = math.ceil(values / BUCKET_VALUES)
@@ -228,9 +238,12 @@ class Option(NamedTuple):
 def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> list[Option]:
     """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node."""
     baseline = cluster.baseline_name
-    found = [Option(baseline, cluster.baseline(4 * params, step), 1)]
+    # ZeRO also all-gathers the new parameters, which takes half as long as their all-reduce.
+    gathered = 2 * params * (cluster.is_sharded and cluster.engine == "deepspeed")
+    found = [Option(baseline, cluster.baseline(4 * params + gathered, step), 1)]
     if cluster.has_fp16:
-        found.append(Option(f"{baseline}, fp16 gradients", cluster.baseline(2 * params, step), 1))
+        seconds = cluster.baseline(2 * params + gathered, step)
+        found.append(Option(f"{baseline}, fp16 gradients", seconds, 1))
     found.append(Option(QUANTIZED, cluster.quantized(params, step), 1))
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
         name = f"controlled_streaming({f'tolerance={tolerance:g}' * (tolerance != 1)})"
@@ -243,11 +256,11 @@ def choose(found: list[Option], kind: str = "Adam") -> Option:
     """Return the simplest option that is nearly as fast as the fastest.
 
     Accuracy comes first: an option that lets the workers drift apart needs a clear lead. With
-    SGD no lead is enough, unless the job cannot use quantized gradients. A tolerance below 1 is
-    taken where it lowers the loss and takes no more time than the default.
+    SGD no lead is enough for a tolerance above 1, which can cost several points. A tolerance below
+    1 is taken where it lowers the loss and takes no more time than the default.
     """
-    if kind == "SGD" and any(option.name == QUANTIZED for option in found):
-        found = [option for option in found if option.tolerance is None]
+    if kind == "SGD":
+        found = [option for option in found if (option.tolerance or 1) <= 1]
     bound = prices.CLEAR * min(option.time for option in found)
     found = [each for each in found if each.tolerance is None and each.time <= bound] or found
     fastest = min(option.time for option in found)

@@ -7,7 +7,6 @@ import shlex
 import shutil
 from itertools import product
 from pathlib import Path
-from statistics import fmean
 
 import pytest
 import torch
@@ -15,10 +14,8 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
-from benchmarks.quality.rows import SEEDS
-from benchmarks.quality.tables import gaps, paired
-from benchmarks.race import report as race
-from benchmarks.race.contenders import METHODS
+from benchmarks.real_size import report
+from benchmarks.real_size.studies import METHODS
 from consensus_opt.cli import estimates, units
 
 README = (ROOT / "README.md").read_text()
@@ -58,30 +55,25 @@ def has_figures(page: str, topic: str, *figures: str) -> bool:
     return any(all(figure in rest for figure in figures) for rest in numbers)
 
 
-def test_the_gain_is_the_range_of_both_methods_in_all_races() -> None:
-    races = race.races(store.read(race.KEPT))
-    gains = [race.speed_up(each, name, 10) for each, name in product(races, METHODS)]
-    for page in README, (ROOT / "docs" / "results.md").read_text():
-        assert has_figures(page, "as fast", f"{min(gains):.1f}", f"{max(gains):.1f}")
+def test_the_headline_is_that_of_resnet_50_under_horovodrun() -> None:
+    *_, found = next(report.timed(store.read(report.KEPT)))
+    assert (found["fp16"]["task"], found["fp16"]["launcher"]) == ("resnet", "horovodrun")
+    gains = (
+        f"{report.seconds(found[rival]) / report.seconds(found[ours]):.1f}"
+        for rival, ours in product(("fp32", "fp16"), METHODS)
+    )
+    assert has_figures(README, "as fast", *gains)
+    accuracies = (f"{found[each]['test']:.1f}" for each in (*METHODS, "fp16"))
+    assert has_figures(README, "an accuracy of", *accuracies)
 
 
 def test_the_table_has_the_methods_and_speeds_of_plan() -> None:
-    rows = re.findall(r"^\| [\w-]+: (\S+), (\w+), (\d+) ms \| (\d+) \| (.+?\)) \|", README, re.M)
-    assert len(rows) == 6
-    for params, kind, step, gbits, cells in rows:
-        cluster = estimates.Cluster(4, 8, int(gbits) * 1e9 / 8, 50e-6)
-        found = estimates.estimate(cluster, units.count(params), int(step) / 1000, kind)
-        best = estimates.choose([each for each in found if each.tolerance in (None, 1)], kind)
-        fp32, fp16 = (each.time / best.time for each in found[:2])
-        assert cells == f"`{best.name}` | **{fp32:.1f}** ({fp16:.1f})"
-
-
-def test_the_loss_to_expect_with_adam_holds_in_the_kept_runs() -> None:
-    (bound,) = set(re.findall(r"Adam, .* \[\D*([\d.]+)", README))
-    runs = store.read(race.KEPT.with_name("quality.json"))
-    for task, workers, method in product(("adamw", "language-model"), (2, 8), METHODS):
-        assert fmean(gaps(paired(runs, SEEDS, task, workers, method, real=False), "loss")) <= float(
-            bound
-        )
-    for each, method in product(race.races(store.read(race.KEPT)), METHODS):
-        assert each.task == "resnet" or fmean(each.gaps(method, 1)) <= float(bound)
+    rows = re.findall(r"^\| [\w-]+: (\S+), (\w+), (\d+) ms \| (.+) \|", README, re.M)
+    assert len(rows) == 3
+    for params, kind, step, cells in rows:
+        for gbits, cell in zip((1, 10), cells.split(" | "), strict=True):
+            cluster = estimates.Cluster(4, 8, gbits * 1e9 / 8, 50e-6)
+            found = estimates.estimate(cluster, units.count(params), int(step) / 1000, kind)
+            best = estimates.choose([each for each in found if each.tolerance in (None, 1)], kind)
+            fp32, fp16 = (each.time / best.time for each in found[:2])
+            assert cell == f"`{best.name}`, **{fp32:.1f}** ({fp16:.1f})"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,10 +15,7 @@ from benchmarks.common import store
 from benchmarks.common.shapes import values
 from benchmarks.nodes.gradients import JOBS
 from benchmarks.nodes.pace import SECONDS
-from benchmarks.race import report
-from benchmarks.race.contenders import DDP, FP16
-from benchmarks.race.steps import Race
-from benchmarks.race.tasks import STEPS, TASKS
+from benchmarks.real_size import predictions, report
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
@@ -62,7 +58,8 @@ def code(text: str) -> str:
         (replace(cluster(4), **ZERO), "Use quantized_gradients():"),
         (replace(cluster(10), **ZERO), "Use controlled_streaming():"),
         (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
-        (cluster(0.25, engine="deepspeed"), "Stay with DeepSpeed's all-reduce: nothing"),
+        (cluster(0.25, engine="deepspeed"), "Use quantized_gradients():"),
+        (cluster(0.1, engine="deepspeed"), "Stay with DeepSpeed's all-reduce: nothing"),
         (cluster(4, nodes=1, engine="mpi"), "Stay with MPI's all-reduce: all ranks"),
     ],
 )
@@ -139,12 +136,12 @@ def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch
     assert re.search(r"105% \d+% \+0.020 .* 1.5 points below", slow)
 
 
-@pytest.mark.parametrize(
-    ("is_elastic", "method"), [(False, "quantized_gradients"), (True, "controlled_streaming")]
-)
-def test_sgd_streams_only_if_it_must_and_is_told_the_cost(is_elastic: bool, method: str) -> None:
-    shown = said(replace(cluster(16), is_elastic=is_elastic), "sgd")
-    assert f"Use {method}(" in shown
+@pytest.mark.parametrize("is_elastic", [False, True])
+@pytest.mark.parametrize("link", [16, 200])
+def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(link: int, is_elastic: bool) -> None:
+    shown = said(replace(cluster(link), is_elastic=is_elastic), "sgd")
+    assert "Use controlled_streaming():" in shown
+    assert ("If you cannot risk that, use quantized_gradients()" in shown) != is_elastic
     assert f" {prices.PRICES['SGD'][2][1].points:.1f} points below" in shown
 
 
@@ -376,43 +373,56 @@ def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]
     assert main(f"{line} --workers 2".split()) == 0, "this form has had a default since 0.1.0"
 
 
-@pytest.mark.parametrize(("nodes", "link"), [(2, 2), (2, 10), (4, 10)])
-def test_estimated_steps_of_the_baselines_take_as_long_as_the_kept_ones(
-    link: int, nodes: int
+TIMED = {
+    f"{task}, {launcher}, link {link}": found
+    for task, launcher, link, found in report.timed(store.read(report.KEPT))
+}
+
+
+@pytest.mark.parametrize("job", TIMED)
+def test_the_method_of_the_fastest_whole_job_is_recommended(job: str) -> None:
+    assert predictions.advice(TIMED[job]) == report.fastest(TIMED[job])
+
+
+def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_page() -> None:
+    missed = [
+        (job, method)
+        for job, found in TIMED.items()
+        for method, overhead in report.overheads(found).items()
+        if not overhead.is_close
+    ]
+    assert missed == [
+        ("resnet, horovodrun, link 2", each) for each in ("fp16", "quantized_gradients")
+    ]
+
+
+@pytest.mark.parametrize(("is_sharded", "steps"), [(False, [5, 3]), (True, [7, 5])])
+def test_deepspeed_hides_nothing_and_zero_also_gathers_the_parameters(
+    is_sharded: bool, steps: list[int]
 ) -> None:
-    """Four nodes behind link 2 were slower than estimated, as docs/results.md explains."""
-    race = Race(store.read(report.KEPT), "vit", nodes)
-    timed = [race.timing(name, link) for name in (DDP, FP16)]
-    estimated = [option.seconds for option in estimate(cluster(link, nodes), PARAMS, 1.0)[:2]]
-    kept = [run["seconds"] / STEPS / run["step"] for run in timed]
-    assert estimated == pytest.approx(kept, rel=0.15)
+    found = estimate(replace(cluster(4, engine="deepspeed"), is_sharded=is_sharded), PARAMS, 1.0)
+    assert [option.seconds for option in found[:2]] == pytest.approx(steps)
+
+
+def test_a_cpu_pays_for_its_codec_and_gets_no_advice_on_nccl(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    line = "plan --nodes 2 --gpus 2 --params 100M --step-time 1s --bandwidth 1Gbit --cpu"
+    assert main(line.split()) == 0
+    shown = capsys.readouterr().out
+    assert re.search(r"quantized_gradients\(\) +1.28 s", shown)
+    assert "NCCL" not in shown
 
 
 def are_within(factor: float, estimated: float, measured: float) -> bool:
     return measured / factor <= estimated <= measured * factor
 
 
-@pytest.mark.parametrize("task", TASKS)
-def test_the_estimated_overhead_of_streaming_is_within_a_factor_of_two_of_the_race(
-    task: str,
-) -> None:
-    """The passes of these trainings sleep as on a GPU, but unlike in `plan` a CPU encodes."""
-
-    def overhead(bandwidth: float) -> float:
-        where = Cluster(2, 1, bandwidth, step_cost.LATENCY)
-        found = estimate(where, RACED, SECONDS, "SGD" if task == "resnet" else "Adam")
-        return next(each for each in found if each.tolerance == 1).seconds / SECONDS - 1
-
-    measured = report.paced_step(Race(store.read(report.KEPT), task, 2)) - 1
-    assert are_within(2, overhead(4 * RACED / (10 * SECONDS)), measured)
-    assert not are_within(2, overhead(math.inf), measured), "free communication would pass"
-
-
 @pytest.mark.parametrize("job", [job for job, (*_, ranks) in JOBS.items() if ranks == 1])
 def test_what_a_slower_link_adds_to_quantized_steps_is_within_a_factor_of_four(job: str) -> None:
-    """The difference between two links leaves out the CPU's codec, which `plan` does not model.
+    """The difference between two links leaves out the time of the codec.
 
-    Nor does it model four ranks on two cores, which wait for the cores and not for the link.
+    `plan` does not model four ranks on two cores, which wait for the cores and not for the link.
     """
     runs = store.select(store.read(report.KEPT.with_name("gradients.json")), job=job)
     fast, *_, slow = sorted(runs, key=lambda run: run["link"])
@@ -443,7 +453,7 @@ def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_adv
 @pytest.mark.parametrize(
     ("changes", "verdict"),
     [
-        ("--bandwidth 1Gbit", "Use quantized_gradients()"),
+        ("--bandwidth 1Gbit", "Use controlled_streaming()"),
         ("--bandwidth 1Gbit --elastic", "Use controlled_streaming("),
         ("--bandwidth 10Gbit", "Use quantized_gradients()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),

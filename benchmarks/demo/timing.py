@@ -12,12 +12,10 @@ from statistics import median
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
-from torch.distributed.algorithms.model_averaging.utils import average_parameters
 
+from benchmarks.common.contenders import ALONE, CONTENDERS, Training, evaluate
 from benchmarks.common.store import Run
-from benchmarks.common.tasks import Task, loss
-from benchmarks.race.contenders import ALONE, CONTENDERS, Training
+from benchmarks.common.tasks import Task
 
 Progress = Callable[[Iterable[int]], Iterable[int]]
 _BLOCK, _BLOCKS = 10, 8
@@ -52,19 +50,15 @@ def train(name: str, task: Task, seed: int, looks: int = 1, progress: Progress =
     """Return the seconds and the result, and a curve of so many points: step, seconds and loss.
 
     The clock runs from before the model is built until all ranks hold the trained model. The copies
-    for the curve are evaluated after that. The mean step leaves out the first broadcast of the
-    model and its last averaging, which a training pays once.
+    for the curve are evaluated after that.
     """
     due = {task.steps * look // looks for look in range(1, looks + 1)}
     copies = []
     dist.barrier()
     start = time.perf_counter()
     training = Training(name, task, seed)
-    dist.barrier()
-    ready = time.perf_counter()
     for step in progress(training.steps()):
         if step == task.steps:
-            mean_step = round((time.perf_counter() - ready) / step, 4)
             training.finish()
             dist.barrier()
         if step in due:
@@ -74,19 +68,4 @@ def train(name: str, task: Task, seed: int, looks: int = 1, progress: Progress =
     for step, seconds, state in copies:
         result = evaluate(task, state)
         curve.append([step, seconds, result["loss"]])
-    return {**result, "seconds": seconds, "mean_step": mean_step, "curve": curve}
-
-
-@torch.no_grad()
-def evaluate(task: Task, state: dict[str, Tensor]) -> Run:
-    """Return the held-out loss and accuracy of the ranks' mean model; they share the data."""
-    model = task.model().eval()
-    model.load_state_dict(state)
-    floats = (each for each in model.state_dict().values() if each.is_floating_point())
-    average_parameters(floats, dist.group.WORLD)
-    x, y = (each.chunk(dist.get_world_size())[dist.get_rank()] for each in task.held_out())
-    logits = torch.cat([model(piece) for piece in x.split(64)])
-    found = torch.stack([loss(logits, y), (logits.argmax(-1) == y).float().mean()])
-    dist.all_reduce(found)
-    found = (found / dist.get_world_size()).nan_to_num(nan=torch.finfo().max)  # JSON has no NaN
-    return {"loss": round(found[0].item(), 4), "accuracy": round(found[1].item(), 4)}
+    return {**result, "seconds": seconds, "curve": curve}

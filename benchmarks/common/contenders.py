@@ -6,10 +6,12 @@ from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.common.store import Run
 from benchmarks.common.tasks import Task, loss
 from consensus_opt import ConsensusOptimizer, RoundRecord, controlled_streaming, quantized_gradients
 
@@ -18,7 +20,6 @@ QUANTIZED, STREAMING = "quantized_gradients()", "controlled_streaming()"
 METHODS = {QUANTIZED: quantized_gradients, STREAMING: controlled_streaming}
 CONTENDERS = (DDP, FP16, *METHODS)
 ALONE = "no network"
-PACED = "controlled_streaming(), with passes that sleep"
 BUCKETS = 12
 """DDP's 25 MB are a twelfth of distilgpt2. Small models get the same share, so DDP overlaps."""
 
@@ -40,9 +41,9 @@ class Training:
             self.network = _overlapping_ddp(self.model)
         if name == FP16:
             self.network.register_comm_hook(None, fp16_compress_hook)
-        if name in (*METHODS, PACED):
+        if name in METHODS:
             self.network = DistributedDataParallel(self.model)
-            method = METHODS.get(name, controlled_streaming)(**options)
+            method = METHODS[name](**options)
             self.optimizer = ConsensusOptimizer(
                 self.optimizer, method, model=self.network, telemetry=self.records.append
             )
@@ -61,6 +62,21 @@ class Training:
         """Give all ranks the same parameters; a collective call."""
         if isinstance(self.optimizer, ConsensusOptimizer):
             self.optimizer.synchronize()
+
+
+@torch.no_grad()
+def evaluate(task: Task, state: dict[str, Tensor]) -> Run:
+    """Return the held-out loss and accuracy of the ranks' mean model; they share the data."""
+    model = task.model().eval()
+    model.load_state_dict(state)
+    floats = (each for each in model.state_dict().values() if each.is_floating_point())
+    average_parameters(floats, dist.group.WORLD)
+    x, y = (each.chunk(dist.get_world_size())[dist.get_rank()] for each in task.held_out())
+    logits = torch.cat([model(piece) for piece in x.split(64)])
+    found = torch.stack([loss(logits, y), (logits.argmax(-1) == y).float().mean()])
+    dist.all_reduce(found)
+    found = (found / dist.get_world_size()).nan_to_num(nan=torch.finfo().max)  # JSON has no NaN
+    return {"loss": round(found[0].item(), 4), "accuracy": round(found[1].item(), 4)}
 
 
 def size_in_bytes(model: nn.Module) -> int:

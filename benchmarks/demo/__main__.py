@@ -20,14 +20,12 @@ from tqdm.contrib.logging import logging_redirect_tqdm
 
 from benchmarks import network
 from benchmarks.common import report
+from benchmarks.common.contenders import DDP, FP16, QUANTIZED, STREAMING, size_in_bytes
 from benchmarks.common.measuring import on_ranks
 from benchmarks.common.store import Run, positive_int
 from benchmarks.common.tasks import LANGUAGE_MODEL, Task
+from benchmarks.demo.timing import step_seconds, train
 from benchmarks.network import loopback
-from benchmarks.race.contenders import DDP, FP16, QUANTIZED, STREAMING, size_in_bytes
-from benchmarks.race.report import draw
-from benchmarks.race.timing import LOOKS
-from benchmarks.race.training import step_seconds, train
 
 TASK = replace(LANGUAGE_MODEL, steps=600, warm_up=0.1)
 TRAINING_SECONDS = 120
@@ -35,11 +33,14 @@ LINK = 10
 """Steps that an all-reduce takes."""
 TRAFFIC = {DDP: (1, 2 / 3), FP16: (1 / 2, 2 / 3), QUANTIZED: (34 / 256, 0), STREAMING: (1 / 30, 1)}
 """For estimates: the share of DDP's bytes, and the share of a step during which they can travel."""
+LOOKS = 8
+"""The points of a curve."""
+_COLOURS = dict(zip(TRAFFIC, ("#4c4c4c", "#a6a6a6", "#e69f00", "#0072b2"), strict=True))
 
 
 def main(arguments: Sequence[str]) -> None:
     """Move into a private network if the system allows it, and start two ranks."""
-    parser = argparse.ArgumentParser("python -m benchmarks.race.demo", description=__doc__)
+    parser = argparse.ArgumentParser("python -m benchmarks.demo", description=__doc__)
     add = parser.add_argument
     add("--steps", type=positive_int, help=f"default: {TASK.steps}, or fewer on a slow machine")
     add("--figure", type=Path, default=Path("runs/demo.png"), help="default: %(default)s")
@@ -70,7 +71,7 @@ def compare(steps: int | None, figure: Path, throttled: bool) -> None:
     if dist.get_rank() == 0:
         report.show(table(runs, task.steps, throttled))
         unit = "seconds" if throttled else "seconds (the link's share is estimated)"
-        draw(figure, runs, f"A small GPT, where an all-reduce takes {LINK} steps", unit)
+        report.figure(figure, [partial(_panel, runs, unit)], columns=1)
 
 
 def with_progress(name: str, task: Task, wait: float) -> Run:
@@ -94,6 +95,16 @@ def table(runs: Sequence[Run], steps: int, throttled: bool) -> Any:
         seconds = [f"{each:.1f}" for each in ([total] if throttled else [run["measured"], total])]
         rows.append([run["name"], f"{run['loss']:.3f}", *seconds, f"{total / ddp:.2f}"])
     return report.table(f"After the same {steps} steps", headings, rows, caption)
+
+
+def _panel(runs: Sequence[Run], unit: str, axes: Any) -> None:
+    for run in runs:
+        _, times, losses = zip(*run["curve"], strict=True)
+        axes.plot(times, losses, ".-", color=_COLOURS[run["name"]], label=run["name"])
+    goal = runs[0]["loss"]
+    axes.axhline(goal, color=_COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss")
+    title = f"A small GPT, where an all-reduce takes {LINK} steps"
+    report.style(axes, title, xlabel=unit, ylabel="held-out loss", xlim=(0, None))
 
 
 if __name__ == "__main__":

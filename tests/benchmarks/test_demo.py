@@ -1,9 +1,8 @@
-"""benchmarks.race: its contenders on real ranks, its arithmetic, its page, and `make run`."""
+"""`make run`: its contenders on real ranks, its table and its link."""
 
 from __future__ import annotations
 
 import io
-import math
 import os
 import re
 import subprocess
@@ -19,14 +18,12 @@ from matplotlib.image import imread
 from torch.nn.utils import parameters_to_vector
 
 from benchmarks.common import store
+from benchmarks.common.contenders import CONTENDERS, DDP, FP16, QUANTIZED, STREAMING, Training
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
+from benchmarks.demo import __main__ as demo
+from benchmarks.demo import timing
 from benchmarks.network import loopback
-from benchmarks.race import __main__ as race
-from benchmarks.race import demo, report, timing, training
-from benchmarks.race.contenders import CONTENDERS, DDP, FP16, QUANTIZED, STREAMING, Training
-from benchmarks.race.steps import Race
-from benchmarks.race.tasks import TASKS
 from tests.support.harness import run_ranks
 
 TASK = replace(
@@ -56,7 +53,7 @@ def train_all(rank: int, figure: Path) -> tuple[dict[str, torch.Tensor], store.R
     with redirect_stderr(io.StringIO()) as log:
         demo.compare(3, figure, throttled=False)
     assert re.findall(r"ended at step (\d+)", log.getvalue()) == ([] if rank else ["3", "3"])
-    return {name: trained(name) for name in CONTENDERS}, training.train(DDP, TASK, 1, looks=2)
+    return {name: trained(name) for name in CONTENDERS}, timing.train(DDP, TASK, 1, looks=2)
 
 
 def in_one_process(count: int) -> torch.nn.Module:
@@ -86,58 +83,6 @@ def test_the_language_model_does_not_see_what_it_predicts() -> None:
     first, second = model(text)
     close(first[:20], second[:20])
     assert not first[21].allclose(second[21])
-
-
-def searched(needed: float) -> Race:
-    """Search where the best learning rate is 0.04, and streaming needs so many times the steps."""
-    found = Race(runs := [], "gpt", 2)
-    while run := next(found.missing(), None):
-        progress = run["length"] / (needed if run["name"] == STREAMING else 1)
-        reached = run["seed"] - math.log(progress) + math.log(run["lr"] / 0.04) ** 2
-        runs.append({**run, "loss": reached})
-    return found
-
-
-@pytest.mark.parametrize(("needed", "length"), [(0.8, 1), (1.01, 1.1), (1.3, 1.5), (2.1, None)])
-def test_a_method_trains_longer_until_it_reaches_ddps_loss(needed: float, length: float) -> None:
-    found = searched(needed)
-    assert found.lr == 0.04
-    assert [found.length(name) for name in CONTENDERS] == [1, 1, 1, length]
-    assert max(run["length"] for run in found.runs) == (length or 2)
-
-
-@pytest.mark.parametrize(
-    ("needed", "cell"), [(1.2, "**4.0x**, 2.0 s (1.000)"), (3, "does not get there")]
-)
-def test_only_a_training_that_is_long_enough_has_a_time(needed: float, cell: str) -> None:
-    found = searched(needed)
-    for name, length, seconds in (DDP, 1, 8), (STREAMING, 1, 1), (STREAMING, 1.25, 2):
-        found.runs.append(found.settings(name, length, 3, 10) | {"seconds": seconds, "loss": 1})
-    assert report.seconds(found.runs).endswith(f"| 8.0 s (1.000) | not run | not run | {cell} |")
-
-
-def test_the_page_has_the_tables_of_the_whole_race(capsys: pytest.CaptureFixture[str]) -> None:
-    race.main([f"--json={report.KEPT}", "--kept"])
-    shown, page = capsys.readouterr().out, (ROOT / "docs" / "results.md").read_text()
-    assert [table in page for table in shown.split("\n\n")] == [True, True]
-    assert "not run" not in shown
-    races = report.races(store.read(report.KEPT))
-    assert [list(each.missing()) for each in races] == [[]] * len(TASKS) * len(report.NODES)
-    assert all(each.timing(DDP, link) for each in races for link in timing.LINKS)
-
-
-def test_the_kept_race_is_drawn(tmp_path: Path) -> None:
-    race.main([f"--json={report.KEPT}", "--kept", f"--figure={tmp_path / 'race.png'}"])
-    assert imread(tmp_path / "race.png").std() > 0.05
-
-
-def test_missing_images_are_named_before_any_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.delenv("CIFAR10", raising=False)
-    with pytest.raises(SystemExit):
-        race.main([f"--json={tmp_path / 'race.json'}"])
-    assert "set CIFAR10 to" in capsys.readouterr().err
 
 
 def test_the_demo_says_what_it_estimates() -> None:

@@ -1,1 +1,0 @@
-"""The wall-clock time to the final loss of DDP, behind slow links."""

@@ -1,0 +1,78 @@
+"""What `plan` predicts for the jobs by the clock, and what their steps took."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from benchmarks import network
+from benchmarks.common.store import Run
+from benchmarks.real_size.jobs import NO_NETWORK, TASKS
+from consensus_opt.cli.estimates import Cluster, choose, estimate
+
+_ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torch", "mpirun": "mpi"}
+_LATENCY = 50e-6
+"""The default of `plan`."""
+
+
+class Overhead(NamedTuple):
+    """What communication adds to a step, as a share of the step without a network."""
+
+    measured: float
+    predicted: float
+
+    @property
+    def is_close(self) -> bool:
+        return abs(self.predicted - self.measured) <= max(self.measured / 4, 0.05)
+
+
+def slowdown(run: Run, alone: Run) -> float:
+    """Return how much slower the shared cores were than in the job without a network."""
+    return float(_per_step(run, run["forward"]) / _per_step(alone, alone["forward"]))
+
+
+def step(run: Run) -> float:
+    """Return the mean seconds of a training step."""
+    return _per_step(run, sum(run["training"]))
+
+
+def _per_step(run: Run, seconds: float) -> float:
+    task = TASKS[run["task"]]
+    return seconds / len(run["training"]) / (task.train // task.batch)
+
+
+def link(found: Mapping[str, Run]) -> float:
+    """Return the steps without a network that an all-reduce takes on the link of these runs."""
+    run = found["fp32"]
+    return _cluster(run).link(TASKS[run["task"]].parameters, step(found[NO_NETWORK]))
+
+
+def overhead(run: Run, alone: Run) -> Overhead:
+    """Give `plan` the step that the cores would have taken during this run."""
+    task, seconds = TASKS[run["task"]], step(alone) * slowdown(run, alone)
+    options = estimate(_cluster(run), task.parameters, seconds, task.optimizer)
+    predicted = next(each for each in options if _method(each.name) == run["method"]).seconds
+    return Overhead(step(run) / seconds - 1, predicted / seconds - 1)
+
+
+def advice(found: Mapping[str, Run]) -> str:
+    """Return the method that `plan` recommends for the link of these runs."""
+    run, task = found["fp32"], TASKS[found["fp32"]["task"]]
+    options = estimate(_cluster(run), task.parameters, step(found[NO_NETWORK]), task.optimizer)
+    return _method(choose(options, task.optimizer).name)
+
+
+def _cluster(run: Run) -> Cluster:
+    """Return the cluster with the bandwidth that `check` measures, which excludes TCP's headers."""
+    bandwidth, engine = run["mbit"] * 1e6 / 8 * network.PAYLOAD, _ENGINES[run["launcher"]]
+    is_sharded = engine == "deepspeed"
+    return Cluster(
+        run["nodes"], 1, bandwidth, _LATENCY, engine, is_sharded=is_sharded, on_cpus=True
+    )
+
+
+def _method(option: str) -> str:
+    """Return the study's name for an option of `plan`."""
+    if "(" in option:
+        return option.removesuffix("()")
+    return "fp16" if "fp16" in option else "fp32"
