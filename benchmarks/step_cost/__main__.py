@@ -19,7 +19,7 @@ from tests.support.harness import run_ranks
 NODES = 2, 8
 GBITS = 1, 10, 25
 LATENCY = 50e-6
-ENGINES = {"torch": "torchrun, deepspeed", "horovod": "horovodrun", "mpi": "mpirun"}
+ENGINES = {"torch": "torchrun", "horovod": "horovodrun", "mpi": "mpirun"}
 
 
 def measure(name: str, nodes: int) -> list[store.Run]:
@@ -48,8 +48,7 @@ def table(runs: Sequence[store.Run], is_quantized: bool = False) -> str:
         return " / ".join([*theirs, f"**{quantized if is_quantized else streamed}**"])
 
     rows = [[*where, *map(cell, same)] for where, same in report.grouped(runs, place).items()]
-    launchers = ENGINES | {"torch": "torchrun"} if is_quantized else ENGINES
-    return report.markdown(["simulated", "nodes", "Gbit/s", *launchers.values()], rows)
+    return report.markdown(["simulated", "nodes", "Gbit/s", *ENGINES.values()], rows)
 
 
 def main() -> None:
