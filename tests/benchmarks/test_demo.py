@@ -21,7 +21,7 @@ from benchmarks.common import store
 from benchmarks.common.contenders import CONTENDERS, DDP, FP16, QUANTIZED, STREAMING, Training
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
-from benchmarks.demo import __main__ as demo
+from benchmarks.demo import comparison as demo
 from benchmarks.demo import timing
 from benchmarks.network import loopback
 from tests.support.harness import run_ranks
@@ -83,6 +83,13 @@ def test_the_language_model_does_not_see_what_it_predicts() -> None:
     first, second = model(text)
     close(first[:20], second[:20])
     assert not first[21].allclose(second[21])
+
+
+def test_the_command_of_make_run_starts_its_ranks(tmp_path: Path) -> None:
+    (module,) = re.findall(r"^run:.*\n.* -m (\S+)", (ROOT / "Makefile").read_text(), re.M)
+    line = [sys.executable, "-m", module, "--steps=8", f"--figure={tmp_path / 'demo.png'}"]
+    done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=300)
+    assert "After the same 8 steps" in done.stdout, done.stderr
 
 
 def test_the_demo_says_what_it_estimates() -> None:
