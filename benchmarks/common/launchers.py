@@ -8,7 +8,6 @@ when the run is over is killed.
 from __future__ import annotations
 
 import os
-import secrets
 import signal
 import socket
 import subprocess
@@ -20,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from random import SystemRandom
 
 ROOT = Path(__file__).resolve().parents[2]
 KINDS = ("torchrun", "mpirun", "horovodrun-gloo", "horovodrun-mpi", "deepspeed")
@@ -154,10 +154,11 @@ def command(
 def free_port() -> int:
     """Return a TCP port that is free on all addresses, and that no connection gets by chance."""
     family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
-    while True:
+    for port in SystemRandom().sample(_PORTS, 100):  # tests seed the global generator alike
         with socket.socket(family) as probe, suppress(OSError):
-            probe.bind(("", port := secrets.choice(_PORTS)))
+            probe.bind(("", port))
             return port
+    raise LaunchError(f"none of 100 ports from {_PORTS.start} to {_PORTS.stop} could be bound")
 
 
 def _environment() -> dict[str, str]:
