@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -42,10 +43,14 @@ def tuning(runs: Sequence[Run]) -> str:
     return report.markdown(["model", "baseline with", "accuracy, %", "loss"], rows)
 
 
+def by_seed(runs: Sequence[Run], job: Job, key: str) -> Seeds:
+    """Return a figure of the job for each seed that has run."""
+    found = (run_of(replace(job, seed=seed), runs) for seed in SEEDS)
+    return {run["seed"]: run[key] for run in found if run}
+
+
 def accuracies(runs: Sequence[Run], task: str, launcher: str, nodes: int, method: str) -> Seeds:
-    """Return the accuracy of each seed that has run."""
-    found = (run_of(Job(task, launcher, method, seed, nodes), runs) for seed in SEEDS)
-    return {run["seed"]: run["test"] for run in found if run}
+    return by_seed(runs, Job(task, launcher, method, SEEDS[0], nodes), "test")
 
 
 def gaps(own: Seeds, baseline: Seeds) -> list[float]:
@@ -167,19 +172,18 @@ def _time_goals(runs: Sequence[Run]) -> Iterator[Goal]:
 
 
 def dppf(runs: Sequence[Run]) -> str:
-    found = {
-        method: [run for seed in SEEDS if (run := run_of(studies.regularized(method, seed), runs))]
-        for method in studies.REGULARIZED
-    }
-    ddp, rows = {run["seed"]: run["test"] for run in found["fp32"]}, []
-    for method, own in found.items():
-        if own and ddp:
-            values = {key: [run[key] for run in own] for key in own[0]}
-            gap = gaps(dict(zip(values["seed"], values["test"], strict=True)), ddp)
-            cells = [report.spread(values["test"], 2), report.spread(gap, 2) * (method != "fp32")]
-            cells += [f"{fmean(values['fitted']):.1f}", f"{fmean(values['sent']) / 1e9:.1f}"]
+    def found(method: str, key: str) -> Seeds:
+        return by_seed(runs, studies.regularized(method, SEEDS[0]), key)
+
+    rows = []
+    for method in studies.REGULARIZED:
+        if own := found(method, "test"):
+            gap = report.spread(gaps(own, found("fp32", "test")), 2) * (method != "fp32")
+            fitted, sent = (fmean(found(method, key).values()) for key in ("fitted", "sent"))
+            valley = report.spread([*found(method, "valley").values()], 2)
+            cells = report.spread([*own.values()], 2), gap, f"{fitted:.1f}", f"{sent / 1e9:.1f}"
             name = "DDP" if method == "fp32" else f"`{method}(2)`"
-            rows.append([name, *cells, report.spread(values["valley"], 2), str(len(own))])
+            rows.append([name, *cells, valley, str(len(own))])
     headings = "test accuracy, %", "minus DDP's", "training accuracy, %", "GB sent by a node"
     return report.markdown([TASKS[OVERFIT].model, *headings, "Inverse Mean Valley", "seeds"], rows)
 

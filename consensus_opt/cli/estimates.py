@@ -169,7 +169,7 @@ class Cluster:
     def overlapped(self, params: float, step: float, is_delayed: bool = True) -> float:
         """Return the seconds of a step beside an exchange; a late one leaves the next no pause.
 
-        The last message of a round that ``is_delayed`` may travel beside the next round. Only gloo
+        The last message of a round that ``is_delayed`` may overlap with the next round. Only gloo
         makes use of that: NCCL and Horovod send one round after the other, and MPI moves a message
         only while the next round is waited for.
         """
@@ -184,9 +184,9 @@ class Cluster:
         behind = (1 - whole) * self.overlapped(min(price.share, SMALL) * params, step)
         behind += whole * self.overlapped(params, step, is_delayed=False)
         sent = price.bits * params
-        awaited = step + self.exchange(sent) + self.lost_to_pause(sent)
+        blocking = step + self.exchange(sent) + self.lost_to_pause(sent)
         kernels = (SEARCHED + PACKED * price.load) * params / self.shards / self.kernel_speed
-        return (1 - price.waits) * behind + price.waits * awaited + kernels
+        return (1 - price.waits) * behind + price.waits * blocking + kernels
 
     def baseline(self, size: float, step: float) -> float:
         """Return the seconds of a step that all-reduces gradients of ``size`` bytes."""

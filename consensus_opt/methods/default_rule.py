@@ -3,7 +3,7 @@
 Its target is a multiple of the mean's effective step length (``motion.py``). A step that blocks
 sends one message of several bits per parameter; over a graph it repeats the exchange instead.
 
-All parameters get the same bits, and each worker takes its whole step. Fewer bits for some tensors,
+All parameters have one bit rate, and each worker takes its whole step. Fewer bits for some tensors,
 or a damped local step, would save bytes with SGD, but they can make a loss spike much larger.
 """
 

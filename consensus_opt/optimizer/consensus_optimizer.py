@@ -282,7 +282,7 @@ class ConsensusOptimizer(Collectives):
                 "step, and no round would come; capture forward and backward alone, and call "
                 "optimizer.step() after graph.replay(). Write torch.cuda.graph(graph, "
                 'capture_error_mode="thread_local"), so that a round in the background does not '
-                "spoil the capture"
+                "invalidate the capture"
             )
         self._connect()
         if self._rounds.ddp is not None:

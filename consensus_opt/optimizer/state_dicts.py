@@ -25,7 +25,7 @@ class Entry(dict[str, Any]):
 
     ``torch.distributed.checkpoint`` loads what ``items()`` shows, and fails if a key was not saved.
     So it shows only keys that every release always saves, and one of them carries the whole state
-    in a tuple. A tuple is saved and loaded in one piece, so no two workers' states are mixed.
+    in a tuple. A tuple is saved and loaded as a whole, so no two workers' states are mixed.
     """
 
     shard = ""  # the shard whose tensors this entry holds

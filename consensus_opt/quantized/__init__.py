@@ -12,5 +12,5 @@ hold bitwise identical gradients. ``_reference`` has this in plain arithmetic. F
 - ``_layout``: which rank sends which blocks, and which node averages them.
 - ``_residuals``: the error feedback, which outlasts a change of the buckets.
 - ``_codec``: the quantizer in plain operations; ``_self_check`` chooses a faster one that gives
-  the same bits.
+  bitwise identical results.
 """

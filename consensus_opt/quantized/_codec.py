@@ -21,8 +21,8 @@ A message has rows of ``row_bytes(bits)``, run after run. A block's row holds it
 complement, the first in the lowest bits, and then the scale. With column scales, a run's blocks
 follow its ``header_rows``. In place of codes these hold unsigned shifts: the j-th is that of column
 ``(start - origin + j) % columns``, up to the end of the last row. In place of a scale each holds
-the gradient's top, as an int16. A code times a step is exact in fp32, so every device decodes to
-the same bits, with or without fused multiply-adds.
+the gradient's top, as an int16. A code times a step is exact in fp32, so every device decodes
+bitwise identical values, with or without fused multiply-adds.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ column is first shifted up to the size of the largest one::
     top      = the largest exponent of the gradient
     shift    = min(top - exponent, 15)
 
-The shifts follow from the current gradient and travel in its message. They have no state, so ranks
-cannot disagree about them. The limit of 253 keeps each shifted value finite, also in a mean.
+The shifts follow from the current gradient and are sent in its message. They have no state, so
+ranks cannot disagree about them. The limit of 253 keeps each shifted value finite, also in a mean.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ class Flight:
         """Whether this is a one-bit round in two phases, of a model that is sharded.
 
         NCCL starts calls in order, so the all-gather with which that model's next step begins would
-        wait for the first phase. One-bit messages are only copied, so gloo gives the same bits.
+        wait for the first phase. One-bit messages are only copied, so gloo changes no result.
         """
         context = self.context
         has_two_phases = context.transport.size > 2 and not self.plan.matrices

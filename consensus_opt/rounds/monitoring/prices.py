@@ -16,7 +16,7 @@ class Price(NamedTuple):
         gap: The held-out loss above DDP's after as many steps; at least 0.
         steps: The steps to the same loss as DDP, divided by DDP's.
         share: The mean share of the model in a round that ran in the background.
-        waits: The share of the steps that waited for their round.
+        waits: The share of the steps that blocked on their round.
         bits: The mean bits per parameter in such a round.
         points: The accuracy below DDP's after as many steps, in percentage points; at least 0.
     """

@@ -28,8 +28,8 @@ OPTIONS = {"num_warps": 4, "enable_fp_fusion": False}
 class FusedOperations(Operations):
     """Launches ``kernels.py``, for blocks that are ``is_addressable``.
 
-    Messages have the layout of the plain operations, and move a reference to the same bits. Scales
-    may differ in their last bit, because sums have another order.
+    Messages have the layout of the plain operations, and update a reference bitwise as they do.
+    Scales may differ in their last bit, because sums have another order.
     """
 
     def __init__(self, blocks: Blocks, part: Part) -> None:
@@ -153,7 +153,7 @@ class FusedOperations(Operations):
 
 
 class FusedSample(Sample):
-    """Reads the same bits in one launch, from parameters that are ``is_addressable``."""
+    """Reads the same sample in one launch, from parameters that are ``is_addressable``."""
 
     def __init__(self, x: Buckets, runs: Runs, weights: Tensor) -> None:
         self._x = x
