@@ -207,4 +207,4 @@ def _panel(task: str, launcher: str, found: dict[str, Run], axes: Any) -> None:
         axes.plot(minutes, run["val"], "o-", color=_COLOURS[method], label=label)
     heading = f"{TASKS[task].model} under {launcher}, two nodes at {RATES[task][10]} Mbit/s"
     labels = {"xlabel": "minutes", "ylabel": "validation accuracy after each epoch, %"}
-    report.style(axes, heading, "lower right", xlim=(0, None), **labels)
+    report.style(axes, heading, "best", xlim=(0, None), **labels)

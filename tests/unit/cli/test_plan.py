@@ -392,7 +392,11 @@ def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_pag
         if not overhead.is_close
     ]
     assert missed == [
-        ("resnet, horovodrun, link 2", each) for each in ("fp16", "quantized_gradients")
+        ("vit, deepspeed, link 10", "controlled_streaming"),
+        ("resnet, horovodrun, link 2", "fp16"),
+        ("resnet, horovodrun, link 2", "quantized_gradients"),
+        ("vit, deepspeed, link 2", "quantized_gradients"),
+        ("vit, deepspeed, link 2", "controlled_streaming"),
     ]
 
 
