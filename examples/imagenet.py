@@ -59,6 +59,7 @@ def parse() -> argparse.Namespace:
     add("--size", type=int, help="side of all images, in place of the recipe's")
     add("--epochs", type=int, help="in place of the recipe's")
     add("--lr", type=float, help="in place of the recipe's, for the recipe's batch")
+    add("--head-factor", type=float, help="the last layer's learning rate is this multiple (1)")
     add("--weight-decay", type=float, help="in place of the recipe's")
     add("--seed", type=int, default=0, help="of new weights, the batches and their crops (0)")
     add("--update-bn", action="store_true", help="recompute BatchNorm's statistics at the end")
@@ -123,7 +124,7 @@ def choose(options: argparse.Namespace) -> Recipe:
         )
     if options.size:
         recipe = replace(recipe, sizes=(options.size,) * 3)
-    given = {"model": options.model, "lr": options.lr, "weight_decay": options.weight_decay}
+    given = {key: getattr(options, key) for key in ("model", "lr", "head_factor", "weight_decay")}
     return replace(recipe, **{key: each for key, each in given.items() if each is not None})
 
 
@@ -218,8 +219,9 @@ def main() -> None:
         train.sampler.set_epoch(draw)
         model.train()
         for number, (images, labels) in enumerate(train):
+            scheduled = lr * recipe.lr_factor(epoch + number / len(train))
             for group in job.optimizer.param_groups:
-                group["lr"] = lr * recipe.lr_factor(epoch + number / len(train))
+                group["lr"] = scheduled * group.get("lr_factor", 1)
             images = images.to(job.device, memory_format=torch.channels_last, non_blocking=True)
             before = time.thread_time()  # on a shared CPU, this shows how fast the core is now
             loss = job.loss(images, labels.to(job.device, non_blocking=True), criterion)

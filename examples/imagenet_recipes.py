@@ -42,6 +42,7 @@ class Recipe:
         random_crop: Whether training sees a random part of each image, or all of it.
         zero_head: Whether a pretrained model's new head starts at zero. A random one sends large
             gradients into the pretrained layers, and the damage differs from seed to seed.
+        head_factor: The learning rate of the last layer, as a multiple of `lr`.
     """
 
     source: str
@@ -66,6 +67,7 @@ class Recipe:
     ema: bool = False
     random_crop: bool = True
     zero_head: bool = False
+    head_factor: float = 1.0
 
     def peak_lr(self, batch: int) -> float:
         """Highest learning rate for `batch` images in a step of all workers together.
@@ -91,13 +93,21 @@ class Recipe:
         return nn.CrossEntropyLoss(label_smoothing=self.smoothing)
 
     def make_optimizer(self, model: nn.Module, lr: float) -> Optimizer:
-        """The optimizer, with weight decay for matrices and kernels, or for all."""
-        decay = [p for p in model.parameters() if self.decay_all or p.ndim > 1]
-        rest = [p for p in model.parameters() if not self.decay_all and p.ndim <= 1]
+        """The optimizer; a group's "lr_factor" multiplies the learning rate of the schedule."""
+        parameters = list(model.parameters())
+        if self.head_factor == 1:
+            groups = self._groups(parameters)
+        else:  # the head is the last weight and its bias
+            head = self._groups(parameters[-2:], lr_factor=self.head_factor)
+            groups = self._groups(parameters[:-2]) + head
+        return self.optimizer(groups, lr=lr, weight_decay=self.weight_decay)
+
+    def _groups(self, parameters: list[nn.Parameter], **settings: float) -> list[dict]:
+        """Groups with weight decay for matrices and kernels, or for all."""
+        decay = [p for p in parameters if self.decay_all or p.ndim > 1]
+        rest = [p for p in parameters if not self.decay_all and p.ndim <= 1]
         groups = [{"params": decay}, {"params": rest, "weight_decay": 0.0}]
-        return self.optimizer(
-            [group for group in groups if group["params"]], lr=lr, weight_decay=self.weight_decay
-        )
+        return [group | settings for group in groups if group["params"]]
 
 
 TORCHVISION = "torchvision, references/classification/README.md"

@@ -142,9 +142,11 @@ def _fine_tune(rank: int, runs: Path, folder: Path) -> None:
     vit.save_pretrained(own)  # only rank 0 writes
     torch.distributed.barrier()
     line = str(runs / "images"), "--recipe=vit_short", f"--model={own}", "--epochs=1"
-    run_script("imagenet", *line, "--baseline", f"--checkpoints={folder}")  # DDP needs all used
+    line += "--head-factor=100", f"--checkpoints={folder}"
+    run_script("imagenet", *line, "--baseline")  # DDP needs all used
     tuned = torch.load(folder / "model.pt")
     assert tuned["classifier.bias"].shape == (10,)
+    assert tuned["classifier.bias"].abs().max() > 1e-3, "three steps of at most 100 x 5e-5"
     assert 0 < (tuned["dinov2.embeddings.cls_token"] - vit.embeddings.cls_token).abs().max() < 1e-3
     if rank == 0:
         save_file((published := resnet18()).state_dict(), own / "resnet")
