@@ -22,12 +22,13 @@ Seeds = dict[int, float]
 Goal = tuple[str, str, float, bool]
 """The runs, what they should reach, what they did reach, and whether that is enough."""
 _COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
+_ACCURACIES = "gradients or method", "accuracy of each seed, %", "mean", "minus fp32, points"
 _PLANNED = "fp32", "fp16", *METHODS
 _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (table(runs) for table in (tuning, accuracy, clock, plan, goals, dppf))
+    yield from (table(runs) for table in (tuning, accuracy, scatter, clock, plan, goals, dppf))
 
 
 def title(method: str) -> str:
@@ -49,26 +50,36 @@ def by_seed(runs: Sequence[Run], job: Job, key: str) -> Seeds:
     return {run["seed"]: run[key] for run in found if run}
 
 
-def accuracies(runs: Sequence[Run], task: str, launcher: str, nodes: int, method: str) -> Seeds:
-    return by_seed(runs, Job(task, launcher, method, SEEDS[0], nodes), "test")
-
-
 def gaps(own: Seeds, baseline: Seeds) -> list[float]:
     return [own[seed] - baseline[seed] for seed in own if seed in baseline]
 
 
 def accuracy(runs: Sequence[Run]) -> str:
-    rows = []
-    for setting, methods in studies.COMPARED.items():
-        baseline, (task, _, nodes) = accuracies(runs, *setting, "fp32"), setting
-        for method in methods:
-            if own := accuracies(runs, *setting, method):
-                seeds = ", ".join(f"{own[seed]:.2f}" if seed in own else MISSING for seed in SEEDS)
-                gap = report.spread(gaps(own, baseline), 2) * (method != "fp32")
-                names = TASKS[task].model, str(nodes), title(method)
-                rows.append([*names, seeds, report.spread([*own.values()], 2), gap])
-    headings = "model", "nodes", "gradients or method", "accuracy of each seed, %", "mean"
-    return report.markdown([*headings, "minus fp32, points"], rows)
+    rows = [
+        [TASKS[job.task].model, str(job.nodes), title(job.method), *cells]
+        for baseline, methods in studies.COMPARED.items()
+        for job in studies.beside(baseline, methods)
+        if (cells := _accuracies(runs, job, baseline))
+    ]
+    return report.markdown(["model", "nodes", *_ACCURACIES], rows)
+
+
+def scatter(runs: Sequence[Run]) -> str:
+    rows = [
+        [job.launcher, title(job.method), *cells]
+        for job in studies.scatter()
+        if job.seed == SEEDS[0] and (cells := _accuracies(runs, job, studies.ONE_RATE))
+    ]
+    return report.markdown(["ViT-B/16 with one rate, under", *_ACCURACIES], rows)
+
+
+def _accuracies(runs: Sequence[Run], job: Job, baseline: Job) -> list[str]:
+    """Return the cells for each seed, the mean and the gap; none if no seed has run."""
+    if not (own := by_seed(runs, job, "test")):
+        return []
+    seeds = ", ".join(f"{own[seed]:.2f}" if seed in own else MISSING for seed in SEEDS)
+    gap = report.spread(gaps(own, by_seed(runs, baseline, "test")), 2) * (job != baseline)
+    return [seeds, report.spread([*own.values()], 2), gap]
 
 
 def seconds(run: Run) -> float:
@@ -144,14 +155,15 @@ def goals(runs: Sequence[Run]) -> str:
 
 
 def _accuracy_goals(runs: Sequence[Run]) -> Iterator[Goal]:
-    for setting in studies.COMPARED:
-        baseline = accuracies(runs, *setting, "fp32")
-        where = f"{TASKS[setting[0]].model}, {setting[2]} nodes"
+    for job in *studies.COMPARED, studies.ONE_RATE:
+        baseline, *ours = (by_seed(runs, each, "test") for each in studies.beside(job, METHODS))
+        model = TASKS[job.task].model + " with one rate" * (job == studies.ONE_RATE)
+        where = f"{model}, {job.nodes} nodes"
         if len(baseline) == len(SEEDS):
-            scatter = stdev(baseline.values())
-            yield where, "fp32's seeds scatter by at most 0.4 points", scatter, scatter <= 0.4
-        for method, bound in zip(METHODS, (0.3, 0.5), strict=True):
-            if len(found := gaps(accuracies(runs, *setting, method), baseline)) == len(SEEDS):
+            spread = stdev(baseline.values())
+            yield where, "fp32's seeds scatter by at most 0.4 points", spread, spread <= 0.4
+        for method, own, bound in zip(METHODS, ours, (0.3, 0.5), strict=True):
+            if len(found := gaps(own, baseline)) == len(SEEDS):
                 lost = -fmean(found)
                 yield where, f"{title(method)} loses at most {bound} points", lost, lost <= bound
 

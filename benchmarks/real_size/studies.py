@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from benchmarks.common.store import Run, select
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
@@ -22,15 +22,22 @@ CLOCKED = {
 }
 ONE_EPOCH = "--stop-after 1"
 _OVER_AN_HOUR = {("resnet", "fp32", 10), ("vit", "fp32", 10), ("vit", "fp16", 10)}
+_FAST_HEAD = "--lr 1e-4 --head-factor 10"
 COMPARED = {
-    ("resnet", "torchrun", 2): ("fp32", *METHODS, "PowerSGD"),
-    ("resnet", "torchrun", 4): ("fp32", *METHODS),
-    ("vit", "deepspeed", 2): ("fp32", *METHODS),
+    Job("resnet", "torchrun", "fp32", 0): (*METHODS, "PowerSGD"),
+    Job("resnet", "torchrun", "fp32", 0, nodes=4): METHODS,
+    Job("vit", "torchrun", "fp32", 0, flags=_FAST_HEAD): METHODS,
 }
+"""Each baseline, and the methods that are compared with it."""
+ONE_RATE = Job("vit", "deepspeed", "fp32", 0)
+"""The recipe of the ViT's timed jobs, which scatters too much to tell the methods apart."""
 _TRIED = {
     ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02", "--lr 0.04"),
-    ("vit", "torchrun"): ("--lr 1e-4", "--lr 2e-4", "--lr 4e-4"),
-    (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in ("1e-4", 0.03, 0.1)),
+    ("vit", "torchrun"): (
+        *("--lr 1e-4", "--lr 2e-4", "--lr 4e-4"),
+        *("--lr 5e-5 --head-factor 20", _FAST_HEAD),
+    ),
+    (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in ("1e-4", 0.03, 0.1, 0.3)),
 }
 _DECAY = "--weight-decay 0.03"
 """Set it to the best one that `tuning` finds, before the part `dppf` runs."""
@@ -44,10 +51,25 @@ def tuning() -> Iterator[Job]:
         yield from (Job(task, launcher, "fp32", TUNING_SEED, flags=flags) for flags in tries)
 
 
+def with_seeds(jobs: Sequence[Job]) -> Iterator[Job]:
+    return (replace(job, seed=seed) for seed in SEEDS for job in jobs)
+
+
+def beside(baseline: Job, methods: Sequence[str]) -> list[Job]:
+    """Return the baseline, and the same job with each method."""
+    return [baseline, *(replace(baseline, method=each) for each in methods)]
+
+
 def accuracy() -> Iterator[Job]:
     """For one seed, all methods get the same weights and batches."""
-    for (task, launcher, nodes), methods in COMPARED.items():
-        yield from (Job(task, launcher, each, seed, nodes) for seed in SEEDS for each in methods)
+    for baseline, methods in COMPARED.items():
+        yield from with_seeds(beside(baseline, methods))
+
+
+def scatter() -> Iterator[Job]:
+    """The methods with `ONE_RATE`, and one seed of its baseline with another engine's rounding."""
+    yield from with_seeds(beside(ONE_RATE, METHODS))
+    yield replace(ONE_RATE, launcher="torchrun")
 
 
 def timed(task: str, launcher: str, method: str, link: int) -> Job:
@@ -76,7 +98,7 @@ def dppf() -> Iterator[Job]:
     return (regularized(method, seed) for seed in SEEDS for method in REGULARIZED)
 
 
-PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy, "dppf": dppf}
+PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy, "scatter": scatter, "dppf": dppf}
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
