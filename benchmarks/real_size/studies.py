@@ -30,7 +30,7 @@ COMPARED = {
 }
 """Each baseline, and the methods that are compared with it."""
 ONE_RATE = Job("vit", "deepspeed", "fp32", 0)
-"""The recipe of the ViT's timed jobs, which scatters too much to tell the methods apart."""
+"""The recipe of the ViT's timed jobs, which seems to scatter too much to tell the methods apart."""
 _TRIED = {
     ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02", "--lr 0.04"),
     ("vit", "torchrun"): (
@@ -67,7 +67,7 @@ def accuracy() -> Iterator[Job]:
 
 
 def scatter() -> Iterator[Job]:
-    """The methods with `ONE_RATE`, and one seed of its baseline with another engine's rounding."""
+    """The methods with `ONE_RATE`, and one seed of its baseline under another engine."""
     yield from with_seeds(beside(ONE_RATE, METHODS))
     yield replace(ONE_RATE, launcher="torchrun")
 
@@ -95,7 +95,7 @@ def regularized(method: str, seed: int) -> Job:
 
 
 def dppf() -> Iterator[Job]:
-    return (regularized(method, seed) for seed in SEEDS for method in REGULARIZED)
+    return with_seeds([regularized(method, SEEDS[0]) for method in REGULARIZED])
 
 
 PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy, "scatter": scatter, "dppf": dppf}
