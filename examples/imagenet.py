@@ -221,7 +221,7 @@ def main() -> None:
         for number, (images, labels) in enumerate(train):
             scheduled = lr * recipe.lr_factor(epoch + number / len(train))
             for group in job.optimizer.param_groups:
-                group["lr"] = scheduled * group.get("lr_factor", 1)
+                group["lr"] = scheduled * group.get("lr_scale", 1)
             images = images.to(job.device, memory_format=torch.channels_last, non_blocking=True)
             before = time.thread_time()  # on a shared CPU, this shows how fast the core is now
             loss = job.loss(images, labels.to(job.device, non_blocking=True), criterion)

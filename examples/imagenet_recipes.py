@@ -93,13 +93,15 @@ class Recipe:
         return nn.CrossEntropyLoss(label_smoothing=self.smoothing)
 
     def make_optimizer(self, model: nn.Module, lr: float) -> Optimizer:
-        """The optimizer; a group's "lr_factor" multiplies the learning rate of the schedule."""
+        """The optimizer; a group's "lr_scale" multiplies the learning rate of the schedule."""
         parameters = list(model.parameters())
         if self.head_factor == 1:
             groups = self._groups(parameters)
-        else:  # the head is the last weight and its bias
-            head = self._groups(parameters[-2:], lr_factor=self.head_factor)
-            groups = self._groups(parameters[:-2]) + head
+        else:
+            *_, head = (each for each in model.modules() if isinstance(each, nn.Linear | nn.Conv2d))
+            in_head = set(head.parameters())
+            groups = self._groups([p for p in parameters if p not in in_head])
+            groups += self._groups(list(head.parameters()), lr_scale=self.head_factor)
         return self.optimizer(groups, lr=lr, weight_decay=self.weight_decay)
 
     def _groups(self, parameters: list[nn.Parameter], **settings: float) -> list[dict]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 import shlex
 import sys
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -154,6 +156,14 @@ def _fine_tune(rank: int, runs: Path, folder: Path) -> None:
             resnet = imagenet_pretrained.pretrained("timm/resnet18.tv_in1k", 10)
         assert torch.equal(resnet.conv1.weight, published.conv1.weight)
         assert resnet.fc.out_features == 10
+
+
+def test_the_head_factor_is_for_the_last_layer_alone_also_without_a_bias() -> None:
+    short = runpy.run_path(str(ROOT / "examples" / "imagenet_recipes.py"))["SHORT"]
+    model = torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.Linear(3, 4, bias=False))
+    optimizer = replace(short["vit_short"], head_factor=10).make_optimizer(model, lr=0.1)
+    scales = {p: g.get("lr_scale", 1) for g in optimizer.param_groups for p in g["params"]}
+    assert [scales[p] for p in model.parameters()] == [1, 1, 10]
 
 
 def test_the_benchmark_finds_its_commands() -> None:
