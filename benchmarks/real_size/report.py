@@ -28,7 +28,9 @@ _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#007
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (table(runs) for table in (tuning, accuracy, scatter, clock, plan, goals, dppf))
+    yield from (
+        each(runs) for each in (tuning, accuracy, rounding, scatter, clock, plan, goals, dppf)
+    )
 
 
 def title(method: str) -> str:
@@ -62,6 +64,15 @@ def accuracy(runs: Sequence[Run]) -> str:
         if (cells := _accuracies(runs, job, baseline))
     ]
     return report.markdown(["model", "nodes", *_ACCURACIES], rows)
+
+
+def rounding(runs: Sequence[Run]) -> str:
+    rows = [
+        [name, *cells, report.spread([*by_seed(runs, job, "loss").values()], 3)]
+        for name, (job, _) in studies.ROUNDINGS.items()
+        if (cells := _accuracies(runs, job, studies.VIT))
+    ]
+    return report.markdown(["gradients of ViT-B/16", *_ACCURACIES[1:], "test loss"], rows)
 
 
 def scatter(runs: Sequence[Run]) -> str:

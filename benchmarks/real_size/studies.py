@@ -23,14 +23,24 @@ CLOCKED = {
 ONE_EPOCH = "--stop-after 1"
 _OVER_AN_HOUR = {("resnet", "fp32", 10), ("vit", "fp32", 10), ("vit", "fp16", 10)}
 _FAST_HEAD = "--lr 1e-4 --head-factor 10"
+VIT = Job("vit", "torchrun", "fp32", 0, flags=_FAST_HEAD)
 COMPARED = {
     Job("resnet", "torchrun", "fp32", 0): (*METHODS, "PowerSGD"),
     Job("resnet", "torchrun", "fp32", 0, nodes=4): METHODS,
-    Job("vit", "torchrun", "fp32", 0, flags=_FAST_HEAD): METHODS,
+    VIT: METHODS,
 }
 """Each baseline, and the methods that are compared with it."""
 ONE_RATE = Job("vit", "deepspeed", "fp32", 0)
 """The recipe of the ViT's timed jobs, which seems to scatter too much to tell the methods apart."""
+_REPEATED = "--lr 1.0001e-4 --head-factor 10"
+ROUNDINGS = {
+    "fp32": (VIT, SEEDS),
+    "fp32, repeated": (replace(VIT, flags=_REPEATED), (1, 2)),
+    "8 bits": (replace(VIT, method=METHODS[0], flags=f"{_FAST_HEAD} --set bits=8"), SEEDS),
+    "4 bits": (replace(VIT, method=METHODS[0]), SEEDS),
+    "4 bits, repeated": (replace(VIT, method=METHODS[0], flags=_REPEATED), (1,)),
+}
+"""Jobs and their seeds, which tell the harm of rounding from the scatter of repeated runs."""
 _TRIED = {
     ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02", "--lr 0.04"),
     ("vit", "torchrun"): (
@@ -72,6 +82,11 @@ def scatter() -> Iterator[Job]:
     yield replace(ONE_RATE, launcher="torchrun")
 
 
+def rounding() -> Iterator[Job]:
+    """The ViT in 8 bits, and repeated with a learning rate that differs by 0.01 %."""
+    return (replace(job, seed=seed) for job, seeds in ROUNDINGS.values() for seed in seeds)
+
+
 def timed(task: str, launcher: str, method: str, link: int) -> Job:
     """Return a job by the clock. Each link has its own seed, so both count for the accuracy too."""
     flags = ONE_EPOCH if (task, method, link) in _OVER_AN_HOUR else ""
@@ -98,7 +113,7 @@ def dppf() -> Iterator[Job]:
     return with_seeds([regularized(method, SEEDS[0]) for method in REGULARIZED])
 
 
-PARTS = {"tuning": tuning, "clock": clock, "accuracy": accuracy, "scatter": scatter, "dppf": dppf}
+PARTS = {part.__name__: part for part in (tuning, clock, accuracy, rounding, scatter, dppf)}
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
