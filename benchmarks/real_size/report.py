@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import product
+from operator import itemgetter
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
@@ -100,13 +101,14 @@ def seconds(run: Run) -> float:
 
 
 def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
-    """Yield task, launcher, link and the run of each method, wherever all have been timed."""
+    """Yield task, launcher, link and each method's run, wherever one processor has timed all."""
     for link, ((task, launcher), methods) in product(LINKS, studies.CLOCKED.items()):
         jobs = {each: studies.timed(task, launcher, each, link) for each in methods}
         jobs[NO_NETWORK] = studies.limit(task, launcher)
-        found = {name: run for name, job in jobs.items() if (run := run_of(job, runs))}
-        if len(found) == len(jobs):
-            yield task, launcher, link, found
+        for own in report.grouped(runs, itemgetter("processor")).values():
+            found = {name: run for name, job in jobs.items() if (run := run_of(job, own))}
+            if len(found) == len(jobs):
+                yield task, launcher, link, found
 
 
 def clock(runs: Sequence[Run]) -> str:
@@ -114,8 +116,10 @@ def clock(runs: Sequence[Run]) -> str:
     for task, launcher, link, found in timed(runs):
         cells = [_cell(found, each) if each in found else "" for each in (*_COLUMNS, NO_NETWORK)]
         rate = f"{RATES[task][link]} ({predictions.link(found):.1f})"
-        rows.append([f"{TASKS[task].model}, {launcher}", rate, *cells])
-    return report.markdown(["job", "Mbit/s (link)", *map(title, _COLUMNS), NO_NETWORK], rows)
+        processor = " ".join(found["fp32"]["processor"].replace("(R)", "").split()[:2])
+        rows.append([f"{TASKS[task].model}, {launcher}", processor, rate, *cells])
+    headings = "job", "processor", "Mbit/s (link)", *map(title, _COLUMNS), NO_NETWORK
+    return report.markdown(headings, rows)
 
 
 def _cell(found: dict[str, Run], method: str) -> str:

@@ -52,8 +52,16 @@ def test_a_timed_run_counts_for_the_accuracy_only_if_it_is_whole() -> None:
     assert not studies.run_of(studies.timed("vit", "deepspeed", "fp32", 2), [whole | {"mbit": 100}])
 
 
+def test_times_are_compared_only_on_one_processor() -> None:
+    *row, found = next(report.timed(store.read(report.KEPT)))
+    runs, elsewhere = [*found.values()], {"processor": "A slower one", "seconds": 1e4}
+    assert [*report.timed([found[jobs.NO_NETWORK] | elsewhere, *runs])] == [(*row, found)]
+    assert [*report.timed([runs[0] | elsewhere, *runs[1:]])] == []
+
+
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part()]
+    used += [found[jobs.NO_NETWORK] for *_, found in report.timed(runs)]
     assert runs
     assert [run for run in runs if run not in used] == []
