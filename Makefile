@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL:
 .PHONY: run test check lint format bench gpu docs site reference dist engines newest clean help
 
-run: $(STAMPS)/report $(STAMPS)/kernels ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
+run: $(STAMPS)/demo $(STAMPS)/kernels ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
 	@$(IN_ENV) python -m benchmarks.demo $(ARGS)
 
 test: $(STAMPS)/test $(STAMPS)/kernels ## lint and every test, with every engine (ARGS="-k ring" for some)
@@ -72,13 +72,13 @@ clean: ## remove the environments and everything that was made here
 help: ## this list
 	@sed -n 's/^\([a-z]*\):[^#]*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
 
-$(STAMPS)/report: $(INSTALLER)
-	@tools/install.sh report
+$(STAMPS)/demo $(STAMPS)/report: $(INSTALLER)
+	@tools/install.sh $(@F)
 	@source tools/lib.sh && PATH=$$PATH:/usr/sbin need tc iproute2 || true
-	@mkdir -p $(@D) && touch $@
+	@mkdir -p $(@D) && touch $@ $(STAMPS)/demo
 
 # Without a compiler there is no stamp, so the next run tries again.
-$(STAMPS)/kernels: $(KERNELS) | $(STAMPS)/report
+$(STAMPS)/kernels: $(KERNELS) | $(STAMPS)/demo
 	@tools/kernels.sh && touch $@ || true
 
 $(STAMPS)/lint: $(INSTALLER)
@@ -92,7 +92,7 @@ $(STAMPS)/docs: $(INSTALLER)
 $(STAMPS)/test: $(INSTALLER)
 	@tools/install.sh test,lint
 	@source tools/lib.sh && debian_install dataset-fashion-mnist iproute2 || true
-	@mkdir -p $(@D) && touch $@ $(STAMPS)/report $(STAMPS)/lint $(STAMPS)/docs
+	@mkdir -p $(@D) && touch $@ $(STAMPS)/demo $(STAMPS)/report $(STAMPS)/lint $(STAMPS)/docs
 
 $(STAMPS)/engines: tools/engines.sh tools/cxx17 $(STAMPS)/test
 	@tools/engines.sh

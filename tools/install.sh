@@ -22,8 +22,15 @@ if ! [[ -x $VENV/bin/pip ]]; then
 fi
 
 say "installing the package with its extras: $1"
-pip_install "$(release torch)" numpy setuptools wheel
-pip_install --no-build-isolation -e ".[$1]"
+# pip would compile all bytecode on one core. While it installs the rest, a second core compiles
+# what every training imports, which is enough for the demo.
+pip_install --no-compile "$(release torch)" numpy setuptools wheel
+"$VENV/bin/python" -c 'import torch._dynamo' &>/dev/null &
+pip_install --no-compile --no-build-isolation -e ".[$1]"
+wait
+if [[ $1 != demo ]]; then
+    "$VENV/bin/python" -W ignore -m compileall -qq -j 0 "$VENV/lib" || true
+fi
 if [[ ,$1, == *,test,* && ! -e $VENV/torchvision ]]; then
     # For one example, and apart: beside a CPU build of torch, other packages fail to import it.
     pip_install --no-deps --target "$VENV/torchvision" "$(release torchvision)"

@@ -2,6 +2,11 @@
 
 import sys
 
-from benchmarks.demo.comparison import main
+from benchmarks.network import loopback
 
-main(sys.argv[1:])
+# Entering the network starts this program anew, so torch is imported only after that.
+obstacle = loopback.enter([sys.executable, "-m", "benchmarks.demo", *sys.argv[1:]])
+
+from benchmarks.demo.comparison import main  # noqa: E402
+
+main(sys.argv[1:], obstacle)

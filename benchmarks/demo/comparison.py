@@ -28,26 +28,26 @@ from benchmarks.demo.timing import step_seconds, train
 from benchmarks.network import loopback
 
 TASK = replace(LANGUAGE_MODEL, steps=600, warm_up=0.1)
-TRAINING_SECONDS = 120
+TRAINING_SECONDS = 100
 LINK = 10
 """Steps that an all-reduce takes."""
 TRAFFIC = {DDP: (1, 2 / 3), FP16: (1 / 2, 2 / 3), QUANTIZED: (34 / 256, 0), STREAMING: (1 / 30, 1)}
 """For estimates: the share of DDP's bytes, and the share of a step during which they can travel."""
-LOOKS = 8
+LOOKS = 6
 """The points of a curve."""
 _COLOURS = dict(zip(TRAFFIC, ("#4c4c4c", "#a6a6a6", "#e69f00", "#0072b2"), strict=True))
 
 
-def main(arguments: Sequence[str]) -> None:
-    """Move into a private network if the system allows it, and start two ranks."""
+def main(arguments: Sequence[str], obstacle: str | None) -> None:
+    """Start two ranks. `obstacle` says why this process has no private network, if it has none."""
     parser = argparse.ArgumentParser("python -m benchmarks.demo", description=__doc__)
     add = parser.add_argument
     add("--steps", type=positive_int, help=f"default: {TASK.steps}, or fewer on a slow machine")
     add("--figure", type=Path, default=Path("runs/demo.png"), help="default: %(default)s")
     options = parser.parse_args(arguments)
-    if reason := loopback.enter([sys.executable, "-m", "benchmarks.demo", *arguments]):
-        print(f"No link can be throttled here ({reason}). Training runs without one.", flush=True)
-    on_ranks(2, compare, options.steps, options.figure, not reason)
+    if obstacle:
+        print(f"No link can be throttled here ({obstacle}). Training runs without one.", flush=True)
+    on_ranks(2, compare, options.steps, options.figure, not obstacle)
 
 
 def compare(steps: int | None, figure: Path, throttled: bool) -> None:

@@ -47,10 +47,10 @@ _TRIED = {
         *("--lr 1e-4", "--lr 2e-4", "--lr 4e-4"),
         *("--lr 5e-5 --head-factor 20", _FAST_HEAD),
     ),
-    (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in ("1e-4", 0.03, 0.1, 0.3)),
+    (OVERFIT, "torchrun"): tuple(f"--weight-decay {each}" for each in (0.03, 0.1, 0.3)),
 }
-_DECAY = "--weight-decay 0.03"
-"""Set it to the best one that `tuning` finds, before the part `dppf` runs."""
+_DECAY = "--weight-decay 0.1"
+"""The best one that `tuning` finds."""
 _ROUNDS = f"{_DECAY} --period 2"
 REGULARIZED = {"fp32": _DECAY, "local_sgd": _ROUNDS, "dppf": _ROUNDS}
 

@@ -59,6 +59,14 @@ def test_times_are_compared_only_on_one_processor() -> None:
     assert [*report.timed([runs[0] | elsewhere, *runs[1:]])] == []
 
 
+def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> None:
+    runs = store.read(report.KEPT)
+    tried = [studies.run_of(job, runs) for job in studies.tuning() if job.task == OVERFIT]
+    best = max(tried, key=lambda run: run["test"])
+    assert best in tried[1:-1]
+    assert studies.regularized("fp32", 0).flags == best["flags"]
+
+
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part()]
