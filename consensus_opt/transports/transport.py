@@ -212,7 +212,8 @@ class Transport(ABC):
         size = like.numel() * like.element_size()
         pool = enumerate(self._scratch)  # none is ever freed: another stream may still use it
         fits = [i for i, each in pool if len(each) >= size and each.device == like.device]
-        buffer = self._scratch.pop(fits[0]) if fits else like.new_empty(size, dtype=torch.uint8)
+        with torch.inference_mode(False):  # an evaluation may allocate what training reuses
+            buffer = self._scratch.pop(fits[0]) if fits else like.new_empty(size, dtype=torch.uint8)
         yield buffer[:size].view(like.dtype).view(like.shape)
         self._scratch.append(buffer)
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import reduce
 from typing import Any, NoReturn
 
 import torch
@@ -24,12 +25,12 @@ from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
-_DATA, _FAILED = 0, 32767  # Tags. The second is unusual: it may be used on the user's comm.
+_DATA, _SUM, _FAILED = 0, 1, 32767  # Tags. The last is unusual: it may be used on the user's comm.
 _MAX_STATUS_BYTES = 1024
 _SPIN_SECONDS = 0.01
 _PAUSES = (2e-5, 1e-3)
 _yield_cpu = getattr(os, "sched_yield", lambda: time.sleep(0))
-_ABANDONED: list[MPI.Request] = []
+_ABANDONED: list[object] = []
 """Nobody waits for these, but MPI may still write into their buffers, which must not be freed."""
 
 
@@ -94,11 +95,39 @@ class MPITransport(BackendTransport):
             check_thread(on_gpus and torch.autograd.is_multithreading_enabled())
 
     def start_sum(self, flat: Tensor) -> Pending:
+        """Avoid Open MPI's binomial tree wherever a faster algorithm adds in the same order.
+
+        It takes that tree for fewer than four ranks, and for any sum in place. The tree sends up
+        and then down, which takes at least twice as long on a slow link.
+        """
         check_thread()
         host = HostStaging([flat], [flat], self._needs_host)
         EXITS.count(self.job_ranks)
-        request = self._comm.Iallreduce(MPI.IN_PLACE, host[flat].numpy())
-        return Then(_Messages(self, [request], [None]), host.copy_back)
+        start = self._start_direct_sum if self.size < 4 else self._start_all_reduce
+        return Then(start(host[flat]), host.copy_back)
+
+    def _start_direct_sum(self, values: Tensor) -> Pending:
+        """Send the values to all peers; each rank adds them in the order of the ranks."""
+        peers, stack = [m for m in range(self.size) if m != self.rank], ExitStack()
+        terms = {m: stack.enter_context(self.scratch(values)) for m in peers} | {self.rank: values}
+        requests = [self._comm.Irecv(_buffer(terms[m]), m, _SUM) for m in peers]
+        requests += [self._comm.Isend(_buffer(values), m, _SUM) for m in peers]
+
+        def add() -> None:
+            *others, last = (terms[m] for m in range(self.size))
+            if others:
+                torch.add(reduce(Tensor.add_, others), last, out=values)
+            stack.close()
+
+        return Then(_Messages(self, requests, peers * 2), add)
+
+    def _start_all_reduce(self, values: Tensor) -> Pending:
+        """Sum out of place if the size is a power of two, where that keeps the order."""
+        stack, source = ExitStack(), MPI.IN_PLACE
+        if self.size.bit_count() == 1:
+            source = stack.enter_context(self.scratch(values)).copy_(values).numpy()
+        request = self._comm.Iallreduce(source, values.numpy())
+        return Then(_Messages(self, [request], [None], (source, values)), stack.close)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         check_thread()
@@ -177,20 +206,29 @@ class MPITransport(BackendTransport):
 
 
 class _Messages:
-    """Started operations, each with the peer that it waits for."""
+    """Started operations, each with the peer that it waits for.
+
+    A request of mpi4py keeps its buffers alive, but that of a reduction needs ``buffers`` for it.
+    """
 
     def __init__(
-        self, transport: MPITransport, requests: list[MPI.Request], peers: Sequence[int | None]
+        self,
+        transport: MPITransport,
+        requests: list[MPI.Request],
+        peers: Sequence[int | None],
+        buffers: object = None,
     ) -> None:
         self._transport = transport
         self._requests = requests
         self._peers = peers
+        self._buffers = buffers
 
     def wait(self) -> None:
         self._transport.complete(self._requests, self._peers)
 
     def __del__(self) -> None:
-        _ABANDONED.extend(filter(None, self._requests))  # of an optimizer that was deleted
+        if any(self._requests):  # they have failed, or their optimizer was deleted
+            _ABANDONED.append((self._requests, self._buffers))
 
 
 class _LivenessCheck(LivenessCheck):

@@ -36,6 +36,8 @@ ON_TWO = (
 ON_FOUR = (
     *EVERYWHERE,
     "small_buckets",
+    "sums",
+    "abandoned_sum",
     "streams",
     "uneven_data",
     "staged",
@@ -130,6 +132,18 @@ def test_bytes_are_counted_by_formula(four: Results) -> None:
         assert seen["ring bfloat16"] == 2 * 2 * count
         assert seen["mean float32"] == all_reduce_bytes(fp32, 4)
         assert seen["mean bfloat16"] == all_reduce_bytes(bf16, 4)
+
+
+def test_a_sum_avoids_the_binomial_tree_and_is_bitwise_identical_to_it(four: Results) -> None:
+    assert four["sums"][0] == {
+        2: (["Irecv", "Isend"], True),
+        3: (["Irecv", "Irecv", "Isend", "Isend"], True),
+        4: (["Iallreduce"], True),
+    }
+
+
+def test_the_buffer_of_a_sum_that_nobody_waits_for_is_not_freed(four: Results) -> None:
+    assert four["abandoned_sum"] == [True] * 4
 
 
 def test_transports_come_and_go_without_using_up_communicators(two: Results) -> None:

@@ -5,6 +5,7 @@ A check returns what happened beside what should have; test_mpi.py compares, and
 
 from __future__ import annotations
 
+import weakref
 from typing import Any, ClassVar
 
 import torch
@@ -43,7 +44,8 @@ class Recorder(MPI.Intracomm):
         return self._noted("Ibcast", buffer, super().Ibcast(buffer, *where))
 
     def Iallreduce(self, send: Any, receive: Any) -> MPI.Request:  # type: ignore[override]
-        return self._noted("Iallreduce", receive, super().Iallreduce(send, receive))
+        name = "Iallreduce in place" if send is MPI.IN_PLACE else "Iallreduce"
+        return self._noted(name, receive, super().Iallreduce(send, receive))
 
     def Iallgather(self, send: Any, receive: Any) -> MPI.Request:
         return self._noted("Iallgather", receive, super().Iallgather(send, receive))
@@ -106,6 +108,35 @@ def small_buckets() -> dict[str, int]:
     for name, count in Recorder.calls:
         largest[name] = max(count, largest.get(name, 0))
     return largest
+
+
+@CHECKS.add
+def sums() -> dict[int, tuple[list[str], bool]]:
+    """For each number of ranks, the calls of a large sum, and whether it equals MPI's in place."""
+    seen = {}
+    for first in range(2, SIZE + 1):
+        comm = Recorder(WORLD).Split(first > RANK)
+        transport = MPITransport(comm, timeout=TIMEOUT)
+        ours = random_rows(SIZE, 100_003)[RANK]
+        theirs = ours.clone()
+        comm.Iallreduce(MPI.IN_PLACE, theirs.numpy()).Wait()
+        with torch.inference_mode():  # as in an evaluation, whose scratch buffers are reused
+            transport.mean(ours.clone())
+        Recorder.calls.clear()
+        transport.start_sum(ours).wait()
+        seen[comm.size] = [name for name, _ in Recorder.calls], torch.equal(ours, theirs)
+    return seen
+
+
+@CHECKS.add
+def abandoned_sum() -> bool:
+    """Whether the tensor lives on, into which MPI may still write."""
+    transport, values = MPITransport(timeout=TIMEOUT), torch.ones(1000)
+    reference = weakref.ref(values)
+    transport.start_sum(values)
+    del values
+    transport.mean(torch.ones(1000))
+    return reference() is not None
 
 
 @CHECKS.add
