@@ -37,11 +37,9 @@ def main() -> None:
         shell(_WEIGHTS).checked()
         (cache := Path("runs/real_size").resolve()).mkdir(parents=True, exist_ok=True)
         for job in (job for part in options.parts for job in studies.PARTS[part]()):
-            is_wanted = job.launcher in (*(options.launchers or LAUNCHERS), "python")
-            runs = store.read(options.json)
-            if job.method == jobs.NO_NETWORK:  # the jobs that are timed here are compared with it
-                runs = store.select(runs, processor=jobs.processor())
-            if job.task in options.tasks and is_wanted and not studies.run_of(job, runs):
+            launchers = *(options.launchers or LAUNCHERS), "python"
+            is_wanted = job.task in options.tasks and job.launcher in launchers
+            if is_wanted and studies.is_missing(job, store.read(options.json), jobs.processor()):
                 store.extend(options, jobs.run, [(job, cache)], _DONE)
     runs = store.read(options.json)
     print(*report.tables(runs), sep="\n\n")

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import product
-from operator import itemgetter
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
@@ -15,7 +13,7 @@ from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import predictions, studies
 from benchmarks.real_size.jobs import BASELINES, NO_NETWORK, OVERFIT, TASKS, Job
-from benchmarks.real_size.studies import LINKS, METHODS, RATES, SEEDS, run_of
+from benchmarks.real_size.studies import METHODS, RATES, SEEDS, run_of
 
 KEPT = Path(__file__).parents[1] / "results" / "real_size.json"
 MISSING = "not run"
@@ -102,13 +100,8 @@ def seconds(run: Run) -> float:
 
 def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
     """Yield task, launcher, link and each method's run, wherever one processor has timed all."""
-    for link, ((task, launcher), methods) in product(LINKS, studies.CLOCKED.items()):
-        jobs = {each: studies.timed(task, launcher, each, link) for each in methods}
-        jobs[NO_NETWORK] = studies.limit(task, launcher)
-        for own in report.grouped(runs, itemgetter("processor")).values():
-            found = {name: run for name, job in jobs.items() if (run := run_of(job, own))}
-            if len(found) == len(jobs):
-                yield task, launcher, link, found
+    for task, launcher, link, race in studies.races():
+        yield from ((task, launcher, link, found) for found in studies.finishes(race, runs))
 
 
 def clock(runs: Sequence[Run]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from itertools import product
 
 from benchmarks.common.store import Run, select
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
@@ -98,10 +99,15 @@ def limit(task: str, launcher: str) -> Job:
     return Job(task, launcher if launcher == "deepspeed" else "python", NO_NETWORK, 0)
 
 
+def races() -> Iterator[tuple[str, str, int, dict[str, Job]]]:
+    """Yield task, launcher, link, and the jobs whose times are compared with each other."""
+    for link, ((task, launcher), methods) in product(LINKS, CLOCKED.items()):
+        jobs = {each: timed(task, launcher, each, link) for each in methods}
+        yield task, launcher, link, {NO_NETWORK: limit(task, launcher), **jobs}
+
+
 def clock() -> Iterator[Job]:
-    for (task, launcher), methods in CLOCKED.items():
-        yield limit(task, launcher)
-        yield from (timed(task, launcher, each, link) for link in LINKS for each in methods)
+    return (job for *_, jobs in races() for job in jobs.values())
 
 
 def regularized(method: str, seed: int) -> Job:
@@ -122,3 +128,20 @@ def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
     if job.mbit == FAST:
         del wanted["mbit"]
     return next(iter(select(runs, **wanted)), None)
+
+
+def finishes(race: dict[str, Job], runs: Sequence[Run]) -> Iterator[dict[str, Run]]:
+    """Yield the run of each job, for each processor that has timed all jobs of the race."""
+    for processor in dict.fromkeys(run["processor"] for run in runs):
+        own = select(runs, processor=processor)
+        found = {name: run for name, job in race.items() if (run := run_of(job, own))}
+        if len(found) == len(race):
+            yield found
+
+
+def is_missing(job: Job, runs: Sequence[Run], processor: str) -> bool:
+    """Tell whether the job has to run. A race that another processor only began starts anew."""
+    own = [race for *_, race in races() if job in race.values()]
+    if not all(any(finishes(race, runs)) for race in own):
+        runs = select(runs, processor=processor)
+    return not run_of(job, runs)

@@ -59,6 +59,17 @@ def test_times_are_compared_only_on_one_processor() -> None:
     assert [*report.timed([runs[0] | elsewhere, *runs[1:]])] == []
 
 
+def test_a_race_that_another_processor_began_starts_anew_and_a_finished_one_does_not() -> None:
+    def missing(runs: list[store.Run], processor: str) -> list[Job]:
+        return [job for job in studies.clock() if studies.is_missing(job, runs, processor)]
+
+    runs = [asdict(job) | {"processor": "first"} for job in studies.clock()]
+    *_, (*_, last) = studies.races()
+    assert missing(runs, "second") == []
+    assert missing(runs[:-1], "first") == [last["controlled_streaming"]]
+    assert set(missing(runs[:-1], "second")) == set(last.values())
+
+
 def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> None:
     runs = store.read(report.KEPT)
     tried = [studies.run_of(job, runs) for job in studies.tuning() if job.task == OVERFIT]

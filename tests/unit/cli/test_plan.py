@@ -387,7 +387,9 @@ def test_the_method_of_the_fastest_whole_job_is_advised_but_for_the_misses_on_th
     ]
     assert missed == [
         ("resnet, torchrun, link 10", "quantized_gradients"),
+        ("resnet, mpirun, link 10", "quantized_gradients"),
         ("resnet, torchrun, link 2", "quantized_gradients"),
+        ("resnet, mpirun, link 2", "quantized_gradients"),
     ]
 
 
@@ -400,11 +402,15 @@ def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_pag
     ]
     assert missed == [
         ("vit, deepspeed, link 10", "controlled_streaming"),
+        ("resnet, mpirun, link 10", "fp32"),
+        ("resnet, mpirun, link 10", "controlled_streaming"),
         ("resnet, horovodrun, link 2", "fp16"),
         ("resnet, horovodrun, link 2", "quantized_gradients"),
         ("vit, deepspeed, link 2", "quantized_gradients"),
         ("vit, deepspeed, link 2", "controlled_streaming"),
         ("resnet, torchrun, link 2", "quantized_gradients"),
+        ("resnet, mpirun, link 2", "fp32"),
+        ("resnet, mpirun, link 2", "quantized_gradients"),
     ]
 
 
