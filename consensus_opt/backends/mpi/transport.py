@@ -123,7 +123,8 @@ class MPITransport(BackendTransport):
 
     def _start_all_reduce(self, values: Tensor) -> Pending:
         """Sum out of place if the size is a power of two, where that keeps the order."""
-        stack, source = ExitStack(), MPI.IN_PLACE
+        stack = ExitStack()
+        source: Any = MPI.IN_PLACE
         if self.size.bit_count() == 1:
             source = stack.enter_context(self.scratch(values)).copy_(values).numpy()
         request = self._comm.Iallreduce(source, values.numpy())
