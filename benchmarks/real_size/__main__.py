@@ -36,8 +36,8 @@ def main() -> None:
             sys.exit(obstacle)
         shell(_WEIGHTS).checked()
         (cache := Path("runs/real_size").resolve()).mkdir(parents=True, exist_ok=True)
+        launchers = *(options.launchers or LAUNCHERS), "python"
         for job in (job for part in options.parts for job in studies.PARTS[part]()):
-            launchers = *(options.launchers or LAUNCHERS), "python"
             is_wanted = job.task in options.tasks and job.launcher in launchers
             if is_wanted and studies.is_missing(job, store.read(options.json), jobs.processor()):
                 store.extend(options, jobs.run, [(job, cache)], _DONE)

@@ -100,8 +100,8 @@ def seconds(run: Run) -> float:
 
 def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
     """Yield task, launcher, link and each method's run, wherever one processor has timed all."""
-    for task, launcher, link, race in studies.races():
-        yield from ((task, launcher, link, found) for found in studies.finishes(race, runs))
+    for task, launcher, link, row in studies.timed_rows():
+        yield from ((task, launcher, link, found) for found in studies.complete_runs(row, runs))
 
 
 def clock(runs: Sequence[Run]) -> str:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from itertools import product
+from operator import itemgetter
 
+from benchmarks.common.report import grouped
 from benchmarks.common.store import Run, select
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
 
@@ -99,15 +101,15 @@ def limit(task: str, launcher: str) -> Job:
     return Job(task, launcher if launcher == "deepspeed" else "python", NO_NETWORK, 0)
 
 
-def races() -> Iterator[tuple[str, str, int, dict[str, Job]]]:
-    """Yield task, launcher, link, and the jobs whose times are compared with each other."""
+def timed_rows() -> Iterator[tuple[str, str, int, dict[str, Job]]]:
+    """Yield task, launcher, link, and the jobs that form one row of the table of times."""
     for link, ((task, launcher), methods) in product(LINKS, CLOCKED.items()):
         jobs = {each: timed(task, launcher, each, link) for each in methods}
         yield task, launcher, link, {NO_NETWORK: limit(task, launcher), **jobs}
 
 
 def clock() -> Iterator[Job]:
-    return (job for *_, jobs in races() for job in jobs.values())
+    return (job for *_, jobs in timed_rows() for job in jobs.values())
 
 
 def regularized(method: str, seed: int) -> Job:
@@ -130,18 +132,17 @@ def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
     return next(iter(select(runs, **wanted)), None)
 
 
-def finishes(race: dict[str, Job], runs: Sequence[Run]) -> Iterator[dict[str, Run]]:
-    """Yield the run of each job, for each processor that has timed all jobs of the race."""
-    for processor in dict.fromkeys(run["processor"] for run in runs):
-        own = select(runs, processor=processor)
-        found = {name: run for name, job in race.items() if (run := run_of(job, own))}
-        if len(found) == len(race):
+def complete_runs(row: dict[str, Job], runs: Sequence[Run]) -> Iterator[dict[str, Run]]:
+    """Yield the run of each job, for each processor that has timed all jobs of the row."""
+    for own in grouped(runs, itemgetter("processor")).values():
+        found = {name: run for name, job in row.items() if (run := run_of(job, own))}
+        if len(found) == len(row):
             yield found
 
 
 def is_missing(job: Job, runs: Sequence[Run], processor: str) -> bool:
-    """Tell whether the job has to run. A race that another processor only began starts anew."""
-    own = [race for *_, race in races() if job in race.values()]
-    if not all(any(finishes(race, runs)) for race in own):
+    """Tell whether the job has to run. A row that another processor only began starts anew."""
+    own = [row for *_, row in timed_rows() if job in row.values()]
+    if not all(any(complete_runs(row, runs)) for row in own):
         runs = select(runs, processor=processor)
     return not run_of(job, runs)

@@ -59,12 +59,12 @@ def test_times_are_compared_only_on_one_processor() -> None:
     assert [*report.timed([runs[0] | elsewhere, *runs[1:]])] == []
 
 
-def test_a_race_that_another_processor_began_starts_anew_and_a_finished_one_does_not() -> None:
+def test_a_row_that_another_processor_began_starts_anew_and_a_finished_one_does_not() -> None:
     def missing(runs: list[store.Run], processor: str) -> list[Job]:
         return [job for job in studies.clock() if studies.is_missing(job, runs, processor)]
 
     runs = [asdict(job) | {"processor": "first"} for job in studies.clock()]
-    *_, (*_, last) = studies.races()
+    *_, (*_, last) = studies.timed_rows()
     assert missing(runs, "second") == []
     assert missing(runs[:-1], "first") == [last["controlled_streaming"]]
     assert set(missing(runs[:-1], "second")) == set(last.values())
