@@ -27,7 +27,7 @@ INLINE void decode_row(const uint8_t *row, int adds, float sign, float *restrict
     }
 }
 
-INLINE void decode(const uint8_t *row, int64_t blocks, int bits, float *values) {
+INLINE void decode_block(const uint8_t *row, int64_t blocks, int bits, float *values) {
     decode_row(row, 0, 1, values);
     EACH(_, bits - 1) decode_row(row += blocks * BLOCK_BYTES, 1, 1, values);
 }
@@ -69,14 +69,19 @@ KERNEL encode(
     }
 }
 
+KERNEL decode(const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits) {
+    for (; count--; message += bits * blocks * BLOCK_BYTES, values += blocks * BLOCK)
+        EACH(b, blocks) decode_block(message + b * BLOCK_BYTES, blocks, bits, values + b * BLOCK);
+}
+
 KERNEL advance(
     float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
     float factor, float *restrict change, int64_t blocks, int64_t bits
 ) {
     float ours[BLOCK], mean[BLOCK];
     for (int64_t b = 0; b < blocks; b++, reference += BLOCK, change += BLOCK) {
-        decode(own + b * BLOCK_BYTES, blocks, bits, ours);
-        decode(theirs + b * BLOCK_BYTES, blocks, bits, mean);
+        decode_block(own + b * BLOCK_BYTES, blocks, bits, ours);
+        decode_block(theirs + b * BLOCK_BYTES, blocks, bits, mean);
         EACH(i, BLOCK) change[i] = mean[i] - ours[i];
         if (is_pair) EACH(i, BLOCK) mean[i] += ours[i];
         EACH(i, BLOCK) reference[i] += mean[i] * factor;

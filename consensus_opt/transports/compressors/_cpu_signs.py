@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import prod
 from pathlib import Path
 
 import torch
@@ -9,7 +10,13 @@ from torch import Tensor
 
 from consensus_opt.transports.compressors._cpu import call, is_array
 from consensus_opt.transports.compressors.operations import Operations, advance
-from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES, FIRST_GAINS, encode
+from consensus_opt.transports.compressors.signs import (
+    BLOCK,
+    BLOCK_BYTES,
+    FIRST_GAINS,
+    decode,
+    encode,
+)
 
 SOURCE = Path(__file__).with_suffix(".c")
 
@@ -25,6 +32,16 @@ def _encode(
         call(SOURCE, "encode", values, lengths, gain, out, is_dense, blocks, bits)
     else:
         encode(values, lengths, gain, out, is_dense)
+
+
+def _decode(message: Tensor, bits: int = 1) -> Tensor:
+    *batch, rows, _ = message.shape
+    blocks, message = rows // bits, message.contiguous()
+    if not is_array(message, torch.uint8, *batch, bits * blocks, BLOCK_BYTES):
+        return decode(message, bits)
+    values = message.new_empty(*batch, blocks, BLOCK, dtype=torch.float32)
+    call(SOURCE, "decode", message, values, prod(batch), blocks, bits)
+    return values
 
 
 def _advance(
@@ -46,4 +63,5 @@ def _fit(values: Tensor, bits: int, message: Tensor) -> bool:
 class CpuOperations(Operations):
     """Calls ``_cpu_signs.c`` for one worker's chunks, with the bits of the plain operations."""
 
-    _encode, _advance = staticmethod(_encode), staticmethod(_advance)
+    _encode, _decode = staticmethod(_encode), staticmethod(_decode)
+    _advance = staticmethod(_advance)

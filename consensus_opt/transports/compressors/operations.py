@@ -41,7 +41,7 @@ class Operations:
     axis for its senders before the rows. A ``gate`` that holds False leaves x as it is.
     """
 
-    _encode, _advance = staticmethod(encode), staticmethod(advance)
+    _encode, _decode, _advance = staticmethod(encode), staticmethod(decode), staticmethod(advance)
 
     def __init__(self, blocks: Blocks, part: Part) -> None:
         self.blocks = blocks
@@ -75,11 +75,11 @@ class Operations:
         for chunk in self._chunks:
             sent, first = self._rows(chunk, chunk.bits), self._rows(chunk, 1)
             lengths = owned[..., chunk.groups]
-            mean = decode(received[..., sent, :], chunk.bits).mean(-3)
+            mean = self._decode(received[..., sent, :], chunk.bits).mean(-3)
             clear_padding(mean.add_(state[..., chunk.groups, :]), lengths)
             dense = is_dense(received[..., first, :]).any(-2)
             self._encode(mean, lengths, gain, message[..., sent, :], dense)
-            residual[..., first, :] = mean.sub_(decode(message[..., sent, :], chunk.bits))
+            residual[..., first, :] = mean.sub_(self._decode(message[..., sent, :], chunk.bits))
 
     def keep(self, residual: Tensor, state: Tensor) -> None:
         """Make the residual of ``average`` the new e."""
@@ -122,10 +122,10 @@ class Operations:
         ``weights`` has a row for each sender, with its weight at each worker of this process.
         """
         for chunk in self._chunks:
-            own = decode(message[..., chunk.sent, :], chunk.bits)
+            own = self._decode(message[..., chunk.sent, :], chunk.bits)
             for sender, each in enumerate(weights):
                 weight = own.new_tensor(each)[:, None, None] if len(each) > 1 else each[0]
-                theirs = decode(received[..., sender, chunk.sent, :], chunk.bits)
+                theirs = self._decode(received[..., sender, chunk.sent, :], chunk.bits)
                 correction[..., chunk.at, :].add_(theirs.sub_(own).mul_(weight))
             reference[..., chunk.at, :].add_(own)
             change = correction[..., chunk.at, :]

@@ -15,7 +15,13 @@ from consensus_opt.transports.compressors import self_check
 from consensus_opt.transports.compressors.blocks import Blocks
 from consensus_opt.transports.compressors.operations import advance
 from consensus_opt.transports.compressors.plain import Part
-from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES, clear_padding, encode
+from consensus_opt.transports.compressors.signs import (
+    BLOCK,
+    BLOCK_BYTES,
+    clear_padding,
+    decode,
+    encode,
+)
 from tests.support.cpu_kernels import build_portable, flushing_subnormals, needs_kernels
 
 pytestmark = needs_kernels
@@ -47,12 +53,15 @@ def compare(bits: int) -> None:
         results.append([messages, torch.stack([moved, *changes]).view(torch.int32)])
     for found, expected in zip(*results, strict=True):
         assert torch.equal(found, expected)
+    for received in messages[0], messages[:, bits:], messages.view(2, 3, -1, BLOCK_BYTES):
+        found, expected = kernels._decode(received, bits), decode(received, bits)
+        assert torch.equal(found.view(torch.int32), expected.view(torch.int32))
 
 
 @pytest.fixture
 def no_fallback(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
-    monkeypatch.setattr(kernels, "encode", None)
-    monkeypatch.setattr(kernels, "advance", None)
+    for name in "encode", "decode", "advance":
+        monkeypatch.setattr(kernels, name, None)
     return monkeypatch
 
 
