@@ -110,8 +110,7 @@ class MPITransport(BackendTransport):
         """Send the values to all peers; each rank adds them in the order of the ranks."""
         peers, stack = [m for m in range(self.size) if m != self.rank], ExitStack()
         terms = {m: stack.enter_context(self.scratch(values)) for m in peers} | {self.rank: values}
-        requests = [self._comm.Irecv(_buffer(terms[m]), m, _SUM) for m in peers]
-        requests += [self._comm.Isend(_buffer(values), m, _SUM) for m in peers]
+        messages = self._start([(m, values) for m in peers], [(m, terms[m]) for m in peers], _SUM)
 
         def add() -> None:
             *others, last = (terms[m] for m in range(self.size))
@@ -119,7 +118,7 @@ class MPITransport(BackendTransport):
                 torch.add(reduce(Tensor.add_, others), last, out=values)
             stack.close()
 
-        return Then(_Messages(self, requests, peers * 2), add)
+        return Then(messages, add)
 
     def _start_all_reduce(self, values: Tensor) -> Pending:
         """Sum out of place if the size is a power of two, where that keeps the order."""
@@ -136,11 +135,19 @@ class MPITransport(BackendTransport):
         # MPI knows no streams, so GPU memory has to be ready.
         for device in {t.device for _, t in (*sends, *receives) if not host[t].is_cpu}:
             torch.get_device_module(device).current_stream(device).synchronize()
-        requests = [self._comm.Irecv(_buffer(host[t]), peer, _DATA) for peer, t in receives]
-        requests += [self._comm.Isend(_buffer(host[t]), peer, _DATA) for peer, t in sends]
-        peers = [peer for peer, _ in (*receives, *sends)]
-        EXITS.count([self.job_ranks[peer] for peer in peers])
-        return Then(_Messages(self, requests, peers), host.copy_back)
+        EXITS.count([self.job_ranks[peer] for peer, _ in (*sends, *receives)])
+        sends, receives = ([(peer, host[t]) for peer, t in each] for each in (sends, receives))
+        return Then(self._start(sends, receives, _DATA), host.copy_back)
+
+    def _start(self, sends: Sequence[Message], receives: Sequence[Message], tag: int) -> Pending:
+        """Post the sends first, so that a slow link carries both directions at once.
+
+        A large message waits for its receiver's acknowledgement. If a late rank received first,
+        its own message would be acknowledged behind all of the peer's data, on the same connection.
+        """
+        sent = [self._comm.Isend(_buffer(data), peer, tag) for peer, data in sends]
+        received = [self._comm.Irecv(_buffer(target), peer, tag) for peer, target in receives]
+        return _Messages(self, received + sent, [peer for peer, _ in (*receives, *sends)])
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         self.wait_for_round()

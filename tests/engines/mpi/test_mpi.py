@@ -120,8 +120,9 @@ def test_replica_size_follows_a_plain_loop(four: Results, name: str) -> None:
 
 
 def test_a_step_of_nodes_gives_mpi_only_its_header_and_payload(four: Results) -> None:
+    """The send comes first, or a slow link would carry one direction after the other."""
     for seen in four["operations_of_a_step"]:
-        assert seen == {"backward": [], "step": ["Iallgather", "Irecv", "Isend"]}
+        assert seen == {"backward": [], "step": ["Iallgather", "Isend", "Irecv"]}
 
 
 def test_bytes_are_counted_by_formula(four: Results) -> None:
@@ -136,8 +137,8 @@ def test_bytes_are_counted_by_formula(four: Results) -> None:
 
 def test_a_sum_avoids_the_binomial_tree_and_is_bitwise_identical_to_it(four: Results) -> None:
     assert four["sums"][0] == {
-        2: (["Irecv", "Isend"], True),
-        3: (["Irecv", "Irecv", "Isend", "Isend"], True),
+        2: (["Isend", "Irecv"], True),
+        3: (["Isend", "Isend", "Irecv", "Irecv"], True),
         4: (["Iallreduce"], True),
     }
 
