@@ -51,6 +51,10 @@ QUANTIZED_BYTES = row_bytes(4) / BLOCK
 """Of a gradient's value in 4 bits, with its share of a scale."""
 ENCODED, DECODED = 14, 5
 """Bytes of GPU memory moved for a value: by the rank that sends it, and by each that holds it."""
+COPIED = 16
+"""Bytes moved for an fp32 value that is copied into its bucket and back."""
+HALF_DUPLEX = 1.5
+"""Over a single TCP flow, Open MPI sends half of an all-reduce in one direction at a time."""
 
 
 @dataclass(frozen=True)
@@ -192,6 +196,7 @@ class Cluster:
         """Return the seconds of a step that all-reduces gradients of ``size`` bytes."""
         sending = self.all_reduce(size) + self.cycle
         if self.engine == "mpi":  # it blocks, in host memory
+            sending *= HALF_DUPLEX if self.flows == 1 else 1
             return step + sending + 2 * size / HOST_COPY_SPEED
         if self.engine == "deepspeed":  # by default, it does not overlap
             return step + sending
@@ -240,11 +245,13 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
     baseline = cluster.baseline_name
     # ZeRO also all-gathers the new parameters, which takes half as long as their all-reduce.
     gathered = 2 * params * (cluster.is_sharded and cluster.engine == "deepspeed")
-    found = [Option(baseline, cluster.baseline(4 * params + gathered, step), 1)]
+    # A node of one rank has no buckets while it trains alone. On a GPU they cost next to nothing.
+    copies = COPIED * params / CPU_SPEED if cluster.on_cpus and cluster.gpus == 1 else 0.0
+    found = [Option(baseline, cluster.baseline(4 * params + gathered, step) + copies, 1)]
     if cluster.has_fp16:
-        seconds = cluster.baseline(2 * params + gathered, step)
+        seconds = cluster.baseline(2 * params + gathered, step) + copies
         found.append(Option(f"{baseline}, fp16 gradients", seconds, 1))
-    found.append(Option(QUANTIZED, cluster.quantized(params, step), 1))
+    found.append(Option(QUANTIZED, cluster.quantized(params, step) + copies, 1))
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
         name = f"controlled_streaming({f'tolerance={tolerance:g}' * (tolerance != 1)})"
         seconds = cluster.step(params, step, price)

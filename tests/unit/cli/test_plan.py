@@ -402,14 +402,10 @@ def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_pag
     ]
     assert missed == [
         ("vit, deepspeed, link 10", "controlled_streaming"),
-        ("resnet, mpirun, link 10", "fp32"),
         ("resnet, mpirun, link 10", "controlled_streaming"),
         ("resnet, horovodrun, link 2", "fp16"),
         ("resnet, horovodrun, link 2", "quantized_gradients"),
-        ("vit, deepspeed, link 2", "quantized_gradients"),
         ("vit, deepspeed, link 2", "controlled_streaming"),
-        ("resnet, torchrun, link 2", "quantized_gradients"),
-        ("resnet, mpirun, link 2", "fp32"),
         ("resnet, mpirun, link 2", "quantized_gradients"),
     ]
 
@@ -420,6 +416,14 @@ def test_deepspeed_hides_nothing_and_zero_also_gathers_the_parameters(
 ) -> None:
     found = estimate(replace(cluster(4, engine="deepspeed"), is_sharded=is_sharded), PARAMS, 1.0)
     assert [option.seconds for option in found[:2]] == pytest.approx(steps)
+
+
+@pytest.mark.parametrize(("nodes", "gpus", "sending"), [(2, 1, 6), (2, 8, 4), (4, 1, 6)])
+def test_only_a_single_flow_slows_the_all_reduce_of_mpi(
+    nodes: int, gpus: int, sending: int
+) -> None:
+    baseline, *_ = estimate(cluster(4, nodes, gpus, "mpi"), PARAMS, 1.0)
+    assert baseline.seconds == pytest.approx(1 + sending, abs=0.1)
 
 
 def test_a_cpu_pays_for_its_codec_and_gets_no_advice_on_nccl(
