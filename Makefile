@@ -56,7 +56,7 @@ site: $(STAMPS)/docs ## build the documentation into site/, for any web server
 reference: $(STAMPS)/docs ## rewrite docs/reference from the docstrings
 	@$(IN_ENV) python tools/reference.py
 
-dist: $(STAMPS)/test ## build sdist and wheel, and try the wheel in a new environment
+dist: $(STAMPS)/test ## build sdist and wheel, and try the wheel and a git URL in a new environment
 	@tools/dist.sh
 
 engines: $(STAMPS)/engines ## install Open MPI with mpi4py, Horovod and DeepSpeed
