@@ -61,7 +61,7 @@ def _fit(values: Tensor, bits: int, message: Tensor) -> bool:
 
 
 class CpuOperations(Operations):
-    """Calls ``_cpu_signs.c`` for one worker's chunks, with the bits of the plain operations."""
+    """Calls ``_cpu_signs.c`` where it can. The results equal the plain operations bitwise."""
 
     _encode, _decode = staticmethod(_encode), staticmethod(_decode)
     _advance = staticmethod(_advance)
