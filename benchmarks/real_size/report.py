@@ -28,7 +28,7 @@ _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#007
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield from (
-        each(runs) for each in (tuning, accuracy, rounding, scatter, clock, plan, goals, dppf)
+        each(runs) for each in (tuning, accuracy, ablations, scatter, clock, plan, goals, dppf)
     )
 
 
@@ -65,13 +65,14 @@ def accuracy(runs: Sequence[Run]) -> str:
     return report.markdown(["model", "nodes", *_ACCURACIES], rows)
 
 
-def rounding(runs: Sequence[Run]) -> str:
-    rows = [
-        [name, *cells, report.spread([*by_seed(runs, job, "loss").values()], 3)]
-        for name, (job, _) in studies.ROUNDINGS.items()
-        if (cells := _accuracies(runs, job, studies.VIT))
-    ]
-    return report.markdown(["gradients of ViT-B/16", *_ACCURACIES[1:], "test loss"], rows)
+def ablations(runs: Sequence[Run]) -> str:
+    rows = []
+    for name, (job, _) in studies.ABLATIONS.items():
+        if cells := _accuracies(runs, job, studies.VIT):
+            losses, sent = ([*by_seed(runs, job, key).values()] for key in ("loss", "sent"))
+            rows.append([name, *cells, report.spread(losses, 3), f"{fmean(sent) / 1e9:.1f}"])
+    headings = "ViT-B/16 with", *_ACCURACIES[1:], "test loss", "GB sent by a node"
+    return report.markdown(headings, rows)
 
 
 def scatter(runs: Sequence[Run]) -> str:

@@ -36,14 +36,17 @@ COMPARED = {
 ONE_RATE = Job("vit", "deepspeed", "fp32", 0)
 """The recipe of the ViT's timed jobs, which seems to scatter too much to tell the methods apart."""
 _REPEATED = "--lr 1.0001e-4 --head-factor 10"
-ROUNDINGS = {
+_TIGHT = f"{_FAST_HEAD} --set tolerance=0.25"
+ABLATIONS = {
     "fp32": (VIT, SEEDS),
     "fp32, repeated": (replace(VIT, flags=_REPEATED), (1, 2)),
     "8 bits": (replace(VIT, method=METHODS[0], flags=f"{_FAST_HEAD} --set bits=8"), SEEDS),
     "4 bits": (replace(VIT, method=METHODS[0]), SEEDS),
     "4 bits, repeated": (replace(VIT, method=METHODS[0], flags=_REPEATED), (1,)),
+    "streaming, `tolerance=0.25`": (replace(VIT, method=METHODS[1], flags=_TIGHT), SEEDS),
+    "streaming": (replace(VIT, method=METHODS[1]), SEEDS),
 }
-"""Jobs and their seeds, which tell the harm of rounding from the scatter of repeated runs."""
+"""Jobs and their seeds, which tell the harm of compression from the scatter of repeated runs."""
 _TRIED = {
     ("resnet", "torchrun"): ("--lr 0.005", "--lr 0.01", "--lr 0.02", "--lr 0.04"),
     ("vit", "torchrun"): (
@@ -85,9 +88,9 @@ def scatter() -> Iterator[Job]:
     yield replace(ONE_RATE, launcher="torchrun")
 
 
-def rounding() -> Iterator[Job]:
-    """The ViT in 8 bits, and repeated with a learning rate that differs by 0.01 %."""
-    return (replace(job, seed=seed) for job, seeds in ROUNDINGS.values() for seed in seeds)
+def ablations() -> Iterator[Job]:
+    """The ViT with less compression, and repeated with a learning rate that differs by 0.01 %."""
+    return (replace(job, seed=seed) for job, seeds in ABLATIONS.values() for seed in seeds)
 
 
 def timed(task: str, launcher: str, method: str, link: int) -> Job:
@@ -121,7 +124,7 @@ def dppf() -> Iterator[Job]:
     return with_seeds([regularized(method, SEEDS[0]) for method in REGULARIZED])
 
 
-PARTS = {part.__name__: part for part in (tuning, clock, accuracy, rounding, scatter, dppf)}
+PARTS = {part.__name__: part for part in (tuning, clock, accuracy, ablations, scatter, dppf)}
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
