@@ -74,9 +74,13 @@ ONE_BIT = _FIRST_ONE_BIT | {
     "tolerance": OneBit(co.controlled_streaming(tolerance=0.5), False, 3, near=0.04, width=90),
     "target": OneBit(co.controlled_streaming(target=0.33), False, 2),
 }
-QUANTIZED = {
+_FIRST_QUANTIZED = {
     "gradients_two": OneBit(co.quantized_gradients(column_scales=False), True, 2, width=90),
     "gradients_three": OneBit(co.quantized_gradients(8), False, 3, width=90),
+}
+QUANTIZED = _FIRST_QUANTIZED | {
+    "columns_two": OneBit(co.quantized_gradients(), True, 2, width=90),
+    "columns_three": OneBit(co.quantized_gradients(), False, 3, width=90),
 }
 """They have the fields of a training in one bit, and DDP around the model."""
 CONTROL = co.consensus_control("star", co.GradientNorm(0.01), (0.0, 1.0), accelerated=False)
@@ -117,12 +121,17 @@ RELEASES = {
         *product(("streaming_int8", "pushed_from_leader"), (*FORMS, "state_dict")),
         ("sharded", "fsdp"),
     ],
-    "c76e9a1": [*product(QUANTIZED, (*FORMS, "state_dict"))],  # 0.4.0.dev0
+    "c76e9a1": [*product(_FIRST_QUANTIZED, (*FORMS, "state_dict"))],  # 0.4.0.dev0
     "0.4.0": [
-        *product(QUANTIZED, (*FORMS, "state_dict")),
+        *product(_FIRST_QUANTIZED, (*FORMS, "state_dict")),
         *product(
             ("control_adam", "tolerance", "share_delayed"), ("checkpoint", "pickle", "state_dict")
         ),
+        ("sharded", "fsdp"),
+    ],
+    "0.5.0": [
+        *product(("columns_two", "columns_three"), (*FORMS, "state_dict")),
+        *product(("control_adam", "share_delayed"), ("checkpoint", "pickle", "state_dict")),
         ("sharded", "fsdp"),
     ],
 }
@@ -235,6 +244,21 @@ def resume(folder: Path, name: str, form: str) -> Tensor:
     return load(folder, name, form).train(END).numbers()
 
 
+def hook_gradients(state: co.QuantizedState) -> Tensor:
+    """Return the gradients of one more backward pass with the communication hook."""
+    model = DistributedDataParallel(network(90))
+    model.register_comm_hook(state, co.quantized_hook)
+    model(wave(own_rank(), 5, 3)).square().mean().backward()
+    return torch.cat([p.grad.flatten() for p in model.parameters()])
+
+
+def write_hook(folder: Path) -> None:
+    state = co.QuantizedState()
+    hook_gradients(state)
+    (folder / f"hook-{own_rank()}.pickle").write_bytes(pickle.dumps(state))
+    torch.save(hook_gradients(state), folder / f"hook-{own_rank()}.pt")
+
+
 def write_horovod(folder: Path) -> None:
     import consensus_opt.integrations.horovod as hvd
 
@@ -266,6 +290,7 @@ def write(folder: Path, release: str) -> None:
         run = start("period")
         run.optimizer.param_groups[0]["lr"] = np.float64(0.25)
         checkpoint.save(folder / "numpy", run.model, run.optimizer)
+        write_hook(folder)
     if ("sharded", "fsdp") in cases:
         run = start("sharded").train(SAVED)
         fsdp.save(folder / "sharded", run.model, run.optimizer)

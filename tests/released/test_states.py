@@ -16,6 +16,7 @@ from torch import Tensor
 
 from consensus_opt import (
     ConsensusOptimizer,
+    QuantizedState,
     RoundRecord,
     checkpoint,
     gossip_sgd,
@@ -192,6 +193,17 @@ def test_a_state_without_column_scales_opens_whole_with_them(
     assert second.is_as_saved
     assert torch.equal(first.reached, second.reached)
     assert 0 < first.reached.dist(first.released) < 0.03 * first.released[:-2].norm()
+
+
+def resume_hook(rank: int, folder: Path) -> None:
+    state = pickle.loads((folder / f"hook-{rank}.pickle").read_bytes())
+    released = torch.load(folder / f"hook-{rank}.pt")
+    torch.testing.assert_close(states.hook_gradients(state), released, rtol=0, atol=1e-7)
+    assert (states.hook_gradients(QuantizedState()) - released).abs().max() > 1e-4
+
+
+def test_a_released_state_of_the_hook_keeps_its_residuals(folder: Path) -> None:
+    run_ranks(states.RANKS, resume_hook, folder / "0.5.0")
 
 
 @pytest.mark.parametrize("release", states.RELEASES)
