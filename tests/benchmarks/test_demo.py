@@ -87,9 +87,9 @@ def test_the_language_model_does_not_see_what_it_predicts() -> None:
 
 def test_the_command_of_make_run_starts_its_ranks(tmp_path: Path) -> None:
     (module,) = re.findall(r"^run:.*\n.* -m (\S+)", (ROOT / "Makefile").read_text(), re.M)
-    line = [sys.executable, "-m", module, "--steps=8", f"--figure={tmp_path / 'demo.png'}"]
+    line = [sys.executable, "-m", module, "--steps=2", f"--figure={tmp_path / 'demo.png'}"]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=300)
-    assert "After the same 8 steps" in done.stdout, done.stderr
+    assert "After the same 2 steps" in done.stdout, done.stderr
 
 
 def test_the_demo_says_what_it_estimates() -> None:

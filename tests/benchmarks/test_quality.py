@@ -7,7 +7,7 @@ import inspect
 import logging
 import re
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -171,28 +171,35 @@ def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
     assert tables.ablated(kept) in (ROOT / "benchmarks" / "README.md").read_text()
 
 
-@pytest.mark.parametrize("name", ablations.ABLATIONS)
-def test_an_ablation_changes_the_training_and_is_undone(name: str) -> None:
-    ablation = ablations.ABLATIONS[name]
-    rmsprop = partial(optim.RMSprop, alpha=0.9, momentum=0.9)
-    by_task = {"narrow-resnet18": noise.SGD, "rmsprop-momentum": rmsprop}
-    inner = by_task.get(ablation.cells[0][0], noise.ADAM)
+def on_noise(method: str, inner: object) -> Iterator[torch.Tensor]:
+    """Yield the workers' parameters after each step of a warm-up, a peak and a decay."""
 
     def make_uneven(small: torch.Tensor, large: torch.Tensor) -> None:
         large.grad.add_(0.3 * large.grad[0].clone())  # the workers agree in part
         small.grad.mul_(30)
 
-    def train() -> torch.Tensor:
-        run = noise.Run(runs.recipe(ablation.method), 16, inner, (4096, 12288))
-        for lr in *(0.002 * step for step in range(1, 21)), 0.04, 0.04, 0.035, *[0.001] * 20:
-            run.optimizer.param_groups[0]["lr"] = lr
-            run.train(1, make_uneven)
-        return run.values()
+    run = noise.Run(runs.recipe(method), 16, inner, (4096, 12288))
+    for lr in *(0.002 * step for step in range(1, 21)), 0.04, 0.04, 0.035, *[0.001] * 20:
+        run.optimizer.param_groups[0]["lr"] = lr
+        yield run.train(1, make_uneven).values()
 
-    usual = train()
-    with ablation.change():
-        assert not torch.equal(train(), usual)
-    assert torch.equal(train(), usual)
+
+def test_each_ablation_changes_the_training_and_is_undone() -> None:
+    rmsprop = partial(optim.RMSprop, alpha=0.9, momentum=0.9)
+    by_task = {"narrow-resnet18": noise.SGD, "rmsprop-momentum": rmsprop}
+    setups = {
+        name: (ablation.method, by_task.get(ablation.cells[0][0], noise.ADAM))
+        for name, ablation in ablations.ABLATIONS.items()
+    }
+    usual = {setup: list(on_noise(*setup)) for setup in set(setups.values())}
+
+    def is_usual(setup: tuple[str, object]) -> bool:
+        return all(map(torch.equal, on_noise(*setup), usual[setup]))
+
+    for name, setup in setups.items():
+        with ablations.ABLATIONS[name].change():
+            assert not is_usual(setup), name
+    assert all(map(is_usual, usual)), "an ablation has not been undone"
 
 
 def test_the_tables_compare_each_seed_with_ddps() -> None:

@@ -25,6 +25,7 @@ def test_a_job_between_two_nodes_gives_its_epochs_its_bytes_and_its_flatness(
     flags = "--model squeezenet1_1 --size 32 --lr 0.001"
     monkeypatch.setitem(TASKS, OVERFIT, replace(TASKS[OVERFIT], **small))
     monkeypatch.setitem(jobs.BASELINES, "PowerSGD", "--baseline --powersgd 1")
+    monkeypatch.setattr(jobs, "ENVIRONMENT", {})  # with it, each process would import torch anew
     run = jobs.run(Job(OVERFIT, "torchrun", "PowerSGD", seed=1, flags=flags), tmp_path)
     assert len(run["val"]) == len(run["training"]) == 2
     assert 0 < run["ends"][0] <= run["ends"][1] <= run["seconds"]

@@ -39,6 +39,14 @@ def test_output_and_status_are_those_of_a_fresh_process(
     assert preloaded == fresh
 
 
+def test_code_on_the_command_line_runs_as_in_a_fresh_process(pytestconfig: pytest.Config) -> None:
+    code = f"{PROGRAM}# from consensus_opt.cli import main"
+    line = [sys.executable, "-c", code, "sys.exit('torch' in sys.modules)"]
+    preloaded, fresh = (launchers.execute(line, 120, {"WORD": "a", **how}) for how in ({}, FRESH))
+    assert preloaded.output.startswith(fresh.output)
+    assert (preloaded.status, fresh.status) == (not pytestconfig.getoption("--no-preload"), 0)
+
+
 @pytest.mark.parametrize(("name", "status"), [("TERM", 7), ("KILL", -9)])
 def test_a_signal_to_the_started_process_reaches_the_program(
     python: list[str], name: str, status: int

@@ -66,8 +66,10 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
     for release in states.RELEASES:
         place = folder / release
         its_rule = EARLIER_RULES.get(release, nullcontext)
-        for name, form in states.cases_of(release, workers):
-            released = torch.load(states.reached_file(place, rank, workers))[name, form]
+        cases = states.cases_of(release, workers)
+        numbers = torch.load(states.reached_file(place, rank, workers)) if cases else {}
+        for name, form in cases:
+            released = numbers[name, form]
             try:
                 run = states.load(place, name, form)
                 is_whole = is_as_saved(run, place, form, rank) if name in NEAR else None

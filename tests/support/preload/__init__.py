@@ -7,7 +7,7 @@ hash seed and addresses as new processes do.
 
 This holds for all jobs of ``launchers.execute``, but for those with ``FRESH`` in their environment.
 With ``FRESH_RANK_0`` rank 0 starts and ends as a user's process does.
-Other scripts and modules take part with ``FORKED``.
+Other scripts and modules take part with ``FORKED``, and ``python -c`` only if it names the package.
 ``pytest --no-preload`` turns it off.
 """
 
@@ -33,6 +33,7 @@ def start() -> ExitStack:
     folder = stack.enter_context(tempfile.TemporaryDirectory())
     paths = [*filter(None, [os.environ.get("PYTHONPATH")]), str(_HERE)]
     os.environ.update(dict.fromkeys(FRESH, folder), PYTHONPATH=os.pathsep.join(paths))
+    os.environ["HF_HUB_OFFLINE"] = "1"  # as for jobs in namespaces, which the servers would decline
     for parity in "01":
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(os.path.join(folder, parity))

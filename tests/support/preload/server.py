@@ -37,9 +37,12 @@ MODULES = (
     "torch._dynamo.backends.common",
     "torch.distributed.fsdp",
     "torch.utils.cpp_extension",
+    "torch.utils.serialization",
     "click",
+    "hypothesis.strategies",
     "matplotlib.axes",
     "networkx",
+    "psutil",
     "pytest",
     "quantiphy",
     "scipy.signal",
@@ -161,6 +164,10 @@ def run(command: list[str]) -> None:
         sys.argv = command[1:]
         sys.path.insert(0, os.getcwd())
         runpy._run_module_as_main(command[1])  # the public functions drop the module too early
+    elif command[0] == "-c":
+        sys.argv = ["-c", *command[2:]]
+        sys.path.insert(0, "")
+        exec(command[1], vars(main))
     else:
         script = Path(command[0]).absolute()
         sys.argv, main.__file__ = command, str(script)

@@ -59,7 +59,8 @@ gc.set_threshold(50_000)  # at 700, collections take a fifth of the time of impo
 
 if os.environ.get(SERVERS) and "CONSENSUS_OPT_RUN" in os.environ:
     words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
-    if words and (words[0] == "-m" or os.path.isfile(words[0])):
+    is_our_code = words[:1] == ["-c"] and "from consensus_opt." in words[1]
+    if words and (is_our_code or words[0] == "-m" or os.path.isfile(words[0])):
         try:
             hand_over(words)
         except (OSError, EOFError) as error:  # Python would go on, and run the program again
