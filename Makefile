@@ -11,6 +11,9 @@ ARGS ?=
 # Many tests wait for a peer or a timeout: three files at a time keep two cores busy. In the order
 # of the folders, long jobs come first and short files fill up the end.
 PYTEST := pytest -n 3 --dist loadfile --no-loadscope-reorder
+QUICK_TESTS := tests/unit tests/docs -m "not slow" --ignore tests/unit/gpu --ignore tests/unit/test_packaging.py
+BESIDE_LINT = tools/lint.sh >$(STAMPS)/lint.log 2>&1 & $(IN_ENV) $(1); tests=$$?; \
+	wait $$!; lint=$$?; cat $(STAMPS)/lint.log; exit $$((tests ? tests : lint))
 
 # Otherwise each of some hundred processes compiles the package anew.
 unexport PYTHONDONTWRITEBYTECODE
@@ -25,11 +28,10 @@ run: $(STAMPS)/demo $(STAMPS)/kernels ## train a small GPT behind a slow link, w
 test: $(STAMPS)/test $(STAMPS)/kernels ## lint and every test, with every engine (ARGS="-k ring" for some)
 	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
 		echo "The tests of the engines that are left out will not run." >&2; }
-	@tools/lint.sh >$(STAMPS)/lint.log 2>&1 & $(IN_ENV) $(PYTEST) $(ARGS); tests=$$?; \
-		wait $$!; lint=$$?; cat $(STAMPS)/lint.log; exit $$((tests ? tests : lint))
+	@$(call BESIDE_LINT,$(PYTEST) $(ARGS))
 
-check: $(STAMPS)/test $(STAMPS)/kernels lint ## lint, and the tests that start no other processes: a contributor's loop
-	@$(IN_ENV) $(PYTEST) tests/unit tests/docs $(ARGS)
+check: $(STAMPS)/test $(STAMPS)/kernels ## lint, and the quick tests: a contributor's loop
+	@$(call BESIDE_LINT,$(PYTEST) -n 2 --no-preload $(QUICK_TESTS) $(ARGS))
 
 lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
 	@tools/lint.sh

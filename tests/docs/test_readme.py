@@ -21,6 +21,7 @@ from consensus_opt.cli import estimates, units
 README = (ROOT / "README.md").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "launcher",
     [

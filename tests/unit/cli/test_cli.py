@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from consensus_opt.cli import doctor, main, units
+from tests.support.preload import FORKED
 
 PLAN = "plan --params 25.6M --workers 64 --bandwidth 10Gbit --latency 50us --step-time 0.25"
 
@@ -175,9 +176,11 @@ def test_a_plain_installation_has_the_command(
 # doctor
 
 
+@pytest.mark.slow
 def test_doctor_names_what_does_not_load_and_what_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    monkeypatch.setenv(*FORKED, "")
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
     engines = {
         "torch": ("import torch", "torch.float32.itemsize", "pip install torch"),
@@ -227,9 +230,11 @@ def test_doctor_reads_what_a_noisy_import_found_and_why_a_bad_one_failed() -> No
     assert doctor.run("import os; os._exit(7)", timeout=60.0) == (False, "ended with status 7")
 
 
+@pytest.mark.slow
 def test_doctor_warns_of_a_lock_that_a_killed_compiler_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    monkeypatch.setenv(*FORKED, "")
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
     monkeypatch.setattr(doctor, "BACKENDS", {})
     lock = tmp_path / "some_op" / "lock"

@@ -183,6 +183,7 @@ def test_each_further_bit_leaves_less() -> None:
     assert all(after < 0.45 * before for before, after in pairwise(errors))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", [ADAM, SGD])
 def test_data_that_differ_are_found_and_noise_is_not(inner: Any) -> None:
     bias = 0.5 * torch.randn(4, 4000, generator=torch.Generator().manual_seed(1))

@@ -85,6 +85,7 @@ def test_the_centre_of_easgd_follows_the_mean() -> None:
     np.testing.assert_allclose(parameter.detach().numpy(), x, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period", [1, 2])
 @pytest.mark.parametrize("options", [{}, {"overlap": True}, {"delay": 1}], ids=str)
 def test_without_gradients_a_leader_stays_and_the_others_settle_around_it(
@@ -210,6 +211,7 @@ def test_what_a_method_remembers_is_in_its_checkpoint(method: Method) -> None:
 Make = Callable[[list[Tensor]], torch.optim.Optimizer]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [

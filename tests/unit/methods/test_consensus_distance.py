@@ -116,6 +116,7 @@ def test_the_square_is_unbiased(structure: str) -> None:
     assert abs(np.mean(squares) - 1) < 4 * max(deviation, 0.01) / math.sqrt(TURNS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 16, 64])
 @pytest.mark.parametrize("structure", STRUCTURES)
 def test_the_error_is_what_the_sketch_says_it_is(structure: str, n: int) -> None:

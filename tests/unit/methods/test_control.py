@@ -71,6 +71,7 @@ def test_a_target_out_of_reach_is_left_after_the_most_exchanges_and_training_goe
 # ------------------------------------------------------------------ the rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ring", "torus", "one_peer_exponential", "base2"])
 @pytest.mark.parametrize("target", [2.0, 0.7, 0.3])
 def test_the_exact_distance_stays_below_a_reachable_target(name: str, target: float) -> None:

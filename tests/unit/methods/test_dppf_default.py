@@ -62,12 +62,14 @@ def accuracy(
     return float((found == y[IMAGES:]).float().mean())
 
 
+@pytest.mark.slow
 def test_wrong_labels_are_learned_by_local_sgd_and_not_by_dppf() -> None:
     """Over 4 seeds: 0.72 (deviation 0.02) and 0.84 (0.02)."""
     pushed = accuracy(dppf(), CNN, 24, redrawn=0.4, total_steps=24 * STEPS)
     assert pushed > accuracy(local_sgd(4), CNN, 24, redrawn=0.4) + 0.05
 
 
+@pytest.mark.slow
 def test_with_right_labels_dppf_costs_nothing() -> None:
     """Over 4 seeds: 0.96 (0.005) twice."""
     pushed = accuracy(dppf(), CNN, 10, total_steps=10 * STEPS)

@@ -36,6 +36,7 @@ def test_two_workers_follow_the_reference() -> None:
     torch.testing.assert_close(run.values(), torch.stack(x), atol=2e-3, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("n", "topology"), [(2, None), (3, None), (8, None), (6, "ring"), (8, "exponential")]
 )
@@ -60,6 +61,7 @@ def test_a_tensor_with_large_steps_does_not_disturb_its_small_neighbour() -> Non
     assert torch.equal(runs[0].x[1], runs[1].x[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "topology"), [(2, None), (5, None), (4, "ring")])
 def test_masked_values_and_rows_without_a_gradient_stay_as_they_are(n: int, topology: Any) -> None:
     moves = (torch.arange(4000) % 7 > 0) & (torch.arange(4000) // 64 % 3 > 0)
@@ -71,6 +73,7 @@ def test_masked_values_and_rows_without_a_gradient_stay_as_they_are(n: int, topo
     assert run.x[0][:, moves].std(0).mean() < 0.02  # alone, they would be 0.08 apart
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64, torch.complex64])
 def test_other_dtypes_stay_close(dtype: torch.dtype) -> None:
     run, alone = (Run(m, 4, SGD, dtype=dtype) for m in (controlled_streaming(), local_sgd(99)))
@@ -82,6 +85,7 @@ def test_control_does_not_chase_a_distance_that_bf16_cannot_resolve() -> None:
     assert not run.records[-1].is_awaited
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize(
     "write",
@@ -189,6 +193,7 @@ def test_a_resume_is_bitwise_after_a_layer_has_left_the_rounds() -> None:
     assert torch.equal(runs[0].values(), runs[1].values())
 
 
+@pytest.mark.slow
 def test_control_follows_a_restart_of_the_schedule_and_forgets_a_spike() -> None:
     run = Run(controlled_streaming(), 2, SGD).train(30)
     target = run.records[-1].target
@@ -243,6 +248,7 @@ def test_each_streamed_round_records_the_distance(method: Method) -> None:
     assert ratios == pytest.approx([1.0] * 20, abs=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("inner", "lr"), crossed([ADAM, SGD], [1e-4, 1e-2]))
 def test_control_keeps_the_distance_at_a_multiple_of_the_step(inner: Any, lr: float) -> None:
     waits = inner is SGD
@@ -298,6 +304,7 @@ def test_a_small_constant_rate_is_raised_and_a_large_one_is_not() -> None:
         assert rates == pytest.approx(3 * [gain * lr])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["step", "inner step", "tensor rate"])
 def test_a_compiled_step_is_compiled_once_while_the_weights_change_their_size(way: str) -> None:
     torch.compiler.reset()
@@ -324,6 +331,7 @@ def test_each_part_meets_all_neighbours_of_a_graph_that_changes() -> None:
     assert run.train(4).distance() < 1e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"compress": "fp16"}, {"topology": "ring"}], ids=str)
 def test_streamed_dppf_keeps_the_radius(options: dict[str, Any]) -> None:
     graph = options.get("topology")

@@ -102,6 +102,7 @@ def test_each_exchange_keeps_the_mean_and_brings_workers_together(name: str) -> 
     assert radii(mixed).norm() < radii(rows).norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.1, 0.5, 1.0])
 @pytest.mark.parametrize("lam", [0.1, 0.5, 2.0])
 def test_the_radius_follows_its_recursion_and_settles_at_lambda_over_alpha(
@@ -119,6 +120,7 @@ def test_the_radius_follows_its_recursion_and_settles_at_lambda_over_alpha(
     torch.testing.assert_close(parameter.detach().mean(0), rows.mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.0, 0.1, 0.6])
 @pytest.mark.parametrize("workers", [4, 8])
 def test_under_noise_the_radius_settles_at_the_root_of_its_equation(

@@ -119,6 +119,7 @@ def evaluate(optimizer: ConsensusOptimizer) -> None:
         optimizer.train()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compress", "visit"), crossed(["fp16", None, "int8"], [evaluate, None]))
 def test_evaluating_and_resuming_change_no_bit(compress: str | None, visit: Any) -> None:
     method = streaming(compress=compress)
@@ -207,6 +208,7 @@ def test_bad_arguments_say_what_to_write() -> None:
         replace(dppf(overlap=True), parts=Parts())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fused", [False, True])
 def test_settings_are_translated_under_a_scaler_and_in_a_compiled_step(fused: bool) -> None:
     scaled, compiled, eager = (start(exact(), partial(ADAMW, fused=fused)) for _ in range(3))

@@ -197,6 +197,7 @@ def test_a_load_hook_may_hand_over_another_state() -> None:
     assert wrapped.param_groups[0]["lr"] == 0.7
 
 
+@pytest.mark.slow
 def test_R118_a_compiled_step_gives_the_same_bits_with_few_compilations() -> None:
     compilations: list[int] = []
 

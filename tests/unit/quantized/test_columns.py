@@ -191,6 +191,7 @@ def regression(
     return loss, optimizer.summary()["quantization_error"] if method else 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "inputs", "largest"),
     [

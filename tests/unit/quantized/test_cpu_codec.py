@@ -23,6 +23,7 @@ from consensus_opt.quantized._cpu_codec import SOURCE, CpuCodec
 from consensus_opt.transports.compressors import _cpu
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from tests.support.cpu_kernels import build_portable, flushing_subnormals, needs_kernels
+from tests.support.preload import FORKED
 from tests.support.thoroughness import examples
 from tests.unit.gpu.test_quantized_kernels import SIZE, assert_same_bits, exchange, hard_values
 
@@ -146,6 +147,7 @@ def unchecked(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
     self_check.has_kernels.cache_clear()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(
     ("switch", "kind", "state"), [("1", CpuCodec, "works"), ("0", Codec, "off")]
@@ -153,6 +155,7 @@ def unchecked(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
 def test_the_kernels_serve_unless_they_are_turned_off_and_doctor_says_so(
     switch: str, kind: type, state: str, unchecked: pytest.MonkeyPatch
 ) -> None:
+    unchecked.setenv(*FORKED, "")
     unchecked.setenv("CONSENSUS_OPT_KERNELS", switch)
     assert type(self_check.codec_for(4, [(0, 9)], CPU)) is kind
     assert doctor.cpu_kernels(200).state == state

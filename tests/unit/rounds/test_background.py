@@ -104,6 +104,7 @@ def test_a_delayed_round_adds_what_it_changed(delay: int) -> None:
     torch.testing.assert_close(found.double(), x, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["local_sgd", "one_peer", "paper", "diloco"])
 @pytest.mark.parametrize("travel", [{"overlap": True}, {"delay": 1}, {"delay": 2}], ids=str)
 def test_a_resumed_run_starts_the_round_again_that_was_on_its_way(
@@ -191,6 +192,7 @@ def test_codes_round_within_their_precision(kind: str) -> None:
         torch.testing.assert_close(found, values, rtol=4e-3, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bf16", "fp16", "int8"])
 @pytest.mark.parametrize("name", ["local_sgd", "ring", "paper"])
 def test_compressed_rounds_stay_near_whole_ones_and_keep_the_mean(name: str, kind: str) -> None:

@@ -42,6 +42,7 @@ def descend(method: Method, make: Make, gradient: object, start: Tensor, steps: 
 # ------------------------------------------------------------------ Adam
 
 
+@pytest.mark.slow
 def test_adam_with_moments_of_its_own_goes_to_the_median_of_the_optima_not_to_their_mean() -> None:
     """Workers minimize ``(x - b_m)^2 / 2``, exactly; the optimum of their sum is the mean of b.
 
@@ -75,6 +76,7 @@ def accuracy(method: Method, make: Make, steps: int = 120) -> float:
     return score(simulation.mean(), split.test_x, split.test_y)[1] / len(split.test_x)
 
 
+@pytest.mark.slow
 def test_decentralized_adam_fails_on_unlike_data_and_travelling_moments_repair_it() -> None:
     adam = partial(torch.optim.Adam, lr=3e-3)
     local, average = (accuracy(gossip_sgd("ring", state=s), adam) for s in ("local", "average"))

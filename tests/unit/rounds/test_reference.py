@@ -78,6 +78,7 @@ def control_of(options: dict, messages: reference.Messages, normalizes: bool) ->
     return reference.DefaultControl(messages, normalizes, options.get("tolerance", 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("n", "inner", "rates", "options", "waits"),
     [

@@ -56,6 +56,7 @@ WRITES: dict[str, tuple[Tensor, Callable[[Any], object]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "write"), crossed(METHODS, WRITES, whole=1))
 def test_what_all_workers_write_stays_bitwise(name: str, write: str) -> None:
     run = Run(*METHODS[name]).train(7)
@@ -99,6 +100,7 @@ def test_gradual_pruning_is_exact_beside_a_tensor_that_is_clipped_in_every_step(
         mask = freeze(run, where)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [controlled_streaming(), streaming(4)], ids=["control", "fixed"])
 @pytest.mark.parametrize("period", [1, 2, 4])
 def test_frequent_writes_stop_no_rounds_and_cost_no_broadcasts(method: Method, period: int) -> None:
@@ -109,6 +111,7 @@ def test_frequent_writes_stop_no_rounds_and_cost_no_broadcasts(method: Method, p
     assert max(each.bytes_sent for each in run.records[30:]) < run.values().nbytes
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the script has written parameters")
 @pytest.mark.parametrize(("period", "rebuilds"), [(4, 3), (5, 6), (6, 12), (7, 24)])
 def test_writes_at_short_intervals_cost_a_limited_number_of_broadcasts(

@@ -103,6 +103,7 @@ def test_one_peer_receives_half_from_the_rank_ahead(n: int) -> None:
 # Base-(k+1) graphs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", range(1, 5))
 def test_base_graph_reaches_the_mean_within_k_peers(k: int) -> None:
     for n in range(1, 71):

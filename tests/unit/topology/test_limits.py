@@ -37,6 +37,7 @@ def test_a_row_needs_no_dense_matrix() -> None:
     assert OnePeerExponential().mixing(10**6, 3).receives(1) == ((9, 0.5),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accelerated", [False, True])
 @pytest.mark.parametrize("n", [2, 16, 64])
 def test_max_exchanges_beyond_its_limit_is_refused_only_if_the_target_is_out_of_reach(
