@@ -7,7 +7,7 @@ import inspect
 import logging
 import re
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -171,8 +171,8 @@ def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
     assert tables.ablated(kept) in (ROOT / "benchmarks" / "README.md").read_text()
 
 
-def on_noise(method: str, inner: object) -> Iterator[torch.Tensor]:
-    """Yield the workers' parameters after each step of a warm-up, a peak and a decay."""
+def on_noise(method: str, inner: object) -> torch.Tensor:
+    """Return the workers' parameters after a warm-up, a peak and a decay."""
 
     def make_uneven(small: torch.Tensor, large: torch.Tensor) -> None:
         large.grad.add_(0.3 * large.grad[0].clone())  # the workers agree in part
@@ -181,7 +181,8 @@ def on_noise(method: str, inner: object) -> Iterator[torch.Tensor]:
     run = noise.Run(runs.recipe(method), 16, inner, (4096, 12288))
     for lr in *(0.002 * step for step in range(1, 21)), 0.04, 0.04, 0.035, *[0.001] * 20:
         run.optimizer.param_groups[0]["lr"] = lr
-        yield run.train(1, make_uneven).values()
+        run.train(1, make_uneven)
+    return run.values()
 
 
 def test_each_ablation_changes_the_training_and_is_undone() -> None:
@@ -191,10 +192,10 @@ def test_each_ablation_changes_the_training_and_is_undone() -> None:
         name: (ablation.method, by_task.get(ablation.cells[0][0], noise.ADAM))
         for name, ablation in ablations.ABLATIONS.items()
     }
-    usual = {setup: list(on_noise(*setup)) for setup in set(setups.values())}
+    usual = {setup: on_noise(*setup) for setup in set(setups.values())}
 
     def is_usual(setup: tuple[str, object]) -> bool:
-        return all(map(torch.equal, on_noise(*setup), usual[setup]))
+        return torch.equal(on_noise(*setup), usual[setup])
 
     for name, setup in setups.items():
         with ablations.ABLATIONS[name].change():
