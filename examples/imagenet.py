@@ -52,7 +52,8 @@ def parse() -> argparse.Namespace:
     add("--fp16-allreduce", action="store_true", help="the baseline sends its gradients in fp16")
     add("--powersgd", type=int, metavar="RANK", help="the baseline uses DDP's PowerSGD hook")
     add("--replica-size", type=value, help="ranks that are one worker: node, or a number")
-    add("--batch-size", type=int, default=128, help="images a rank (128; short recipes: 16)")
+    per_step = "images of a rank in a step (128, or 16 in the short recipes)"
+    add("--batch-size", type=int, default=128, help=per_step)
     add("--checkpoints", type=Path, default="runs/imagenet", help="also for records and model.pt")
     add("--jobs", type=int, default=8, help="processes that load a rank's images (8)")
     add("--model", help="another model of torchvision, or OWNER/NAME or a folder of Hugging Face")
