@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
+from os.path import basename
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -61,7 +62,6 @@ KERNELS = {
 """The bytes that each moves for a value, as test_kernels.py counts them, and what it writes."""
 _ATEN: Any = torch.ops.aten
 _DEVICE_OF = torch.ops.prim.device.default
-_ON_LISTS = _ATEN.cat.default, _ATEN.stack.default
 _PACKAGE = str(Path(pipeline.__file__).parents[1])
 
 
@@ -102,7 +102,7 @@ class SimulatedGPU:
         self.python_seconds = 0.0
         self.graph: Graph | None = None
         self.allocator, self._queued = Allocator(self), set[Stream]()
-        self.results: dict[Any, list[Any]] = {}  # their layouts, by operation and its arguments'
+        self.results: dict[Any, Any] = {}  # their layouts, by operation and its arguments'
         self._threads: list[Callable[[], Any]] = []
         self._fakes = FakeTensorMode(allow_non_fake_inputs=True)
         self._install()
@@ -349,21 +349,24 @@ class _Dispatch(TorchDispatchMode):
         return fake(result) if isinstance(result, Tensor) else list(map(fake, result))
 
     def _on_device(self, op: Any, args: Any, kwargs: dict[str, Any], leaves: list[Any]) -> Any:
-        """Let torch check an operation, but one on lists only once for the same layouts."""
-        key = None
-        if op in _ON_LISTS or "_foreach_" in op.__name__:
-            key = op, *map(_layout, leaves)
-        if (layouts := self._gpu.results.get(key)) is None:
+        """Let torch check an operation, and repeat its answer for arguments of the same layouts."""
+        sizes = (len(each) if isinstance(each, list) else None for each in args)
+        key = op, *kwargs, *sizes, *map(_layout, leaves)
+        if (known := self._gpu.results.get(key)) is None:
             with self._gpu._fakes:
                 result = op(*args, **kwargs)
-            if key is not None:
-                self._gpu.results[key] = list(map(_layout, _fakes(_leaves([result]))))
+            if _is_repeatable(op):
+                inputs = {id(leaf): place for place, leaf in enumerate(leaves)}
+                outputs = [inputs.get(id(t), _layout(t)) for t in _fakes(_leaves([result]))]
+                self._gpu.results[key] = type(result), outputs
             return result
-        made = [
-            self._on_meta(torch.empty_strided, sizes, {"dtype": dtype, "device": "meta"}, device)
-            for *sizes, dtype, device in layouts
-        ]
-        return made[0] if op in _ON_LISTS else made or None
+        kind, outputs = known
+        made = [leaves[each] if isinstance(each, int) else self._empty(*each) for each in outputs]
+        return made[0] if kind is FakeTensor else kind(made) if made else None
+
+    def _empty(self, shape: Any, strides: Any, dtype: torch.dtype, device: torch.device) -> Tensor:
+        meta = torch.empty_strided(shape, strides, dtype=dtype, device="meta")
+        return FakeTensor(self._gpu._fakes, meta, device)
 
     def _on_host(self, op: Any, args: Any, kwargs: dict[str, Any], leaves: list[Any]) -> Any:
         for tensor in leaves:
@@ -389,6 +392,16 @@ class _Dispatch(TorchDispatchMode):
         return target
 
 
+def _is_repeatable(op: Any) -> bool:
+    """Tell whether it returns only new tensors and its own arguments, as their layouts dictate."""
+    is_special = op in (_ATEN._unsafe_view.default, _ATEN.set_.source_Storage_storage_offset)
+    return (
+        op.namespace == "aten"
+        and not (is_special or "range" in op.__name__ or torch.Tag.inplace_view in op.tags)
+        and all("Tensor" in str(each.type) for each in op._schema.returns)
+    )
+
+
 def _record_stream(tensor: Tensor, stream: Stream) -> None:
     if (made := _memory(tensor)[0].made) is not None:
         made.recorded.add(stream)
@@ -412,7 +425,7 @@ def _leaves(values: Iterable[Any]) -> list[Any]:
 
 def _layout(value: Any) -> Any:
     if not isinstance(value, Tensor):
-        return float if isinstance(value, float) else value  # a factor changes no layout
+        return float if isinstance(value, float) else (type(value), value)
     return value.shape, value.stride(), value.dtype, getattr(value, "fake_device", None)
 
 
@@ -431,4 +444,4 @@ def _line() -> str:
     frame: Any = sys._getframe()
     while frame and not frame.f_code.co_filename.startswith(_PACKAGE):
         frame = frame.f_back
-    return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" if frame else "the script"
+    return f"{basename(frame.f_code.co_filename)}:{frame.f_lineno}" if frame else "the script"

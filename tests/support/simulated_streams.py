@@ -30,7 +30,9 @@ class Timeline:
         self.time, self.known = 0.0, Counter[Timeline]()
 
     def follow(self, other: Timeline) -> None:
-        self.time, self.known = max(self.time, other.time), self.known | other.known
+        self.time = max(self.time, other.time)
+        for timeline, number in other.known.items() - self.known.items():
+            self.known[timeline] = max(self.known[timeline], number)
 
 
 class Host(Timeline):
