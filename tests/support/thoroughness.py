@@ -34,6 +34,22 @@ def crossed(rows: Iterable[Any], columns: Iterable[Any], whole: int = 0) -> list
     ]
 
 
+def paired(rows: Iterable[Any], columns: Iterable[Any], whole: int = 0) -> list[tuple[Any, Any]]:
+    """Like ``crossed``, but a short run has only a diagonal, on which each row and column occurs.
+
+    It is for two choices that different layers of the package handle, such as a method and an
+    engine, when other tests check each layer by itself.
+    """
+    rows, columns = list(rows), list(columns)
+    shorter = min(len(rows), len(columns))
+    return [
+        (row, column)
+        for i, row in enumerate(rows)
+        for j, column in enumerate(columns)
+        if LONG or i < whole or (i - j) % shorter == 0
+    ]
+
+
 def examples(short: int, long: int | None = None) -> settings:
     """Settings of a property test: its number of examples in a short run, and in a long one."""
     return settings(max_examples=(long or 10 * short) if LONG else short)

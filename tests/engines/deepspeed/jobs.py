@@ -9,9 +9,13 @@ import torch
 from torch import Tensor
 
 from tests.support.launchers import launch_loosely
-from tests.support.thoroughness import crossed
+from tests.support.thoroughness import crossed, paired
 
 RESUMED = ["0-fp32", "0-bf16", "1-bf16", "2-fp16", "3-fp32", "3-bf16"]
+SHARDED_METHODS = paired(
+    ["momentum_too", "by_gradients", "control", "dppf", "mix_first"], [3, 1, 0], whole=2
+)
+"""A method and a stage. The first two methods read state that each stage keeps in its own way."""
 STREAMED = [
     *((0, "fp32", 2), (0, "bf16", 1), (1, "bf16", 2), (2, "fp32", 1), (3, "bf16", 2)),
     *((1, "fp32", 1, True), (2, "bf16", 2, True), (3, "bf16", 2, True)),

@@ -17,6 +17,7 @@ from tests.engines.deepspeed.scripts import start
 from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
+from tests.support.thoroughness import paired
 
 CHECKS = Checks()
 DILOCO = {"method": "diloco", "period": 2}
@@ -60,7 +61,7 @@ def weights_alone(folder: Path) -> dict[str, float]:
         engine = start(MEMORIES[name] | {"replica_size": size}, stage, dtype)
         place, first = folder / f"{name} {stage} {dtype}", weights(engine)
         engine.save_checkpoint(place, "first", save_latest=False)
-        for way in WAYS:
+        for way in [way for each, way in paired(MEMORIES, WAYS, whole=1) if each == name]:
             load(train(engine, range(2)), way, place, mlp().state_dict())
             for _ in range(2):
                 engine.backward(0 * loss_of(engine, 0))

@@ -12,7 +12,7 @@ from deepspeed.utils import groups, safe_get_full_fp32_param
 from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
-from tests.engines.deepspeed.jobs import OFFLOAD
+from tests.engines.deepspeed.jobs import OFFLOAD, SHARDED_METHODS
 from tests.engines.deepspeed.rank import (
     config,
     error,
@@ -106,8 +106,7 @@ def shards(folder: Path) -> dict[str, Any]:
 def shard_methods(folder: Path) -> dict[str, Any]:
     return {
         f"{block} {stage}": trajectory(stage, "fp32", block)
-        for block in list(BLOCKS)[1:]
-        for stage in freeing((0, 1, 3))
+        for block, stage in freeing(SHARDED_METHODS)
     }
 
 

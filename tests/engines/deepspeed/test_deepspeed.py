@@ -30,6 +30,7 @@ from tests.engines.deepspeed.jobs import RESUMED, Reports, launch, rows
 from tests.engines.deepspeed.oracle import STEPS, close, stacked, torch_distributed
 from tests.support.harness import run_ranks
 from tests.support.problems import DTYPES, gradient, mlp
+from tests.support.thoroughness import paired
 
 pytestmark = pytest.mark.deepspeed
 
@@ -63,6 +64,7 @@ METHODS: dict[str, tuple[dict[str, Any], Method, bool]] = {
         True,
     ),
 }
+RECIPES = paired(METHODS, ["3-bf16", "0-fp32", "2-bf16"])
 AT_FOUR = [
     *("trajectories", "accumulates_bf16_in_fp32", "methods", "quadratic_sync", "r143", "r144"),
     *("r146", "r150", "r151", "r154", "r155"),
@@ -79,8 +81,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def four(folder: Path) -> Reports:
-    blocks = {name: block for name, (block, _, _) in METHODS.items()}
-    (folder / "methods.json").write_text(json.dumps(blocks))
+    cases = [(name, METHODS[name][0], int(kind[0]), kind[2:]) for name, kind in RECIPES]
+    (folder / "methods.json").write_text(json.dumps(cases))
     return launch(folder, 4, AT_FOUR, "deepspeed")
 
 
@@ -126,8 +128,7 @@ def test_averaged_is_the_mean_model_for_the_engine_and_restores_every_bit(
         assert found["distance"] == pytest.approx(distance.item(), rel=1e-4)
 
 
-@pytest.mark.parametrize("name", METHODS)
-@pytest.mark.parametrize("kind", ["0-fp32", "2-bf16", "3-bf16"])
+@pytest.mark.parametrize(("name", "kind"), RECIPES)
 def test_the_block_names_any_recipe(four: Reports, name: str, kind: str) -> None:
     _, method, same_bits = METHODS[name]
     expected, found = stacked(4, method, kind[2:])[-1], rows(four, "methods", f"{name} {kind}")

@@ -13,6 +13,7 @@ from tests.engines.deepspeed.jobs import SCRIPTS, STREAMED, Reports, launch
 from tests.support.dropped import assert_explained
 from tests.support.problems import mlp
 from tests.support.streamed import assert_linear
+from tests.support.thoroughness import LONG
 
 pytestmark = pytest.mark.deepspeed
 
@@ -163,7 +164,7 @@ def test_checkpoints_of_the_first_release_go_on_with_its_numbers(four: Reports, 
 
 def test_no_state_of_a_method_moves_weights_that_were_loaded_alone(four: Reports) -> None:
     for report in four:
-        assert len(report["weights_alone"]) == 55
+        assert len(report["weights_alone"]) == (55 if LONG else 27)
         assert {way: far for way, far in report["weights_alone"].items() if far > 1e-6} == {}
 
 

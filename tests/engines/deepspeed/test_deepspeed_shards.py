@@ -24,7 +24,7 @@ from consensus_opt import (
     mgrawa,
 )
 from consensus_opt.integrations.deepspeed._config import LOCAL_SIZES, replica_size
-from tests.engines.deepspeed.jobs import Reports, launch
+from tests.engines.deepspeed.jobs import SHARDED_METHODS, Reports, launch
 from tests.support.problems import DTYPES, gradient, mlp
 
 STEPS = 5
@@ -136,8 +136,7 @@ def test_shards_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) 
 
 
 @engine
-@pytest.mark.parametrize("name", METHODS)
-@pytest.mark.parametrize("stage", [0, 1, 3])
+@pytest.mark.parametrize(("name", "stage"), SHARDED_METHODS)
 def test_methods_see_the_whole_model(four: Reports, name: str, stage: int) -> None:
     found = [rank["shard_methods"][f"{name} {stage}"] for rank in four]
     path, optimizer = oracle(METHODS[name])

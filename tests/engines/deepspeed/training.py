@@ -80,13 +80,12 @@ def accumulates_bf16_in_fp32(folder: Path) -> dict[str, Any]:
 
 @CHECKS.add
 def methods(folder: Path) -> dict[str, Any]:
-    blocks = json.loads((folder / "methods.json").read_text())
+    cases = json.loads((folder / "methods.json").read_text())
     return {
         f"{name} {stage}-{dtype}": masters(
             train(make(stage, dtype, consensus={**block, "total_steps": STEPS}), range(STEPS))
         )
-        for name, block in blocks.items()
-        for stage, dtype in freeing(((0, "fp32"), (2, "bf16"), (3, "bf16")))
+        for name, block, stage, dtype in freeing(cases)
     }
 
 
