@@ -28,7 +28,7 @@ run: $(STAMPS)/demo $(STAMPS)/kernels ## train a small GPT behind a slow link, w
 test: $(STAMPS)/test $(STAMPS)/kernels ## lint and every test, with every engine (ARGS="-k ring" for some)
 	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
 		echo "The tests of the engines that are left out will not run." >&2; }
-	@$(call BESIDE_LINT,$(PYTEST) $(ARGS))
+	@$(call BESIDE_LINT,$(PYTEST) --durations=15 $(ARGS))
 
 check: $(STAMPS)/test $(STAMPS)/kernels ## lint, and the quick tests: a contributor's loop
 	@$(call BESIDE_LINT,$(PYTEST) -n 2 --no-preload $(QUICK_TESTS) $(ARGS))

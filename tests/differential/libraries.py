@@ -169,9 +169,13 @@ class MPI(Library):
         return optimizer
 
     def synchronize(self, optimizer: Any) -> None:
+        if self.method:
+            return
         ranks = self._world if self.script.is_quantized else self._node
-        for p in () if self.method else optimizer.param_groups[0]["params"]:
-            if found := [each for each in ranks.allgather(p.grad) if each is not None]:
+        parameters = optimizer.param_groups[0]["params"]
+        own = [None if p.grad is None else p.grad.numpy() for p in parameters]
+        for p, *of_ranks in zip(parameters, *ranks.allgather(own), strict=True):
+            if found := [torch.from_numpy(each) for each in of_ranks if each is not None]:
                 p.grad = sum(found) / ranks.size
 
     def mean(self, value: Tensor) -> Tensor:

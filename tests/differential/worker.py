@@ -16,6 +16,7 @@ from torch import Tensor
 from tests.differential.libraries import LIBRARIES
 from tests.differential.scripts import Script, draw
 from tests.differential.training import Training
+from tests.support.engines import closing_groups
 from tests.support.launchers import report
 
 
@@ -45,7 +46,7 @@ def main(launcher: str, seeds: list[int]) -> None:
     warnings.simplefilter("ignore")
     library, results = LIBRARIES[launcher](), {}
     gc.freeze()
-    for seed in seeds:
+    for seed in closing_groups(seeds):
         script = draw(seed, launcher)
         if library.rank == 0:  # the last line names the script that hangs
             print(script.habits(), flush=True)
@@ -54,7 +55,6 @@ def main(launcher: str, seeds: list[int]) -> None:
         except Exception as error:
             raise AssertionError(f"this script has raised: {script.habits()}") from error
         library.mean(torch.zeros(()))
-        gc.collect()  # the groups of earlier optimizers have threads that poll
     report(library.rank, results)
     library.mean(torch.zeros(()))
 

@@ -32,7 +32,7 @@ from consensus_opt.integrations.deepspeed import mean_state_dict
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from tests.frameworks import dropped_names
 from tests.frameworks.loops import LOOPS, SAVED, Net, arguments, data, sgd
-from tests.support.engines import freeing
+from tests.support.engines import closing_groups
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
 from tests.support.streamed import adamw
@@ -350,7 +350,9 @@ def main(folder: str, *names: str) -> None:
     gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
     dist.init_process_group("gloo", timeout=timedelta(seconds=JOB_TIMEOUT))
     warnings.filterwarnings("error", category=UserWarning, module="consensus_opt")
-    found = {name: attempt(partial(CHECKS[name], Path(folder, name))) for name in freeing(names)}
+    found = {
+        name: attempt(partial(CHECKS[name], Path(folder, name))) for name in closing_groups(names)
+    }
     report(dist.get_rank(), found)
 
 

@@ -76,7 +76,7 @@ def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
                 reached = run.train(states.END).numbers()
                 if name in NEAR:
                     found[release, name, form, "today's rule"] = Resumed(reached, released)
-                if name in NEAR and release in EARLIER_RULES:
+                if name in NEAR and release in EARLIER_RULES and (release, name, form) in EXACT:
                     with its_rule():
                         reached = states.load(place, name, form).train(states.END).numbers()
             except Exception as error:

@@ -1,11 +1,16 @@
-"""Frees DeepSpeed's engines in long jobs: each of their process groups has a thread that polls."""
+"""Frees engines and process groups in long jobs, because each group has a thread that polls."""
 
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
+
+import torch.distributed as dist
+
+from consensus_opt.backends import process_groups
 
 Case = TypeVar("Case")
 
@@ -30,3 +35,17 @@ def freeing(cases: Iterable[Case]) -> Iterator[Case]:
             forget_modules(stage_3.PartitionedParameterCoordinator)
         gc.collect()
         yield case
+
+
+def closing_groups(cases: Iterable[Case]) -> Iterator[Case]:
+    """Like ``freeing``, and close the groups that the package has made in a case; collective."""
+    names = dist.distributed_c10d._world.pg_names
+    for case in freeing(cases):
+        before = set(names)
+        yield case
+        if dist.is_initialized():
+            dist.barrier()
+            gc.collect()
+        for group in set(names) - before:
+            if "/" in names.get(group, ""):  # DeepSpeed keeps using the groups that it has made
+                process_groups.release(group, os.getpid())

@@ -26,8 +26,10 @@ _context.set_forkserver_preload(
     [
         "hypothesis",
         "pytorch_optimizer",
-        "torch.distributed.checkpoint",
+        "torch.distributed.checkpoint._fsspec_filesystem",
         "torch.distributed.fsdp",
+        "torch.distributed.optim",
+        "torch.distributed.tensor.experimental",
         "torch.profiler",
         "torch.utils.serialization",
         "torch._dynamo.backends.common",

@@ -5,6 +5,7 @@ A worker is a module of tests/ whose ``main()`` calls ``report(rank, value)`` on
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import tempfile
@@ -18,6 +19,8 @@ from typing import Any
 
 from benchmarks.common import launchers
 
+RARE_CYCLES = {"HOROVOD_CYCLE_TIME": "8"}
+"""For jobs that seldom call Horovod: with its default of 1 ms, polling takes much of their time."""
 _FOLDER = "CONSENSUS_OPT_REPORTS"
 
 
@@ -90,6 +93,7 @@ def report(rank: int, value: Any) -> None:
 
 def attempt(function: Callable[[], Any]) -> tuple[bool, Any]:
     """Whether it returned, and what; the traceback where it raised."""
+    gc.collect()  # the process groups of earlier optimizers have threads that poll
     try:
         return True, function()
     except Exception:

@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.checkpoint import checkpoint
 
 from consensus_opt import ConsensusOptimizer, controlled_streaming, local_sgd
+from tests.support.engines import closing_groups, freeing
 from tests.support.harness import run_ranks
 from tests.support.problems import batch, flat, loss_of, mlp, same, train
 
@@ -56,7 +57,7 @@ def train_in_all_orders(rank: int) -> dict[Any, bool]:
     found = {}
     for size in 1, 2:
         expected = train_in_order(rank, DDP, "before", size)
-        for name, wrapper in WRAPPERS.items():
+        for name, wrapper in closing_groups(WRAPPERS.items()):
             for order in ORDERS[:1] if "compile" in name else ORDERS:
                 torch.compiler.reset()
                 found[name, order, size] = same(
@@ -139,7 +140,7 @@ def four_ranks(rank: int) -> dict[Any, bool]:
     warnings.simplefilter("error", UserWarning)
     for size in 1, 2:
         group, _ = dist.new_subgroups(size)
-        for habit in HABITS:
+        for habit in freeing(HABITS):
             compare_with_plain_ddp(rank, habit, size, group)
     wrap_anew_in_training(rank)
     warnings.filterwarnings("ignore", "The .grad attribute")  # torch.compile causes and hides it

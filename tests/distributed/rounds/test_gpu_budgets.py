@@ -22,7 +22,7 @@ from consensus_opt.integrations import find_transport
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.transport import Done
 from tests.support.harness import run_ranks
-from tests.support.launchers import launch, report
+from tests.support.launchers import RARE_CYCLES, launch, report
 from tests.support.simulated_cluster import (
     LATENCY,
     NETWORK,
@@ -80,7 +80,7 @@ def main(backend: str) -> None:
     ],
 )
 def test_a_round_is_staged_while_the_gpu_computes(launcher: str, backend: str) -> None:
-    for found in launch(launcher, 4, __name__, [backend], timeout=200):
+    for found in launch(launcher, 4, __name__, [backend], 200, RARE_CYCLES):
         by_node, by_rank = Steps(**found[2]), Steps(**found[1])
         for steps in by_node, by_rank:
             assert STEP <= steps.seconds <= 1.05 * STEP

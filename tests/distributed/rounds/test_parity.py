@@ -5,12 +5,24 @@ from __future__ import annotations
 import pytest
 import torch
 
+from tests.support.engines import freeing
 from tests.support.harness import run_ranks
 from tests.support.parity import METHODS, assert_same, train_rank, train_stacked
 
 
+def train_with_each(rank: int) -> dict[str, torch.Tensor]:
+    return {name: train_rank(rank, name) for name in freeing(METHODS)}
+
+
+@pytest.fixture(scope="module")
+def ranks() -> list[dict[str, torch.Tensor]]:
+    return run_ranks(4, train_with_each, timeout=300)
+
+
 @pytest.mark.parametrize("name", METHODS)
-def test_four_processes_follow_four_stacked_workers(name: str) -> None:
-    processes = torch.stack(run_ranks(4, train_rank, name))
+def test_four_processes_follow_four_stacked_workers(
+    ranks: list[dict[str, torch.Tensor]], name: str
+) -> None:
+    processes = torch.stack([each[name] for each in ranks])
     stacked = train_stacked(name, 4)
     assert_same(name, processes, stacked)

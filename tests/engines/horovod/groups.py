@@ -61,7 +61,8 @@ def test_gloo_sums_bitwise_as_horovod_does_on_three_and_four_ranks() -> None:
         options = {"process_set": ranks}
         both = [wrap(usual()[1], transport=n, **options).transport for n in ("gloo", "horovod")]
         for size in (1, 7, 1003, 1_100_001) if ranks.included() else ():
-            means = [random_rows(4, size)[hvd.rank()].clone() for _ in both]
+            own = random_rows(1, size, seed=hvd.rank())[0]
+            means = [own.clone() for _ in both]
             for transport, values in zip(both, means, strict=True):
                 transport.mean(values)
             assert torch.equal(*means), size

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from consensus_opt import local_sgd
-from tests.support.launchers import launch
+from tests.support.launchers import RARE_CYCLES, launch
 from tests.support.problems import average_by_hand, flat, loss_of, mlp
 
 Build = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
@@ -66,7 +66,8 @@ def on_ranks(*jobs: tuple[str, int]) -> Callable[[Callable[[], None]], Any]:
 
 @cache
 def _results(kind: str, n: int) -> list[dict[str, tuple[bool, Any]]]:
-    return launch(kind, n, "tests.engines.horovod.worker", [kind], 480, PATIENT)
+    variables = PATIENT | (RARE_CYCLES if (kind, n) == FOUR else {})
+    return launch(kind, n, "tests.engines.horovod.worker", [kind], 480, variables)
 
 
 def wrap(optimizer: Any, method: Any = MEAN, **options: Any) -> hvd.DistributedOptimizer:

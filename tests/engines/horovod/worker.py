@@ -32,6 +32,7 @@ def main(kind: str) -> None:
     torch.set_num_threads(1)
     failure_detection._LAST_RANK_SECONDS = 0.1  # the last one will not report
     hvd.init()
+    gc.freeze()  # each test begins with a garbage collection
     tests = TESTS[kind, hvd.size()]
     report(hvd.rank(), {name: run(test) for name, test in tests.items()})
     if (kind, hvd.size()) == TWO:
