@@ -2,9 +2,8 @@
 
 The real launcher starts its processes as always. Each hands its program to a server that has torch
 imported and runs it in a fork, with that process's arguments, environment and streams. Signals and
-the exit status are passed on. Rank 0 and the launchers use one server, and the other ranks a second
-one, so that ranks differ in hash seed and addresses as new processes do. The second server has
-imported the package too; what that import does, and in which order, is tested on rank 0.
+the exit status are passed on. Even and odd ranks use different servers, so that they differ in
+hash seed and addresses as new processes do.
 
 This holds for all jobs of ``launchers.execute``, but for those with ``FRESH`` in their environment.
 With ``FRESH_RANK_0`` rank 0 starts and ends as a user's process does.
@@ -35,12 +34,12 @@ def start() -> ExitStack:
     paths = [*filter(None, [os.environ.get("PYTHONPATH")]), str(_HERE)]
     os.environ.update(dict.fromkeys(FRESH, folder), PYTHONPATH=os.pathsep.join(paths))
     os.environ["HF_HUB_OFFLINE"] = "1"  # as for jobs in namespaces, which the servers would decline
-    for name, modules in ("first", []), ("others", ["consensus_opt"]):
+    for parity in "01":
         with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(os.path.join(folder, name))
+            listener.bind(os.path.join(folder, parity))
             listener.listen()
             server = subprocess.Popen(
-                [sys.executable, "-u", _HERE / "server.py", str(listener.fileno()), *modules],
+                [sys.executable, "-u", _HERE / "server.py", str(listener.fileno())],
                 env={**os.environ, **FRESH, "OMP_NUM_THREADS": "1"},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,  # a pipe, like most of the streams that will take its place

@@ -1,6 +1,6 @@
 """Import torch once, and run each program that sitecustomize.py hands over in a fork.
 
-    python server.py DESCRIPTOR_OF_A_LISTENING_SOCKET [FURTHER_MODULE ...]
+    python server.py DESCRIPTOR_OF_A_LISTENING_SOCKET
 
 The server ends when its standard input closes.
 """
@@ -63,8 +63,6 @@ def preload() -> None:
         importlib.import_module(name)
     kept |= {k: v for k, v in sys.modules.items() if k not in ("sys", "builtins", "__main__")}
     skip_teardown(kept)
-    for name in sys.argv[2:]:
-        importlib.import_module(name)
     index_modules()
     gc.freeze()
     gc.enable()

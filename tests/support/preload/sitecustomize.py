@@ -31,7 +31,7 @@ def hand_over(command: list[str]) -> None:
     if rank == os.environ.get("CONSENSUS_OPT_FRESH_RANK"):
         return
     with socket.socket(socket.AF_UNIX) as server, server.makefile("rb") as answers:
-        server.connect(os.path.join(os.environ[SERVERS], "others" if int(rank or 0) else "first"))
+        server.connect(os.path.join(os.environ[SERVERS], str(int(rank or 0) % 2)))
         namespaces = [os.open(path, os.O_RDONLY) for path in NAMESPACES]
         socket.send_fds(server, [b"."], [0, 1, 2, *namespaces])
         for descriptor in namespaces:
