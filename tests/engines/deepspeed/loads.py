@@ -63,11 +63,30 @@ def weights_alone(folder: Path) -> dict[str, float]:
         engine.save_checkpoint(place, "first", save_latest=False)
         for way in [way for each, way in paired(MEMORIES, WAYS, whole=1) if each == name]:
             load(train(engine, range(2)), way, place, mlp().state_dict())
-            for _ in range(2):
-                engine.backward(0 * loss_of(engine, 0))
-                engine.step()
-            moved[f"{place.name}, {way}"] = float((weights(engine) - first).abs().max())
+            moved[f"{place.name}, {way}"] = float((after_idle_steps(engine) - first).abs().max())
     return moved
+
+
+def after_idle_steps(engine: Any) -> torch.Tensor:
+    for _ in range(2):
+        engine.backward(0 * loss_of(engine, 0))
+        engine.step()
+    return weights(engine)
+
+
+@CHECKS.add
+def replaced(folder: Path) -> dict[str, torch.Tensor]:
+    """New weights are written through ``.data``, or loaded and evaluated during a delayed round."""
+    written = train(start(DILOCO, 2), range(2))
+    for own, new in zip(written.module.parameters(), mlp(5).parameters(), strict=True):
+        own.data.copy_(new)
+    written.optimizer.refresh_fp32_params()
+    found = {"written": after_idle_steps(written)}
+    loaded = train(start(MEMORIES["delayed"], 2), range(2))
+    loaded.module.load_state_dict(mlp(5).state_dict())
+    with consensus_of(loaded).averaged():
+        found["evaluated"] = weights(loaded)
+    return found | {"after the evaluation": weights(loaded)}
 
 
 @CHECKS.add

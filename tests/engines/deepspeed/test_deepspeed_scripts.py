@@ -22,7 +22,7 @@ CHECKS = [
     *("skipped_updates", "keeps_last_two", "never_pushes"),
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
     *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
-    *("one_bit", "dropped_names", "both_ways"),
+    *("replaced", "one_bit", "dropped_names", "both_ways"),
 ]
 RUNS = [(script, *case) for script, cases in SCRIPTS.items() for case in cases]
 
@@ -166,6 +166,12 @@ def test_no_state_of_a_method_moves_weights_that_were_loaded_alone(four: Reports
     for report in four:
         assert len(report["weights_alone"]) == (55 if LONG else 27)
         assert {way: far for way, far in report["weights_alone"].items() if far > 1e-6} == {}
+
+
+@pytest.mark.parametrize("how", ["written", "evaluated", "after the evaluation"])
+def test_no_earlier_round_moves_weights_that_were_replaced(four: Reports, how: str) -> None:
+    for report in four:
+        assert_close(report["replaced"][how], parameters_to_vector(mlp(5).parameters()))
 
 
 def test_workers_that_load_weights_from_between_rounds_meet_again(four: Reports) -> None:
