@@ -351,12 +351,13 @@ class _Dispatch(TorchDispatchMode):
     def _on_device(self, op: Any, args: Any, kwargs: dict[str, Any], leaves: list[Any]) -> Any:
         """Let torch check an operation, and repeat its answer for arguments of the same layouts."""
         sizes = (len(each) if isinstance(each, list) else None for each in args)
-        key = op, *kwargs, *sizes, *map(_layout, leaves)
+        inputs = {id(t): place for place, t in enumerate(leaves) if isinstance(t, Tensor)}
+        aliases = (inputs.get(id(leaf)) for leaf in leaves)  # x.add_(x) differs from x.add_(y)
+        key = op, *kwargs, *sizes, *aliases, *map(_layout, leaves)
         if (known := self._gpu.results.get(key)) is None:
             with self._gpu._fakes:
                 result = op(*args, **kwargs)
             if _is_repeatable(op):
-                inputs = {id(leaf): place for place, leaf in enumerate(leaves)}
                 outputs = [inputs.get(id(t), _layout(t)) for t in _fakes(_leaves([result]))]
                 self._gpu.results[key] = type(result), outputs
             return result
