@@ -51,6 +51,8 @@ def parse() -> argparse.Namespace:
     add("--baseline", action="store_true", help="no method: average gradients in every step")
     add("--fp16-allreduce", action="store_true", help="the baseline sends its gradients in fp16")
     add("--powersgd", type=int, metavar="RANK", help="the baseline uses DDP's PowerSGD hook")
+    add("--powersgd-start", type=int, metavar="N", help="steps in fp32 before it (a tenth of all)")
+    add("--no-broadcast-buffers", action="store_true", help="DDP does not broadcast buffers")
     add("--replica-size", type=value, help="ranks that are one worker: node, or a number")
     per_step = "images of a rank in a step (128, or 16 in the short recipes)"
     add("--batch-size", type=int, default=128, help=per_step)
@@ -81,6 +83,11 @@ def parse() -> argparse.Namespace:
     uses_ddp = options.baseline and options.engine == "torch" and not options.deepspeed
     if options.powersgd and (not uses_ddp or options.fp16_allreduce):
         parser.error("--powersgd is a hook of DDP; use it with --baseline alone, under torchrun")
+    if options.powersgd_start is not None and (not options.powersgd or options.powersgd_start < 2):
+        parser.error(
+            f"--powersgd-start {options.powersgd_start} needs --powersgd RANK, and has to be at "
+            "least 2; write for example --powersgd 4 --powersgd-start 2"
+        )
     try:
         options.method = None if options.baseline or options.deepspeed else method_of(options)
     except ValueError as error:
@@ -183,7 +190,10 @@ def connect(options: argparse.Namespace, recipe: Recipe) -> Job:
             job.config.pop("torch_autocast", None)  # bf16 is very slow on many CPUs
     else:
         job = JOBS[options.engine](folder, options.replica_size, recipe.clip)
-    job.fp16_allreduce, job.powersgd = options.fp16_allreduce, options.powersgd
+    job.fp16_allreduce = options.fp16_allreduce
+    job.powersgd = options.powersgd
+    job.powersgd_start = options.powersgd_start
+    job.broadcast_buffers = not options.no_broadcast_buffers
     return job
 
 

@@ -28,7 +28,10 @@ class Job:
     """One rank of a job. `consensus` is its ConsensusOptimizer, and None in the baseline."""
 
     rank, size, consensus = 0, 1, None
-    fp16_allreduce, powersgd = False, None
+    fp16_allreduce = False
+    powersgd = None
+    powersgd_start = None
+    broadcast_buffers = True
 
     def __init__(self, folder: Path, replica_size: int | str | None, clip: float) -> None:
         self.folder, self.replica_size, self.clip = folder, replica_size, clip
@@ -51,13 +54,14 @@ class Job:
         sends_gradients = not method or method.keeps_workers_identical
         if dist.is_initialized() and (self.replica_size or sends_gradients):
             self.forward = DistributedDataParallel(model, init_sync=False)  # one seed made all
-            self.forward.broadcast_buffers = not method  # averaged() averages them instead
+            # With a method, averaged() averages the buffers instead.
+            self.forward.broadcast_buffers = self.broadcast_buffers and not method
             if self.fp16_allreduce:
                 self.forward.register_comm_hook(None, fp16_compress_hook)
             if self.powersgd:
                 from imagenet_powersgd import register_powersgd
 
-                register_powersgd(self.forward, self.powersgd, steps)
+                register_powersgd(self.forward, self.powersgd, steps, self.powersgd_start)
         if method:
             self.consensus = self.optimizer = ConsensusOptimizer(
                 optimizer, method, model=self.forward, **self.options(steps)

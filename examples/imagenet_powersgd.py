@@ -8,9 +8,14 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn.parallel import DistributedDataParallel
 
 
-def register_powersgd(model: DistributedDataParallel, rank: int, steps: int) -> None:
-    """Compress gradients to this matrix rank, after the tenth of training that PyTorch advises."""
-    state = PowerSGDState(None, rank, start_powerSGD_iter=max(2, steps // 10))
+def register_powersgd(
+    model: DistributedDataParallel, rank: int, steps: int, start: int | None = None
+) -> None:
+    """Compress gradients to this matrix rank, after `start` steps in fp32.
+
+    By default, these are the first tenth of all `steps`, as PyTorch advises.
+    """
+    state = PowerSGDState(None, rank, start_powerSGD_iter=start or max(2, steps // 10))
     thread = ThreadPoolExecutor(1)
 
     def in_order(

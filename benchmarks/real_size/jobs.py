@@ -20,6 +20,7 @@ BASELINES = {
     "fp32": "--baseline",
     "fp16": "--baseline --fp16-allreduce",
     "PowerSGD": "--baseline --powersgd 32",
+    "PowerSGD of rank 4": "--baseline --powersgd 4 --powersgd-start 2",
 }
 """At rank 32, PowerSGD sends about as many bytes of ResNet-50 as 4 bits do."""
 FAST = 10_000

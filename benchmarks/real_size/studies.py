@@ -115,6 +115,13 @@ def clock() -> Iterator[Job]:
     return (job for *_, jobs in timed_rows() for job in jobs.values())
 
 
+def low_rank() -> Iterator[Job]:
+    """PowerSGD with a low rank and an early start, and streaming right after it, by the clock."""
+    for method in ("PowerSGD of rank 4", "controlled_streaming"):
+        job = timed("resnet", "torchrun", method, link=10)
+        yield replace(job, flags="--no-broadcast-buffers")
+
+
 def regularized(method: str, seed: int) -> Job:
     """Return a job of a ResNet-50 that overfits. All methods get the baseline's weight decay."""
     return Job(OVERFIT, "torchrun", method, seed, flags=REGULARIZED[method])
@@ -124,7 +131,9 @@ def dppf() -> Iterator[Job]:
     return with_seeds([regularized(method, SEEDS[0]) for method in REGULARIZED])
 
 
-PARTS = {part.__name__: part for part in (tuning, clock, accuracy, ablations, scatter, dppf)}
+PARTS = {
+    part.__name__: part for part in (tuning, clock, low_rank, accuracy, ablations, scatter, dppf)
+}
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
