@@ -18,6 +18,7 @@ from consensus_opt.elastic import store
 from consensus_opt.elastic.job import Job
 from consensus_opt.integrations import STORE
 from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group, lose_votes
+from tests.support.shared_jobs import selected
 
 REPEATED = {
     "local SGD": co.local_sgd(2, state="average"),
@@ -35,6 +36,7 @@ OTHERS = {
     "delay": co.diloco(2, delay=2, compress="int8"),
     "control variates": co.local_sgd(2, state="control_variates", compress="bf16"),
 }
+METHODS = REPEATED | OTHERS
 
 
 def train(node: Node, method: co.Method) -> dict[str, Any]:
@@ -52,18 +54,19 @@ def train(node: Node, method: co.Method) -> dict[str, Any]:
     return {"rank": optimizer.transport.rank, "own": training.own(), "seen": seen}
 
 
-def both_ways(node: Node) -> None:
+def both_ways(node: Node, names: list[str]) -> None:
     join_group(node, 3)
     for name, method in REPEATED.items():
-        node.say(f"ordinary {name}", **train(node, method))
-    addresses = [new_store() if node.number == 0 else None for _ in REPEATED | OTHERS]
+        if name in names:
+            node.say(f"ordinary {name}", **train(node, method))
+    addresses = [new_store() if node.number == 0 else None for _ in names]
     torch.distributed.broadcast_object_list(addresses)
     torch.distributed.barrier()
     torch.distributed.destroy_process_group()
     break_links(node, apart=45)
-    for address, (name, method) in zip(addresses, (REPEATED | OTHERS).items(), strict=True):
+    for address, name in zip(addresses, names, strict=True):
         os.environ[STORE] = str(address)
-        node.say(name, **train(node, method))
+        node.say(name, **train(node, METHODS[name]))
     threading.Event().wait()  # the stores are in this process
 
 
@@ -75,14 +78,15 @@ def new_store(nodes: int = 3) -> store.Address:
 
 
 @pytest.fixture(scope="module")
-def found() -> dict[str, list[Any]]:
+def found(request: pytest.FixtureRequest) -> dict[str, list[Any]]:
+    names = selected(request, METHODS, "name")
     with Site() as site:
         for _ in range(3):
-            site.start(both_ways)
-        for name in REPEATED | OTHERS:
+            site.start(both_ways, names)
+        for name in names:
             site.wait(lambda name=name: len(site.events(name)) == 3, 300)
-        assert len(site.events("break")) > 30
-        kinds = [*REPEATED, *OTHERS, *(f"ordinary {name}" for name in REPEATED)]
+        assert len(site.events("break")) > 30 * len(names) // len(METHODS)
+        kinds = [*names, *(f"ordinary {name}" for name in REPEATED)]
         return {k: sorted((e["rank"], e["own"], e["seen"]) for e in site.events(k)) for k in kinds}
 
 

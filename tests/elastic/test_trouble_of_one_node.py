@@ -27,6 +27,7 @@ from consensus_opt.integrations import STORE
 from tests.elastic.test_broken_calls import new_store
 from tests.elastic.test_come_and_go import wait_for_newcomer
 from tests.elastic.training import SILENCE, Training, before_each_wait, checksum, join_group
+from tests.support.shared_jobs import selected
 
 METHODS = {
     "streaming": co.streaming(),
@@ -116,10 +117,10 @@ def read_state(state: Path) -> dict[str, Any]:
     return {"workers": len(checkpoint.members(state)), "mean": mean.flatten().tolist()}
 
 
-def run_cases(node: Node, ranks: int, addresses: list[str]) -> None:
+def run_cases(node: Node, ranks: int, chosen: list[Any], addresses: list[str]) -> None:
     if ranks > 1:
         join_group(node, ranks)
-    for address, (method, trouble) in zip(addresses, CASES[ranks], strict=True):
+    for address, (method, trouble) in zip(addresses, chosen, strict=True):
         os.environ[STORE], name = address, f"{method}, {trouble}"
         node.say(name, **run_case(node.number, ranks, method, trouble, node.folder / name))
     threading.Event().wait()  # an exit would be a further trouble for nodes that are behind
@@ -131,15 +132,19 @@ def hold_stores(node: Node, count: int, nodes: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def found() -> dict[tuple[int, str, str], Any]:
+def found(request: pytest.FixtureRequest) -> dict[tuple[int, str, str], Any]:
     results = {}
     for ranks, nodes in (1, 3), (2, 2):
+        keys = selected(request, [(ranks, *case) for case in CASES[ranks]], "case")
+        chosen = [(method, trouble) for _, method, trouble in keys]
+        if not chosen:
+            continue
         with Site() as stores, Site() as site:
-            stores.start(hold_stores, len(CASES[ranks]), nodes)
+            stores.start(hold_stores, len(chosen), nodes)
             (event,) = stores.wait(lambda stores=stores: stores.events("stores"))
             for _ in range(nodes * ranks):
-                site.start(run_cases, ranks, event["addresses"])
-            for method, trouble in CASES[ranks]:
+                site.start(run_cases, ranks, chosen, event["addresses"])
+            for method, trouble in chosen:
                 name, count = f"{method}, {trouble}", nodes * ranks
                 site.wait(lambda s=site, name=name, count=count: len(s.events(name)) == count)
                 states = {path.name: read_state(path) for path in site.folder.glob(f"{name}/step*")}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from tests.frameworks.oracle import (
 )
 from tests.support.dropped import assert_explained
 from tests.support.launchers import launch
+from tests.support.shared_jobs import needs, selected
 from tests.support.streamed import ADAM
 from tests.support.thoroughness import crossed
 from tests.support.vit import HALF, PERIOD, STEPS
@@ -33,14 +33,16 @@ RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspee
 
 
 @pytest.fixture(scope="module")
-def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
+def four(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> dict[str, list[Any]]:
     checks = [*FRAMEWORKS, "one_trainer", "one_worker_saves", *(f"streams_{n}" for n in FRAMEWORKS)]
     checks += [f"{kind}_{name}" for kind in ("node", "one_bit") for name in FRAMEWORKS]
     checks += ["dropped_names", *(f"quantized_{name}_{size}" for name, size in QUANTIZED)]
     checks += ["quantized_vit"]
-    if find_spec("deepspeed"):
-        checks += ["zero_dropped_names", "zero_quantized"]
-        checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
+    checks += ["zero_dropped_names", "zero_quantized"]
+    checks += [*ZERO, "zero_pretrained", "zero_other_blocks", "zero_lightning", *LORA]
+    checks = selected(request, checks)
     folder = str(tmp_path_factory.mktemp("four"))
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
     reports = launch("torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], 480, env)
@@ -48,6 +50,7 @@ def four(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
 
 
 @pytest.mark.parametrize("name", RUNS)
+@needs("{name}")
 def test_workers_accumulate_train_evaluate_the_mean_and_resume(four: Any, name: str) -> None:
     ranks = results(four, name)
     assert_local_sgd([rank["whole"] for rank in ranks], replica_size=2)
@@ -56,6 +59,7 @@ def test_workers_accumulate_train_evaluate_the_mean_and_resume(four: Any, name: 
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("{name}")
 def test_each_worker_has_one_file_and_its_size_divides_the_ranks(four: Any, name: str) -> None:
     for rank in results(four, name):
         assert rank["files"] == ["worker-0-of-2.pt", "worker-1-of-2.pt"]
@@ -64,6 +68,7 @@ def test_each_worker_has_one_file_and_its_size_divides_the_ranks(four: Any, name
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("node_{name}")
 def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: str) -> None:
     sizes = (4, 1) if name == "lightning" else (2,)
     assert results(four, f"node_{name}") == [{(size, 1.0) for size in sizes}] * 4
@@ -71,6 +76,7 @@ def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: 
 
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("way", WAYS)
+@needs("zero_trainer_{way}")
 def test_trainer_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> None:
     for rank in results(four, f"zero_trainer_{way}"):
         best, _, at_the_end = rank["whole"]["evaluated"]
@@ -81,6 +87,7 @@ def test_trainer_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> Non
 
 
 @pytest.mark.deepspeed
+@needs("zero_pretrained")
 def test_a_model_that_from_pretrained_shards_is_exported_as_evaluated(four: Any) -> None:
     for rank in results(four, "zero_pretrained"):
         assert rank["rounds"] == 1
@@ -88,6 +95,7 @@ def test_a_model_that_from_pretrained_shards_is_exported_as_evaluated(four: Any)
 
 
 @pytest.mark.deepspeed
+@needs("zero_other_blocks")
 def test_without_the_block_trainer_is_left_alone_and_ours_needs_one_method(four: Any) -> None:
     ranks = results(four, "zero_other_blocks")
     for rank in ranks:
@@ -99,6 +107,7 @@ def test_without_the_block_trainer_is_left_alone_and_ours_needs_one_method(four:
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("streams_{name}")
 def test_streaming_translates_adamw_and_resumes(four: Any, name: str) -> None:
     ranks = results(four, f"streams_{name}")
     assert_streaming([rank["whole"] for rank in ranks], replica_size=2)
@@ -107,11 +116,13 @@ def test_streaming_translates_adamw_and_resumes(four: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("streams_{name}")
 def test_the_forward_pass_runs_outside_the_step_of_streaming(four: Any, name: str) -> None:
     assert results(four, f"streams_{name}")[0]["whole"]["betas"] == {ADAM["betas"]}
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("one_bit_{name}")
 def test_controlled_streaming_evaluates_the_mean_and_resumes(four: Any, name: str) -> None:
     ranks = results(four, f"one_bit_{name}")
     own = torch.stack([rank["whole"]["weights"][HALF * ACCUMULATE] for rank in ranks])
@@ -123,6 +134,7 @@ def test_controlled_streaming_evaluates_the_mean_and_resumes(four: Any, name: st
 
 
 @pytest.mark.parametrize(("name", "size"), QUANTIZED)
+@needs("quantized_{name}_{size}")
 def test_quantized_gradients_follow_the_reference_and_resume(
     four: Any, name: str, size: int
 ) -> None:
@@ -135,6 +147,7 @@ def test_quantized_gradients_follow_the_reference_and_resume(
         assert torch.equal(rank["elsewhere"]["weights"][-1], ranks[0]["elsewhere"]["weights"][-1])
 
 
+@needs("quantized_vit")
 def test_quantized_gradients_stop_together_and_resume_from_small_files(four: Any) -> None:
     for rank in results(four, "quantized_vit"):
         assert torch.equal(rank["again"], rank["whole"])
@@ -143,6 +156,7 @@ def test_quantized_gradients_stop_together_and_resume_from_small_files(four: Any
 
 
 @pytest.mark.deepspeed
+@needs("zero_quantized")
 def test_quantized_gradients_under_zero_export_what_is_evaluated_and_resume(four: Any) -> None:
     for rank in results(four, "zero_quantized"):
         assert torch.equal(rank["exported"], rank["whole"]["evaluated"][0])
@@ -150,12 +164,14 @@ def test_quantized_gradients_under_zero_export_what_is_evaluated_and_resume(four
         assert_resumed(rank["accelerate"]["again"], rank["accelerate"]["whole"])
 
 
+@needs("dropped_names")
 def test_a_framework_that_has_dropped_a_name_is_refused_at_the_start(four: Any) -> None:
     for path, found in results(four, "dropped_names")[0].items():
         assert_explained(path, found)
 
 
 @pytest.mark.deepspeed
+@needs("zero_dropped_names")
 def test_a_patch_whose_target_is_gone_matters_only_with_the_block(four: Any) -> None:
     plain, with_block = results(four, "zero_dropped_names")[0]
     assert set(plain.values()) == {"Trainer"}
@@ -163,12 +179,14 @@ def test_a_patch_whose_target_is_gone_matters_only_with_the_block(four: Any) -> 
         assert_explained(path, found)
 
 
+@needs("one_worker_saves")
 def test_save_workers_needs_no_other_rank(four: Any) -> None:
     assert results(four, "one_worker_saves")[0] == ["worker-1-of-4.pt"]
 
 
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("name", LORA)
+@needs("{name}")
 def test_adapters_in_bf16_export_their_mean_and_resume(four: Any, name: str) -> None:
     ranks = results(four, name)
     own = torch.stack([rank["whole"]["trained"][HALF] for rank in ranks])
@@ -182,5 +200,6 @@ def test_adapters_in_bf16_export_their_mean_and_resume(four: Any, name: str) -> 
 
 
 @pytest.mark.deepspeed
+@needs("zero_lightning")
 def test_lightnings_deepspeed_strategy_warns_of_the_block(four: Any) -> None:
     results(four, "zero_lightning")

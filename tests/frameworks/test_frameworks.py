@@ -26,6 +26,7 @@ from tests.support.harness import error_of
 from tests.support.launchers import launch
 from tests.support.preload import FRESH_RANK_0
 from tests.support.problems import mlp, same
+from tests.support.shared_jobs import needs, selected
 from tests.support.vit import HALF, PERIOD, STEPS
 
 CHECKS = (
@@ -55,10 +56,11 @@ Results = dict[str, list[Any]]
 
 
 @pytest.fixture(scope="module")
-def two(tmp_path_factory: pytest.TempPathFactory) -> Results:
+def two(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Results:
+    checks = selected(request, CHECKS)
     folder = str(tmp_path_factory.mktemp("frameworks"))
-    reports = launch("torchrun", 2, "tests.frameworks.worker", [folder, *CHECKS], timeout=280)
-    return {name: [r[name] for r in reports] for name in CHECKS}
+    reports = launch("torchrun", 2, "tests.frameworks.worker", [folder, *checks], timeout=280)
+    return {name: [r[name] for r in reports] for name in checks}
 
 
 def mean_after(ranks: list[Any], step: int) -> Tensor:
@@ -74,6 +76,7 @@ FRAMEWORKS = ["trainer", "accelerate", "lightning"]
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("{name}")
 def test_workers_take_local_steps_and_are_equal_at_the_end(two: Results, name: str) -> None:
     ranks = results(two, name)
     assert all(distance_after(ranks, step) > 0.01 for step in (2, 4, 5, 7, 8))
@@ -84,6 +87,7 @@ def test_workers_take_local_steps_and_are_equal_at_the_end(two: Results, name: s
     ] * 2
 
 
+@needs("trainer")
 def test_the_best_model_is_loaded_at_the_end_by_its_renamed_weights(two: Results) -> None:
     for rank in results(two, "trainer"):
         assert same(rank["best"]["end"], rank["best"]["best"])
@@ -93,6 +97,7 @@ def test_the_best_model_is_loaded_at_the_end_by_its_renamed_weights(two: Results
 
 
 @pytest.mark.parametrize("name", ["trainable_only", "bin_file", "sharded_experts"])
+@needs("{name}")
 def test_trainer_loads_what_the_files_hold_and_keeps_the_rest(two: Results, name: str) -> None:
     ranks = results(two, name)
     saved = torch.stack([rank["saved"] for rank in ranks])
@@ -106,11 +111,13 @@ def test_trainer_loads_what_the_files_hold_and_keeps_the_rest(two: Results, name
 @pytest.mark.parametrize(
     "call", ["save_state", "save_all", "save_model", "save_checkpoint", "ckpt_path"]
 )
+@needs("saving_alone")
 def test_a_rank_that_saves_or_resumes_alone_raises_on_all_ranks(two: Results, call: str) -> None:
     for rank in results(two, "saving_alone"):
         assert "RankMismatchError: ranks are in different calls" in rank[call]
 
 
+@needs("own_tensors_stay")
 def test_with_identical_workers_tensors_that_ddp_ignores_stay_and_resume(two: Results) -> None:
     for rank, found in enumerate(results(two, "own_tensors_stay")):
         assert all(
@@ -118,6 +125,7 @@ def test_with_identical_workers_tensors_that_ddp_ignores_stay_and_resume(two: Re
         )
 
 
+@needs("rank_0_saves_alone")
 def test_with_identical_workers_rank_0_may_save_alone_over_older_files(two: Results) -> None:
     ranks = results(two, "rank_0_saves_alone")
     for rank in ranks:
@@ -128,15 +136,18 @@ def test_with_identical_workers_rank_0_may_save_alone_over_older_files(two: Resu
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("released_residuals")
 def test_quantized_gradients_resume_from_a_checkpoint_of_0_4_0(two: Results, name: str) -> None:
     for rank in results(two, "released_residuals"):
         assert_resumed(*rank[name], atol=1e-6)
 
 
+@needs("rank_0_exports_alone")
 def test_with_identical_workers_rank_0_may_export_alone(two: Results) -> None:
     assert {"model.safetensors", "pl"} <= set(results(two, "rank_0_exports_alone")[0])
 
 
+@needs("trainer")
 def test_trainer_logs_the_summary_with_the_training_loss(two: Results) -> None:
     for whole in (rank["whole"] for rank in results(two, "trainer")):
         for logs in (whole["logs"], whole["logged"]):
@@ -148,6 +159,7 @@ def test_trainer_logs_the_summary_with_the_training_loss(two: Results) -> None:
             assert not any("consensus/rounds" in line for line in logs if "eval_loss" in line)
 
 
+@needs("lightning")
 def test_lightning_logs_the_summary_in_the_steps_of_the_loss(two: Results) -> None:
     first = results(two, "lightning")[0]
     rows = list(csv.DictReader(first["csv"].splitlines()))
@@ -157,6 +169,7 @@ def test_lightning_logs_the_summary_in_the_steps_of_the_loss(two: Results) -> No
     assert float(ours[-1]["consensus/bytes_sent"]) == first["whole"]["bytes"]
 
 
+@needs("schedulers_under_accelerate")
 def test_accelerate_takes_total_steps_from_each_optimizers_scheduler(two: Results) -> None:
     for rank in results(two, "schedulers_under_accelerate"):
         assert rank["usual"] == [(4, 4), (6, 6)]
@@ -164,11 +177,13 @@ def test_accelerate_takes_total_steps_from_each_optimizers_scheduler(two: Result
         assert rank["given"] == [(50, 4), (50, 6)]
 
 
+@needs("trainer")
 def test_rounds_wait_as_long_as_trainers_ddp_timeout(two: Results) -> None:
     assert [rank["whole"]["timeout"] for rank in results(two, "trainer")] == [61, 61]
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("{name}")
 def test_a_run_resumed_from_a_checkpoint_between_rounds_is_bitwise_identical(
     two: Results, name: str
 ) -> None:
@@ -178,6 +193,7 @@ def test_a_run_resumed_from_a_checkpoint_between_rounds_is_bitwise_identical(
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("{name}")
 def test_the_checkpoint_loads_into_a_plain_model_and_is_the_mean(two: Results, name: str) -> None:
     ranks = results(two, name)
     torch.testing.assert_close(ranks[0]["half"], mean_after(ranks, HALF))
@@ -185,17 +201,20 @@ def test_the_checkpoint_loads_into_a_plain_model_and_is_the_mean(two: Results, n
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
 @pytest.mark.parametrize("kind", ["link", "copy", "compiled", "released"])
+@needs("folders_{name}")
 def test_each_worker_resumes_from_its_own_state(two: Results, name: str, kind: str) -> None:
     for rank in results(two, f"folders_{name}"):
         assert_resumed(rank[kind], rank["whole"], atol=1e-5 if kind == "released" else 0)
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("folders_{name}")
 def test_workers_do_not_save_a_frozen_base(two: Results, name: str) -> None:
     first, second = results(two, f"folders_{name}")[0]["bytes"]
     assert first + second < 20_000  # the base has 80,000
 
 
+@needs("frozen_bases")
 def test_a_frozen_base_comes_from_the_checkpoint_or_is_checked(two: Results) -> None:
     for rank in results(two, "frozen_bases"):
         for kind in ("lora", "probe"):
@@ -206,12 +225,14 @@ def test_a_frozen_base_comes_from_the_checkpoint_or_is_checked(two: Results) -> 
 
 
 @pytest.mark.parametrize("name", ["trainer", "accelerate"])
+@needs("merging_layers")
 def test_layers_that_merge_in_eval_keep_their_frozen_weight(two: Results, name: str) -> None:
     ranks = [rank[name] for rank in results(two, "merging_layers")]
     assert_local_sgd(ranks, replica_size=1)
     assert all(rank["base moved"] < 1e-5 for rank in ranks)
 
 
+@needs("trainer")
 def test_trainer_counts_optimizer_steps_and_evaluates_the_mean_model(two: Results) -> None:
     for rank in results(two, "trainer"):
         whole = rank["whole"]
@@ -224,11 +245,13 @@ def test_trainer_counts_optimizer_steps_and_evaluates_the_mean_model(two: Result
             assert losses[-1] < 0.9 * losses[0]
 
 
+@needs("trainer")
 def test_trainer_starts_from_the_mean_where_another_number_of_workers_saved(two: Results) -> None:
     for rank in results(two, "trainer"):
         assert same(rank["from others"], rank["half"])
 
 
+@needs("trainer")
 def test_trainer_told_to_stop_on_one_rank_saves_on_all_after_the_next_round(two: Results) -> None:
     for rank in results(two, "trainer"):
         stopped, after = rank["stopped"], rank["after stop"]
@@ -239,6 +262,7 @@ def test_trainer_told_to_stop_on_one_rank_saves_on_all_after_the_next_round(two:
             assert same(bits, rank["whole"]["steps"][step])
 
 
+@needs("accelerate")
 def test_accelerate_saves_the_mean_once_and_each_workers_own(two: Results) -> None:
     ranks = results(two, "accelerate")
     names = ranks[0]["whole"]["names"]
@@ -253,6 +277,7 @@ def test_accelerate_saves_the_mean_once_and_each_workers_own(two: Results) -> No
         assert sum(rank["whole"]["losses"][-4:]) < sum(rank["whole"]["losses"][:4])
 
 
+@needs("scaler_under_accelerate")
 def test_under_accelerate_an_overflow_holds_the_scheduler_back_and_no_round(two: Results) -> None:
     first, second = results(two, "scaler_under_accelerate")
     assert first["skipped"] == [False] * 4
@@ -303,6 +328,7 @@ def test_accelerate_launch_starts_workers_on_cpus(tmp_path: Path) -> None:
     assert told[0][2:] == told[1][2:]
 
 
+@needs("wrappers_around_wrappers")
 def test_R098_R103_accelerate_around_the_wrapper_around_another_reaches_the_innermost(
     two: Results,
 ) -> None:
@@ -315,6 +341,7 @@ def test_R098_R103_accelerate_around_the_wrapper_around_another_reaches_the_inne
         assert rank["twin"] == (2, local_sgd(2), pytest.approx(0.05))
 
 
+@needs("lightning")
 def test_lightning_validates_the_mean_and_keeps_each_workers_own(two: Results) -> None:
     first, second = results(two, "lightning")
     for mine, other in zip(first["whole"]["validated"], second["whole"]["validated"], strict=True):
@@ -334,6 +361,7 @@ def test_lightning_validates_the_mean_and_keeps_each_workers_own(two: Results) -
     ]
 
 
+@needs("lightning")
 def test_lightning_leaves_each_worker_its_own_model_where_validation_breaks_off(
     two: Results,
 ) -> None:
@@ -343,6 +371,7 @@ def test_lightning_leaves_each_worker_its_own_model_where_validation_breaks_off(
     assert not same(first["end"], second["end"])
 
 
+@needs("lightning")
 def test_lightning_in_fp16_clips_and_an_overflow_skips_no_round(two: Results) -> None:
     first, second = (rank["fp16"] for rank in results(two, "lightning"))
     for rank in (first, second):

@@ -27,6 +27,7 @@ from tests.released.released_rule import released_rule
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.problems import same
+from tests.support.shared_jobs import needs, selected
 
 CASES = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
 NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
@@ -61,12 +62,12 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpacked
 
 
-def resume_all(rank: int, folder: Path, workers: int) -> dict[Any, Resumed]:
+def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict[Any, Resumed]:
     found = {}
     for release in states.RELEASES:
         place = folder / release
         its_rule = EARLIER_RULES.get(release, nullcontext)
-        cases = states.cases_of(release, workers)
+        cases = [each for each in states.cases_of(release, workers) if (release, *each) in chosen]
         numbers = torch.load(states.reached_file(place, rank, workers)) if cases else {}
         for name, form in cases:
             released = numbers[name, form]
@@ -137,9 +138,10 @@ def has_control_of(run: states.Run, saved: dict[str, Any]) -> bool:
 
 
 @pytest.fixture(scope="module")
-def resumed(folder: Path) -> dict[Any, list[Resumed]]:
+def resumed(request: pytest.FixtureRequest, folder: Path) -> dict[Any, list[Resumed]]:
     """The workers of each case."""
-    jobs = [run_ranks(workers, resume_all, folder, workers, timeout=400) for workers in (2, 3)]
+    chosen = selected(request, CASES, "case")
+    jobs = [run_ranks(n, resume_all, folder, n, chosen, timeout=400) for n in (2, 3)]
     return {case: [rank[case] for rank in ranks] for ranks in jobs for case in ranks[0]}
 
 
@@ -170,6 +172,7 @@ def test_a_released_state_goes_on_to_the_released_numbers(
     [c[:2] for c in EXACT if c[1] in states.ONE_BIT and c[2] == "state_dict"],
     ids="-".join,
 )
+@needs(lambda case: (*case, "state_dict"))
 def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: Any) -> None:
     for worker in resumed[(*case, "reset")]:
         assert (worker.reached - worker.released)[:-2].abs().max() > 1e-4  # without the counts
@@ -180,6 +183,7 @@ def test_a_lost_reference_would_show(resumed: dict[Any, list[Resumed]], case: An
     [c[:2] for c in CASES if c[1] in states.QUANTIZED and c[2] == "state_dict"],
     ids="-".join,
 )
+@needs(lambda case: (*case, "before_wrapping"), lambda case: (*case, "state_dict"))
 def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], case: Any) -> None:
     """A plain optimizer has loaded the state, and has dropped them."""
     without, whole = (resumed[(*case, f)][0] for f in ("before_wrapping", "state_dict"))
@@ -187,6 +191,7 @@ def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], case: Any)
 
 
 @pytest.mark.parametrize("form", ["checkpoint", "state_dict"])
+@needs(lambda form: ("0.4.0", "gradients_two", form))
 def test_a_state_without_column_scales_opens_whole_with_them(
     resumed: dict[Any, list[Resumed]], form: str
 ) -> None:

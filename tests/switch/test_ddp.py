@@ -31,6 +31,7 @@ from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import flat, loss_of
 from tests.support.quantized import follows_the_reference, network, start, step
+from tests.support.shared_jobs import selected
 from tests.switch.test_hook import hooked, trained
 
 CHECKS = Checks()
@@ -216,14 +217,15 @@ def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
     follows_the_reference(wrapped, rank, 2, 2, bits=8)
 
 
-def with_the_switch(rank: int) -> Any:
+def with_the_switch(rank: int, names: list[str]) -> Any:
     _switch.start(AUTO)
-    return run_checks(rank, CHECKS)
+    return run_checks(rank, {name: CHECKS[name] for name in names})
 
 
 @pytest.fixture(scope="module")
-def outcomes() -> list[Any]:
-    return run_ranks(4, with_the_switch)
+def outcomes(request: pytest.FixtureRequest) -> list[Any]:
+    names = selected(request, CHECKS, "name")
+    return run_ranks(4, with_the_switch, names)
 
 
 @pytest.mark.parametrize("name", CHECKS)

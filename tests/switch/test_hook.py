@@ -20,10 +20,10 @@ from consensus_opt import (
     quantized_gradients,
     quantized_hook,
 )
-from tests.support.harness import run_ranks
-from tests.support.launchers import Checks, run_checks
+from tests.support.launchers import Checks
 from tests.support.problems import flat, mlp
 from tests.support.quantized import follows_the_reference, start, step
+from tests.support.shared_jobs import run_selected
 
 CHECKS = Checks()
 
@@ -115,8 +115,8 @@ def two_wrappers_cannot_share_a_state(rank: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def outcomes() -> list[Any]:
-    return run_ranks(4, run_checks, CHECKS)
+def outcomes(request: pytest.FixtureRequest) -> list[Any]:
+    return run_selected(request, 4, CHECKS)
 
 
 @pytest.mark.parametrize("name", CHECKS)

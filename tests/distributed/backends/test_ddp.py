@@ -18,6 +18,7 @@ from consensus_opt import ConsensusOptimizer, local_sgd
 from consensus_opt.integrations.ddp import local_gradients
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, loss_of, mlp, same
+from tests.support.shared_jobs import selected
 
 compiled = partial(torch.compile, backend="eager")
 
@@ -73,17 +74,18 @@ def group_by_node(rank: int) -> None:
         assert any("--map-by slot" in str(each.message) for each in caught) == (rank in (1, 2))
 
 
-def nest_all(rank: int) -> dict[str, Any]:
+def nest_all(rank: int, names: list[str]) -> dict[str, Any]:
     group, _ = torch.distributed.new_subgroups(2)
     with pytest.warns(UserWarning, match="spans only the ranks .* write replica_size=2"):
         wrap(DDP(mlp(), process_group=group))
     group_by_node(rank)
-    return {name: nest(rank, name) for name in NESTINGS}
+    return {name: nest(rank, name) for name in names}
 
 
 @pytest.fixture(scope="module")
-def four() -> list[dict[str, Any]]:
-    return run_ranks(4, nest_all)
+def four(request: pytest.FixtureRequest) -> list[dict[str, Any]]:
+    names = selected(request, NESTINGS, "name")
+    return run_ranks(4, nest_all, names)
 
 
 @pytest.mark.parametrize("name", NESTINGS)

@@ -22,6 +22,7 @@ from consensus_opt import ConsensusOptimizer, PeerError, checkpoint, gossip_sgd
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import RankFailed, run_ranks, run_ranks_loosely, side_by_side
 from tests.support.problems import flat, same, train
+from tests.support.shared_jobs import selected
 
 TIMEOUT = 4.0
 SIGNALS = (signal.SIGKILL, signal.SIGSTOP)
@@ -83,8 +84,11 @@ def fail_inside(rank: int, call: str, number: int, folder: str) -> tuple[tuple[i
 
 
 @pytest.fixture(scope="module")
-def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Any]:
-    folders = {case: tmp_path_factory.mktemp("states") for case in product(CALLS, SIGNALS)}
+def failed(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> dict[Any, Any]:
+    cases = selected(request, product(CALLS, SIGNALS), "call", "number")
+    folders = {case: tmp_path_factory.mktemp("states") for case in cases}
 
     def run(case: tuple[str, int]) -> tuple[list[Any], Path]:
         arguments = (*case, str(folders[case]))

@@ -32,7 +32,8 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import SoloTransport
 from consensus_opt.transports.pipeline import Pipeline
 from tests.support.harness import run_ranks, run_ranks_loosely
-from tests.support.launchers import Checks, run_checks
+from tests.support.launchers import Checks
+from tests.support.shared_jobs import run_selected
 from tests.support.simulated_gpu import DEVICE, SimulatedGPU
 
 LAYERS, WIDTH, STEPS = 4, 8, 5
@@ -381,8 +382,8 @@ def the_scripts_own_groups_are_left_alone(rank: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def results() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(2, run_checks, dict(CHECKS))
+def results(request: pytest.FixtureRequest) -> list[dict[str, tuple[bool, Any]]]:
+    return run_selected(request, 2, CHECKS)
 
 
 @pytest.mark.parametrize("name", CHECKS)

@@ -43,9 +43,10 @@ from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.rounds._agreement import agree
 from consensus_opt.rounds.monitoring import run_log
 from tests.support.harness import run_ranks, run_ranks_loosely
-from tests.support.launchers import Checks, run_checks
+from tests.support.launchers import Checks
 from tests.support.problems import embedding, flat, loss_of, same
 from tests.support.quantized import follows_the_reference, network, resumes_bitwise, start, step
+from tests.support.shared_jobs import run_selected
 
 CHECKS = Checks()
 FOUR_BITS = quantized_gradients()
@@ -521,8 +522,8 @@ def mistakes_are_named(rank: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def results() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(4, run_checks, dict(CHECKS), timeout=300)
+def results(request: pytest.FixtureRequest) -> list[dict[str, tuple[bool, Any]]]:
+    return run_selected(request, 4, CHECKS, timeout=300)
 
 
 @pytest.mark.parametrize("name", CHECKS)

@@ -25,6 +25,7 @@ from consensus_opt import (
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, mlp, same, train
+from tests.support.shared_jobs import selected
 
 STEPS, STOP = 7, 4
 
@@ -127,17 +128,19 @@ def resume(rank: int, case: Case, folder: str, key: str) -> list[Any]:
     return [*found, second.progress()]
 
 
-def resume_all(rank: int, folder: str) -> dict[str, list[Any]]:
+def resume_all(rank: int, names: list[str], folder: str) -> dict[str, list[Any]]:
     warnings.filterwarnings("ignore", "training goes on without the start")  # before the entry
-    own = {
-        name: resume(rank, c, f"{folder}/{name}", f"rank {rank}") for name, c in OWN_KEYS.items()
-    }
-    return own | {name: resume(rank, c, f"{folder}/{name}", "all") for name, c in ONE_KEY.items()}
+    cases = OWN_KEYS | ONE_KEY
+    keys = dict.fromkeys(OWN_KEYS, f"rank {rank}") | dict.fromkeys(ONE_KEY, "all")
+    return {name: resume(rank, cases[name], f"{folder}/{name}", keys[name]) for name in names}
 
 
 @pytest.fixture(scope="module")
-def resumed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, list[Any]]]:
-    return run_ranks(3, resume_all, str(tmp_path_factory.mktemp("folders")))
+def resumed(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> list[dict[str, list[Any]]]:
+    names = selected(request, OWN_KEYS | ONE_KEY, "name")
+    return run_ranks(3, resume_all, names, str(tmp_path_factory.mktemp("folders")))
 
 
 @pytest.mark.parametrize("name", OWN_KEYS)

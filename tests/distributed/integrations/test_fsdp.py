@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from itertools import chain, product
 from pathlib import Path
 from typing import Any
@@ -43,6 +44,7 @@ from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
 from tests.support.problems import batch, same
+from tests.support.shared_jobs import needs, selected
 from tests.support.thoroughness import crossed
 
 STEPS = 5
@@ -244,25 +246,29 @@ def timeouts() -> tuple[float, float]:
     return optimizer.transport.timeout, optimizer.workers.shards.timeout
 
 
-def trajectories(rank: int) -> dict[str, Any]:
+def trajectories(rank: int, names: list[str]) -> dict[str, Any]:
     mesh = mesh_of_four()
-    found = {
-        f"{kind} {name}": trajectory(rank, mesh, kind, METHODS[name])
+    checks = {
+        f"{kind} {name}": partial(trajectory, rank, mesh, kind, METHODS[name])
         for name, kind in crossed(METHODS, OPTIMIZERS)
     }
-    found["accumulates and clips"] = trajectory(
-        rank, mesh, "sgd", METHODS["gossip"], parts=2, clip=0.3, checkpointed=True
+    checks["accumulates and clips"] = partial(
+        trajectory, rank, mesh, "sgd", METHODS["gossip"], parts=2, clip=0.3, checkpointed=True
     )
-    found["bf16"] = trajectory(rank, mesh, "sgd", METHODS["dppf"], half=True)
-    return found | {"timeouts": timeouts()}
+    checks["bf16"] = partial(trajectory, rank, mesh, "sgd", METHODS["dppf"], half=True)
+    checks["timeouts"] = timeouts
+    return {name: checks[name]() for name in names}
 
 
 @pytest.fixture(scope="module")
-def four() -> list[dict[str, Any]]:
-    return run_ranks(4, trajectories, timeout=120)
+def four(request: pytest.FixtureRequest) -> list[dict[str, Any]]:
+    pairs = [f"{kind} {name}" for name, kind in crossed(METHODS, OPTIMIZERS)]
+    names = selected(request, [*pairs, "accumulates and clips", "bf16", "timeouts"])
+    return run_ranks(4, trajectories, names, timeout=120)
 
 
 @pytest.mark.parametrize(("name", "kind"), crossed(METHODS, OPTIMIZERS))
+@needs("{kind} {name}")
 def test_R058_pieces_move_as_whole_replicas_do(
     four: list[dict[str, Any]], name: str, kind: str
 ) -> None:
@@ -280,6 +286,7 @@ def test_R058_pieces_move_as_whole_replicas_do(
         assert rank[f"{kind} {name}"]["targets"] == pytest.approx(targets, rel=1e-5)
 
 
+@needs("accumulates and clips")
 def test_gradients_are_accumulated_recomputed_and_clipped_in_each_replica(
     four: list[dict[str, Any]],
 ) -> None:
@@ -287,10 +294,12 @@ def test_gradients_are_accumulated_recomputed_and_clipped_in_each_replica(
     check([rank["accumulates and clips"] for rank in four], oracle)
 
 
+@needs("timeouts")
 def test_a_mesh_dimensions_timeout_holds_and_otherwise_the_jobs(four: list[dict[str, Any]]) -> None:
     assert [rank["timeouts"] for rank in four] == [(5 * 3600, 3 * 3600)] * 4
 
 
+@needs("bf16")
 def test_mixed_precision_moves_the_fp32_shards(four: list[dict[str, Any]]) -> None:
     check([r["bf16"] for r in four], Oracle("sgd", METHODS["dppf"], half=True).train(), rtol=2e-2)
 

@@ -26,6 +26,7 @@ from tests.distributed.integrations.test_fsdp import groups_of, loss, mesh_of_fo
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import batch
+from tests.support.shared_jobs import selected
 
 CHECKS = Checks()
 FOUR_BITS = quantized_gradients()
@@ -267,14 +268,15 @@ def the_newest_optimizer_decides_what_is_sent(rank: int) -> None:
         ConsensusOptimizer(second.inner, FOUR_BITS, **ways)
 
 
-def with_small_buckets(rank: int) -> dict[str, tuple[bool, Any]]:
+def with_small_buckets(rank: int, names: list[str]) -> dict[str, tuple[bool, Any]]:
     with mock.patch.object(gradient_buckets, "BUCKET_VALUES", 8):
-        return run_checks(rank, CHECKS)
+        return run_checks(rank, {name: CHECKS[name] for name in names})
 
 
 @pytest.fixture(scope="module")
-def results() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(4, with_small_buckets, timeout=200)
+def results(request: pytest.FixtureRequest) -> list[dict[str, tuple[bool, Any]]]:
+    names = selected(request, CHECKS, "name")
+    return run_ranks(4, with_small_buckets, names, timeout=200)
 
 
 @pytest.mark.parametrize("name", CHECKS)

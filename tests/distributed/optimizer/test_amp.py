@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import warnings
+from itertools import product
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer, lr_scheduler
 from consensus_opt import ConsensusOptimizer, dppf, local_sgd
 from tests.support.harness import run_ranks
 from tests.support.problems import Make, average_by_hand, flat, loss_of, mlp, same
+from tests.support.shared_jobs import selected
 
 STEPS, PERIOD, OVERFLOW = 6, 2, 2
 INNER: dict[str, Make] = {
@@ -58,24 +60,24 @@ def train_step(
     scaler.update()
 
 
-def train_rank(rank: int) -> dict[tuple[str, str], dict[str, Any]]:
+def train_rank(rank: int, cases: list[Any]) -> dict[tuple[str, str], dict[str, Any]]:
     results = {}
-    for name, make in INNER.items():
-        for loop in LOOPS:
-            model = mlp()
-            optimizer = ConsensusOptimizer(make(model.parameters()), local_sgd(PERIOD), timeout=60)
-            scaler, applied = GradScaler("cpu"), []
-            for step in range(STEPS):
-                train_step(model, optimizer, scaler, rank, step, loop)
-                applied.append(optimizer.step_applied)
-            results[name, loop] = {
-                "parameters": flat(model),
-                "scale": scaler.get_scale(),
-                "applied": applied,
-                "clock": optimizer.clock,
-                "rounds": optimizer.rounds,
-                "inner": optimizer.inner.state_dict(),
-            }
+    for name, loop in cases:
+        make = INNER[name]
+        model = mlp()
+        optimizer = ConsensusOptimizer(make(model.parameters()), local_sgd(PERIOD), timeout=60)
+        scaler, applied = GradScaler("cpu"), []
+        for step in range(STEPS):
+            train_step(model, optimizer, scaler, rank, step, loop)
+            applied.append(optimizer.step_applied)
+        results[name, loop] = {
+            "parameters": flat(model),
+            "scale": scaler.get_scale(),
+            "applied": applied,
+            "clock": optimizer.clock,
+            "rounds": optimizer.rounds,
+            "inner": optimizer.inner.state_dict(),
+        }
     return results
 
 
@@ -95,8 +97,9 @@ def by_hand(name: str, loop: str) -> list[tuple[Tensor, float, dict[str, Any]]]:
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[dict[tuple[str, str], dict[str, Any]]]:
-    return run_ranks(2, train_rank)
+def ranks(request: pytest.FixtureRequest) -> list[dict[tuple[str, str], dict[str, Any]]]:
+    cases = selected(request, product(INNER, LOOPS), "name", "loop")
+    return run_ranks(2, train_rank, cases)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -264,16 +267,18 @@ def test_after_a_scaled_step_nothing_of_the_scaler_is_left_on_the_optimizers() -
 WHERE: dict[str, Make] = {"sgd": INNER["sgd"], "adam": INNER["adam"]}
 
 
-def overflow_anywhere(rank: int) -> dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]:
+def overflow_anywhere(
+    rank: int, cases: list[Any]
+) -> dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]:
     outcomes = {}
-    for name, make in WHERE.items():
-        for overflow in range(STEPS):
-            model, scaler = mlp(), GradScaler("cpu")
-            method = local_sgd(3, state="average")
-            optimizer = ConsensusOptimizer(make(model.parameters()), method, timeout=60)
-            for step in range(STEPS):
-                train_step(model, optimizer, scaler, rank, step, overflow=overflow)
-            outcomes[name, overflow] = flat(model), optimizer.inner.state_dict(), optimizer.rounds
+    for name, overflow in cases:
+        make = WHERE[name]
+        model, scaler = mlp(), GradScaler("cpu")
+        method = local_sgd(3, state="average")
+        optimizer = ConsensusOptimizer(make(model.parameters()), method, timeout=60)
+        for step in range(STEPS):
+            train_step(model, optimizer, scaler, rank, step, overflow=overflow)
+        outcomes[name, overflow] = flat(model), optimizer.inner.state_dict(), optimizer.rounds
     return outcomes
 
 
@@ -299,8 +304,11 @@ def average_state(models: list[nn.Sequential], optimizers: list[Optimizer]) -> N
 
 
 @pytest.fixture(scope="module")
-def anywhere() -> list[dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]]:
-    return run_ranks(2, overflow_anywhere)
+def anywhere(
+    request: pytest.FixtureRequest,
+) -> list[dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]]:
+    cases = selected(request, product(WHERE, range(STEPS)), "name", "overflow")
+    return run_ranks(2, overflow_anywhere, cases)
 
 
 @pytest.mark.parametrize("overflow", range(STEPS))

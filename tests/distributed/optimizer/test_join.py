@@ -23,6 +23,7 @@ from consensus_opt import (
 )
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, mlp, same, train, train_step
+from tests.support.shared_jobs import selected
 from tests.support.thoroughness import crossed
 from tests.support.uneven import (
     BATCHES,
@@ -38,16 +39,16 @@ from tests.support.uneven import (
 N = 4
 
 
-def train_everything(rank: int) -> dict[tuple[str, str], dict[str, Any]]:
+def train_everything(rank: int, cases: list[Any]) -> dict[tuple[str, str], dict[str, Any]]:
     return {
-        (name, case): train_uneven(rank, name, BATCHES[case], timeout=20)
-        for name, case in crossed(METHODS, BATCHES)
+        (name, case): train_uneven(rank, name, BATCHES[case], timeout=20) for name, case in cases
     }
 
 
 @pytest.fixture(scope="module")
-def everything() -> list[dict[tuple[str, str], dict[str, Any]]]:
-    return run_ranks(N, train_everything, timeout=120)
+def everything(request: pytest.FixtureRequest) -> list[dict[tuple[str, str], dict[str, Any]]]:
+    cases = selected(request, crossed(METHODS, BATCHES), "name", "case")
+    return run_ranks(N, train_everything, cases, timeout=120)
 
 
 @pytest.mark.parametrize(("name", "case"), crossed(METHODS, BATCHES))

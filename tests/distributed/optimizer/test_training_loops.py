@@ -20,6 +20,7 @@ from torch.optim import SGD, Adam, Optimizer
 from consensus_opt import ConsensusOptimizer, local_sgd
 from tests.support.harness import run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same
+from tests.support.shared_jobs import selected
 
 STEPS, PERIOD = 6, 2
 
@@ -121,9 +122,10 @@ CASES = {
 }
 
 
-def train_each(rank: int) -> dict[str, tuple[Tensor, Any, int]]:
+def train_each(rank: int, names: list[str]) -> dict[str, tuple[Tensor, Any, int]]:
     results = {}
-    for name, case in CASES.items():
+    for name in names:
+        case = CASES[name]
         model = mlp()
         optimizer = ConsensusOptimizer(case.make(model), local_sgd(PERIOD), timeout=60)
         for step in range(STEPS):
@@ -136,8 +138,9 @@ def train_each(rank: int) -> dict[str, tuple[Tensor, Any, int]]:
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[dict[str, tuple[Tensor, Any, int]]]:
-    return run_ranks(2, train_each)
+def ranks(request: pytest.FixtureRequest) -> list[dict[str, tuple[Tensor, Any, int]]]:
+    names = selected(request, CASES, "name")
+    return run_ranks(2, train_each, names)
 
 
 @pytest.mark.parametrize("name", CASES)

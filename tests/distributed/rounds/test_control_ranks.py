@@ -28,6 +28,7 @@ from consensus_opt.optimizer import KEY
 from tests.support.control_runs import ALWAYS, WIDTH, N
 from tests.support.harness import run_ranks
 from tests.support.problems import loss_of, mlp, random_rows, same, stacked
+from tests.support.shared_jobs import selected
 
 # ------------------------------------------------------------------ all ranks decide alike
 
@@ -109,8 +110,8 @@ def train_rank(rank: int, name: str) -> tuple[Tensor, list[RoundRecord]]:
     return torch.cat([p.detach().flatten() for p in model.parameters()]), records
 
 
-def train_all(rank: int) -> dict[str, tuple[Tensor, list[RoundRecord]]]:
-    return {name: train_rank(rank, name) for name in METHODS}
+def train_all(rank: int, names: list[str]) -> dict[str, tuple[Tensor, list[RoundRecord]]]:
+    return {name: train_rank(rank, name) for name in names}
 
 
 def train_stacked(name: str, n: int) -> tuple[Tensor, list[RoundRecord]]:
@@ -148,8 +149,9 @@ class _WithWeights(nn.Module):
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[dict[str, tuple[Tensor, list[RoundRecord]]]]:
-    return run_ranks(4, train_all, timeout=120)
+def ranks(request: pytest.FixtureRequest) -> list[dict[str, tuple[Tensor, list[RoundRecord]]]]:
+    names = selected(request, METHODS, "name")
+    return run_ranks(4, train_all, names, timeout=120)
 
 
 @pytest.mark.parametrize("name", METHODS)

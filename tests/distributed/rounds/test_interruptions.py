@@ -31,6 +31,7 @@ from consensus_opt import (
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks, side_by_side
 from tests.support.problems import flat, mlp, random_rows, same, stacked, train
+from tests.support.shared_jobs import selected
 
 TIMEOUT = 3.0
 METHODS: dict[str, Method] = {
@@ -89,8 +90,9 @@ CTRL_C = [
 
 
 @pytest.fixture(scope="module")
-def after_ctrl_c() -> dict[Any, Any]:
-    return side_by_side(lambda case: run_ranks(3, texts_after_ctrl_c, *case), CTRL_C)
+def after_ctrl_c(request: pytest.FixtureRequest) -> dict[Any, Any]:
+    cases = selected(request, CTRL_C, "name", "call")
+    return side_by_side(lambda case: run_ranks(3, texts_after_ctrl_c, *case), cases)
 
 
 @pytest.mark.parametrize(("name", "call"), CTRL_C)

@@ -6,6 +6,7 @@ The oracle trains plain optimizers side by side and averages what all of them ke
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from consensus_opt import ConsensusOptimizer, Method, gossip_sgd, local_sgd
 from consensus_opt.topology import topology
 from tests.support.harness import run_ranks
 from tests.support.problems import Make, flat, loss_of, mlp
+from tests.support.shared_jobs import needs, selected
 
 N, STEPS = 4, 4
 MAKE: dict[str, Make] = {
@@ -71,20 +73,22 @@ def with_control_variates(rank: int, method: Method) -> tuple[Tensor, Tensor]:
     return flat(model), torch.cat(variates)
 
 
-def train_all_ways(rank: int) -> dict[tuple[str, ...], tuple[Tensor, Tensor]]:
+def train_all_ways(
+    rank: int, cases: list[tuple[str, str, str]]
+) -> dict[tuple[str, ...], tuple[Tensor, Tensor]]:
     outcomes: dict[tuple[str, ...], tuple[Tensor, Tensor]] = {
         ("all",): with_control_variates(rank, local_sgd(1, state="control_variates")),
         ("graph",): with_control_variates(rank, gossip_sgd("complete", state="control_variates")),
     }
-    for name in MAKE:
-        for way, method in METHODS.items():
-            for what, step in STEP.items():
-                model, scaler = mlp(), GradScaler("cpu")
-                inner = MAKE[name](model.parameters())
-                optimizer = ConsensusOptimizer(inner, method, timeout=30)
-                for number in range(STEPS):
-                    step(model, optimizer, scaler, rank, number)
-                outcomes[name, way, what] = flat(model), moments(model, inner)
+    for name, way, what in cases:
+        method = METHODS[way]
+        step = STEP[what]
+        model, scaler = mlp(), GradScaler("cpu")
+        inner = MAKE[name](model.parameters())
+        optimizer = ConsensusOptimizer(inner, method, timeout=30)
+        for number in range(STEPS):
+            step(model, optimizer, scaler, rank, number)
+        outcomes[name, way, what] = flat(model), moments(model, inner)
     return outcomes
 
 
@@ -113,8 +117,11 @@ def mix(weights: Tensor, tensors: list[Tensor]) -> None:
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[dict[tuple[str, str, str], tuple[Tensor, Tensor]]]:
-    return run_ranks(N, train_all_ways)
+def ranks(
+    request: pytest.FixtureRequest,
+) -> list[dict[tuple[str, str, str], tuple[Tensor, Tensor]]]:
+    cases = selected(request, product(MAKE, METHODS, STEP), "name", "way", "what")
+    return run_ranks(N, train_all_ways, cases)
 
 
 @pytest.mark.parametrize("what", STEP)
@@ -128,6 +135,7 @@ def test_state_that_one_rank_lacks_stays_out_until_all_keep_it(
             torch.testing.assert_close(seen, by, rtol=1e-4, atol=1e-6)
 
 
+@needs()
 def test_gossip_too_leaves_out_control_variates_that_one_rank_lacks(
     ranks: list[dict[tuple[str, ...], tuple[Tensor, Tensor]]],
 ) -> None:

@@ -23,9 +23,9 @@ from consensus_opt import (
     local_sgd,
 )
 from tests.support.four_workers import wrap
-from tests.support.harness import run_ranks
-from tests.support.launchers import Checks, run_checks
+from tests.support.launchers import Checks
 from tests.support.problems import flat, mlp, train
+from tests.support.shared_jobs import run_selected
 
 CHECKS = Checks()
 
@@ -63,8 +63,8 @@ def in_gossip_all_ranks_hear_of_a_worker_that_is_not_finite(rank: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(4, run_checks, dict(CHECKS), timeout=300)
+def ranks(request: pytest.FixtureRequest) -> list[dict[str, tuple[bool, Any]]]:
+    return run_selected(request, 4, CHECKS, timeout=300)
 
 
 @pytest.mark.parametrize("name", CHECKS)

@@ -16,6 +16,7 @@ from torch.nn.utils import prune
 from consensus_opt import ConsensusOptimizer, controlled_streaming
 from tests.support.harness import run_ranks
 from tests.support.problems import loss_of, mlp
+from tests.support.shared_jobs import needs, selected
 
 STEPS, CHANGE = 35, 20
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "huggingface.md"
@@ -87,22 +88,25 @@ def train(rank: int, kind: str, follows_advice: bool) -> tuple[list[str], Any]:
     return [str(each.message) for each in caught], kept
 
 
-def all_runs(rank: int) -> dict[tuple[str, bool], tuple[list[str], Any]]:
-    cases = [(kind, False) for kind in (*CHANGES, *HEALTHY)] + [(kind, True) for kind in CHANGES]
+def all_runs(rank: int, cases: list[Any]) -> dict[tuple[str, bool], tuple[list[str], Any]]:
     return {case: train(rank, *case) for case in cases}
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[Any]:
-    return run_ranks(2, all_runs, timeout=300)
+def ranks(request: pytest.FixtureRequest) -> list[Any]:
+    cases = [(kind, False) for kind in (*CHANGES, *HEALTHY)] + [(kind, True) for kind in CHANGES]
+    cases = selected(request, cases)
+    return run_ranks(2, all_runs, cases, timeout=300)
 
 
 @pytest.mark.parametrize("kind", CHANGES)
+@needs(lambda kind: (kind, False))
 def test_without_the_advice_workers_change_the_model_differently(ranks: Any, kind: str) -> None:
     own, theirs = (runs[kind, False][1] for runs in ranks)
     assert own != theirs
 
 
+@needs(("pruning", False))
 def test_workers_whose_pruning_masks_differ_are_told_once(ranks: Any) -> None:
     (text,), (other,) = (runs["pruning", False][0] for runs in ranks)
     assert text == other
@@ -110,6 +114,7 @@ def test_workers_whose_pruning_masks_differ_are_told_once(ranks: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", CHANGES)
+@needs(lambda kind: (kind, True))
 def test_with_the_advice_all_workers_make_the_same_change_as_under_ddp(
     ranks: Any, kind: str
 ) -> None:
@@ -119,5 +124,6 @@ def test_with_the_advice_all_workers_make_the_same_change_as_under_ddp(
 
 
 @pytest.mark.parametrize("kind", HEALTHY)
+@needs(lambda kind: (kind, False))
 def test_a_healthy_run_is_not_warned(ranks: Any, kind: str) -> None:
     assert [runs[kind, False][0] for runs in ranks] == [[], []]

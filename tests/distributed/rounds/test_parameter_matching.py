@@ -25,9 +25,9 @@ from consensus_opt import (
 )
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.four_workers import of_all, step_all, wrap
-from tests.support.harness import run_ranks
-from tests.support.launchers import Checks, run_checks
+from tests.support.launchers import Checks
 from tests.support.problems import flat, mlp, same, train
+from tests.support.shared_jobs import run_selected
 
 CHECKS = Checks()
 
@@ -136,8 +136,8 @@ def the_garbage_collector_does_not_decide_what_is_averaged(rank: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def ranks() -> list[dict[str, tuple[bool, Any]]]:
-    return run_ranks(4, run_checks, dict(CHECKS), timeout=300)
+def ranks(request: pytest.FixtureRequest) -> list[dict[str, tuple[bool, Any]]]:
+    return run_selected(request, 4, CHECKS, timeout=300)
 
 
 @pytest.mark.parametrize("name", CHECKS)

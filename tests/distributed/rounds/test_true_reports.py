@@ -21,6 +21,7 @@ from consensus_opt import ConsensusOptimizer, JsonLines, checkpoint, controlled_
 from consensus_opt.cli.report import files, run, traffic
 from tests.support.harness import run_ranks
 from tests.support.problems import loss_of, mlp, train
+from tests.support.shared_jobs import selected
 
 METHODS = {"streamed": controlled_streaming(), "periodic": local_sgd(4)}
 
@@ -143,7 +144,7 @@ def change_statistics(rank: int) -> None:
         net[1].running_var[3] *= 1.001
 
 
-def run_scripts(rank: int, folder: Path) -> dict[str, list[str]]:
+def run_scripts(rank: int, names: list[str], folder: Path) -> dict[str, list[str]]:
     own: list[Any] = []
     found = {"fresh": told(lambda: own.extend(as_the_guides_say(rank)))}
     dist.broadcast_object_list(of_rank_0 := copy.deepcopy(own))
@@ -163,38 +164,39 @@ def run_scripts(rank: int, folder: Path) -> dict[str, list[str]]:
         ),
         **{name: partial(save_in_epochs, rank, save, False) for name, save in saves.items()},
     }
-    return found | {name: told(script) for name, script in scripts.items()}
+    return found | {name: told(script) for name, script in scripts.items() if name in names}
+
+
+SILENT = [
+    "fresh",
+    "loaded, then wrapped",
+    "wrapped, then loaded",
+    "each saves its own",
+    "checkpoint.save",
+]
+WARNED = [
+    ("own states loaded, then wrapped", "and error feedback begins anew"),
+    ("statistics changed", "1 tensors of the mean model were changed"),
+    ("rank 0 saves", "has returned one worker's own model"),
+    ("rank 0 saves weights", "has returned one worker's own model"),
+    ("all save after a validation", "has returned one worker's own model"),
+]
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, list[str]]]:
-    return run_ranks(3, run_scripts, tmp_path_factory.mktemp("saves"))
+def three(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> list[dict[str, list[str]]]:
+    names = selected(request, [*SILENT, *dict(WARNED)], "script")
+    return run_ranks(3, run_scripts, names, tmp_path_factory.mktemp("saves"))
 
 
-@pytest.mark.parametrize(
-    "script",
-    [
-        "fresh",
-        "loaded, then wrapped",
-        "wrapped, then loaded",
-        "each saves its own",
-        "checkpoint.save",
-    ],
-)
+@pytest.mark.parametrize("script", SILENT)
 def test_a_script_that_follows_the_manual_gets_no_warning(three: list[Any], script: str) -> None:
     assert [rank[script] for rank in three] == [[]] * 3
 
 
-@pytest.mark.parametrize(
-    ("script", "said"),
-    [
-        ("own states loaded, then wrapped", "and error feedback begins anew"),
-        ("statistics changed", "1 tensors of the mean model were changed"),
-        ("rank 0 saves", "has returned one worker's own model"),
-        ("rank 0 saves weights", "has returned one worker's own model"),
-        ("all save after a validation", "has returned one worker's own model"),
-    ],
-)
+@pytest.mark.parametrize(("script", "said"), WARNED)
 def test_a_true_warning_comes_once_in_the_run(three: list[Any], script: str, said: str) -> None:
     (text,) = three[0][script]
     assert said in text

@@ -34,6 +34,8 @@ Reports = list[dict[str, Any]]
 
 def launch(folder: Path, n: int, checks: list[str], launcher: str = "torchrun") -> Reports:
     """DeepSpeed's own launcher imports DeepSpeed twice, so only one job uses it."""
+    if not checks:
+        return []
     arguments = [str(folder), *checks]
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
     env["DEEPSPEED_TIMEOUT"] = "7"  # minutes

@@ -30,6 +30,7 @@ from tests.engines.deepspeed.jobs import RESUMED, Reports, launch, rows
 from tests.engines.deepspeed.oracle import STEPS, close, stacked, torch_distributed
 from tests.support.harness import run_ranks
 from tests.support.problems import DTYPES, gradient, mlp
+from tests.support.shared_jobs import needs, selected
 from tests.support.thoroughness import paired
 
 pytestmark = pytest.mark.deepspeed
@@ -80,31 +81,34 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def four(folder: Path) -> Reports:
+def four(request: pytest.FixtureRequest, folder: Path) -> Reports:
     cases = [(name, METHODS[name][0], int(kind[0]), kind[2:]) for name, kind in RECIPES]
     (folder / "methods.json").write_text(json.dumps(cases))
-    return launch(folder, 4, AT_FOUR, "deepspeed")
+    return launch(folder, 4, selected(request, AT_FOUR), "deepspeed")
 
 
 @pytest.fixture(scope="module")
-def two(folder: Path, four: Reports) -> Reports:
-    return launch(folder, 2, ["timeouts", "clips", "loads", "killed_while_saving"])
+def two(request: pytest.FixtureRequest, folder: Path, four: Reports) -> Reports:
+    checks = ["timeouts", "clips", "loads", "killed_while_saving"]
+    return launch(folder, 2, selected(request, checks))
 
 
 @pytest.fixture(scope="module")
-def one(folder: Path, two: Reports) -> Reports:
-    return launch(folder, 1, ["alone", "loads", "after_the_kill"])
+def one(request: pytest.FixtureRequest, folder: Path, two: Reports) -> Reports:
+    return launch(folder, 1, selected(request, ["alone", "loads", "after_the_kill"]))
 
 
 # -------------------------------------------------------------------------- trajectories
 
 
+@needs("trajectories")
 def test_stage_0_takes_the_path_of_torch_distributed(four: Reports) -> None:
     expected = torch.stack(run_ranks(4, torch_distributed))
     assert torch.equal(rows(four, "trajectories", "0-fp32", "path", -1), expected)
 
 
 @pytest.mark.parametrize("name", ENGINES)
+@needs("trajectories")
 def test_each_stage_and_dtype_takes_the_path_of_stacked_workers(four: Reports, name: str) -> None:
     for step, expected in enumerate(stacked(4, gossip_sgd("ring"), name.split("-")[1])):
         assert torch.equal(rows(four, "trajectories", name, "path", step), expected)
@@ -112,6 +116,7 @@ def test_each_stage_and_dtype_takes_the_path_of_stacked_workers(four: Reports, n
 
 
 @pytest.mark.parametrize("name", ENGINES)
+@needs("trajectories")
 def test_averaged_is_the_mean_model_for_the_engine_and_restores_every_bit(
     four: Reports, name: str
 ) -> None:
@@ -129,6 +134,7 @@ def test_averaged_is_the_mean_model_for_the_engine_and_restores_every_bit(
 
 
 @pytest.mark.parametrize(("name", "kind"), RECIPES)
+@needs("methods")
 def test_the_block_names_any_recipe(four: Reports, name: str, kind: str) -> None:
     _, method, same_bits = METHODS[name]
     expected, found = stacked(4, method, kind[2:])[-1], rows(four, "methods", f"{name} {kind}")
@@ -137,6 +143,7 @@ def test_the_block_names_any_recipe(four: Reports, name: str, kind: str) -> None
     close(found, expected)
 
 
+@needs("quadratic_sync")
 def test_periods_follow_the_schedulers_learning_rate_and_rounds_are_recorded(
     four: Reports,
 ) -> None:
@@ -153,6 +160,7 @@ def test_periods_follow_the_schedulers_learning_rate_and_rounds_are_recorded(
 
 
 @pytest.mark.parametrize("kind", [*RESUMED, "0-fp16"])
+@needs("gradient_targets")
 def test_the_gradient_target_follows_the_norms_before_clipping(four: Reports, kind: str) -> None:
     records: list[RoundRecord] = []
     stacked(4, consensus_control("ring", during=(0.0, 1.0)), kind[2:], telemetry=records.append)
@@ -165,6 +173,7 @@ def test_the_gradient_target_follows_the_norms_before_clipping(four: Reports, ki
             assert found["clipped"] == pytest.approx([expected[0]] * 2, rel=tolerance)
 
 
+@needs("no_norm")
 def test_a_gradient_target_without_the_norm_is_refused(four: Reports) -> None:
     for report in four:
         assert "compute_grad_norm' is false" in report["no_norm"]
@@ -172,12 +181,14 @@ def test_a_gradient_target_without_the_norm_is_refused(four: Reports) -> None:
 
 
 @pytest.mark.parametrize("n", [2, 4])
+@needs("clips")
 def test_each_worker_clips_by_its_own_gradients(four: Reports, two: Reports, n: int) -> None:
     expected = stacked(n, gossip_sgd("ring"), clip=0.1)[-1]
     for stage in range(3):
         close(rows(four if n == 4 else two, "clips", stage), expected)
 
 
+@needs("two_engines")
 def test_two_engines_and_one_of_deepspeeds_own_live_in_one_process(four: Reports) -> None:
     alone = rows(four, "two_engines", "alone", 0), rows(four, "two_engines", "alone", 1)
     assert torch.equal(rows(four, "two_engines", "one"), alone[0])
@@ -192,16 +203,19 @@ def test_two_engines_and_one_of_deepspeeds_own_live_in_one_process(four: Reports
         assert "initialize" in text
 
 
+@needs("timeouts")
 def test_all_groups_have_the_timeout_of_deepspeeds_variable(two: Reports) -> None:
     assert [report["timeouts"] for report in two] == [[7 * 60]] * 2
 
 
+@needs("alone")
 def test_a_world_of_one_is_the_engine_alone(one: Reports) -> None:
     for found in one[0]["alone"].values():
         assert found["ours"] == found["plain"]
         assert (found["clock"], found["kind"]) == (STEPS, True)
 
 
+@needs("partly_trained")
 def test_frozen_weights_buffers_and_groups_start_as_rank_0_has_them(four: Reports) -> None:
     for name in four[0]["partly_trained"]:
         start = rows(four, "partly_trained", name, "start")
@@ -216,6 +230,7 @@ def test_frozen_weights_buffers_and_groups_start_as_rank_0_has_them(four: Report
             assert report["partly_trained"][name]["buffer"] == [1.0] * 6
 
 
+@needs("shares_data")
 def test_training_data_are_shared_out(four: Reports) -> None:
     seen = [report["shares_data"]["seen"] for report in four]
     assert sorted(i for part in seen for i in part) == list(range(32))
@@ -228,6 +243,7 @@ def test_training_data_are_shared_out(four: Reports) -> None:
     assert all(report["shares_data"]["batch"] == [16, 4] for report in four)
 
 
+@needs("ways_to_an_optimizer")
 def test_optimizer_scheduler_and_configuration_may_come_in_any_of_deepspeeds_ways(
     four: Reports,
 ) -> None:
@@ -240,6 +256,7 @@ def test_optimizer_scheduler_and_configuration_may_come_in_any_of_deepspeeds_way
     assert all(report["ways_to_an_optimizer"]["returned"] for report in four)
 
 
+@needs("inside_averaged")
 def test_a_step_and_checkpoints_inside_averaged_are_refused(four: Reports) -> None:
     for report in four:
         for kind, text in report["inside_averaged"]["refused"]:
@@ -247,6 +264,7 @@ def test_a_step_and_checkpoints_inside_averaged_are_refused(four: Reports) -> No
             assert "was called inside 'with optimizer.averaged():'" in text
 
 
+@needs("other_models")
 def test_ranks_with_other_models_all_hear_of_it(four: Reports) -> None:
     for report in four:
         kind, text = report["other_models"]["refused"]
@@ -258,6 +276,7 @@ def test_ranks_with_other_models_all_hear_of_it(four: Reports) -> None:
 
 
 @pytest.mark.parametrize("name", RESUMED)
+@needs("saves")
 def test_a_resumed_run_has_the_same_bits(four: Reports, name: str) -> None:
     for rank, report in enumerate(four):
         found = report["saves"][name]
@@ -271,6 +290,7 @@ def test_a_resumed_run_has_the_same_bits(four: Reports, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", RESUMED)
+@needs("saves", "loads")
 def test_R147_saved_at_4_loads_at_2_and_at_1(
     four: Reports, two: Reports, one: Reports, name: str
 ) -> None:
@@ -281,6 +301,7 @@ def test_R147_saved_at_4_loads_at_2_and_at_1(
             assert (found["clock"], found["later"], found["finite"]) == (3, 5, True)
 
 
+@needs("killed_while_saving", "after_the_kill")
 def test_a_job_that_is_killed_while_it_saves_resumes_from_the_checkpoint_before(
     one: Reports,
 ) -> None:
@@ -291,6 +312,7 @@ def test_a_job_that_is_killed_while_it_saves_resumes_from_the_checkpoint_before(
     assert found["after the next save"] == []
 
 
+@needs("saved_by_fewer")
 def test_workers_that_are_gone_leave_nothing_behind_that_is_loaded(four: Reports) -> None:
     found = [report["saved_by_fewer"] for report in four]
     assert [each["clock"] for each in found] == [3] * 4
@@ -298,6 +320,7 @@ def test_workers_that_are_gone_leave_nothing_behind_that_is_loaded(four: Reports
         assert found[m]["loaded"] == found[m + 2]["loaded"]
 
 
+@needs("r148", "saves")
 def test_R148_client_state_and_the_state_of_consensus_do_not_meet(four: Reports) -> None:
     for report in four:
         for name in RESUMED:
@@ -308,6 +331,7 @@ def test_R148_client_state_and_the_state_of_consensus_do_not_meet(four: Reports)
         assert "'consensus'" in text
 
 
+@needs("plain_checkpoint")
 def test_a_checkpoint_without_consensus_starts_all_workers_alike(four: Reports) -> None:
     for report in four:
         found = report["plain_checkpoint"]
@@ -318,6 +342,7 @@ def test_a_checkpoint_without_consensus_starts_all_workers_alike(four: Reports) 
 # -------------------------------------------------------------------------- case table
 
 
+@needs("r143")
 def test_R143_stage_3_moves_its_own_pieces_and_needs_no_gathered_weights(four: Reports) -> None:
     own = stacked(4, gossip_sgd("ring"), "bf16", 2)[-1]
     close(rows(four, "r143", "masters"), own.mean(0).expand(4, -1))
@@ -326,6 +351,7 @@ def test_R143_stage_3_moves_its_own_pieces_and_needs_no_gathered_weights(four: R
         assert report["r143"]["agree"]
 
 
+@needs("r144")
 def test_R144_zero_takes_torchs_optimizers_and_asks_about_others(four: Reports) -> None:
     expected = stacked(4, gossip_sgd("ring"), steps=2)[-1]
     assert torch.equal(rows(four, "r144", "torch's own"), expected)
@@ -335,6 +361,7 @@ def test_R144_zero_takes_torchs_optimizers_and_asks_about_others(four: Reports) 
             assert "zero_allow_untested_optimizer" in report["r144"][case][1]
 
 
+@needs("r146")
 def test_R146_a_scheduler_of_another_optimizer_is_refused_with_advice(four: Reports) -> None:
     for report in four:
         kind, text = report["r146"]["refused"]
@@ -345,6 +372,7 @@ def test_R146_a_scheduler_of_another_optimizer_is_refused_with_advice(four: Repo
         assert report["r146"]["warned"] == []
 
 
+@needs("r150")
 def test_R150_only_the_end_of_an_accumulation_counts(four: Reports) -> None:
     boundaries = [[0, False]] * 3 + [[1, True]] + [[1, False]] * 3 + [[2, True]]
     own = rows(four, "r150", "weights")
@@ -356,6 +384,7 @@ def test_R150_only_the_end_of_an_accumulation_counts(four: Reports) -> None:
         assert report["r150"]["own"] == report["r150"]["weights"]
 
 
+@needs("r151")
 def test_R151_the_launcher_without_a_gpu_gives_gloo(four: Reports) -> None:
     for report in four:
         assert report["r151"] == {
@@ -367,6 +396,7 @@ def test_R151_the_launcher_without_a_gpu_gives_gloo(four: Reports) -> None:
         }
 
 
+@needs("trajectories", "accumulates_bf16_in_fp32")
 def test_R152_bf16_at_stage_1_with_a_client_optimizer(four: Reports) -> None:
     expected = stacked(4, gossip_sgd("ring"), "bf16")[-1]
     assert torch.equal(rows(four, "trajectories", "1-bf16", "path", -1), expected)
@@ -380,6 +410,7 @@ def test_R152_bf16_at_stage_1_with_a_client_optimizer(four: Reports) -> None:
 
 
 @pytest.mark.parametrize("stage", range(4))
+@needs("r154")
 def test_R154_an_overflow_on_one_rank_skips_its_step_and_not_the_round(
     four: Reports, stage: int
 ) -> None:
@@ -406,6 +437,7 @@ def test_R154_an_overflow_on_one_rank_skips_its_step_and_not_the_round(
 
 
 @pytest.mark.parametrize("dtype", ["bf16", "fp16"])
+@needs("r155")
 def test_R155_the_masters_are_averaged_and_the_next_step_keeps_it(
     four: Reports, dtype: str
 ) -> None:

@@ -26,6 +26,7 @@ from consensus_opt import (
 from consensus_opt.integrations.deepspeed._config import LOCAL_SIZES, replica_size
 from tests.engines.deepspeed.jobs import SHARDED_METHODS, Reports, launch
 from tests.support.problems import DTYPES, gradient, mlp
+from tests.support.shared_jobs import needs, selected
 
 STEPS = 5
 METHODS: dict[str, Method] = {
@@ -54,8 +55,8 @@ engine = pytest.mark.deepspeed
 
 
 @pytest.fixture(scope="module")
-def four(tmp_path_factory: pytest.TempPathFactory) -> Reports:
-    return launch(tmp_path_factory.mktemp("deepspeed"), 4, CHECKS)
+def four(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Reports:
+    return launch(tmp_path_factory.mktemp("deepspeed"), 4, selected(request, CHECKS))
 
 
 def oracle(
@@ -100,11 +101,13 @@ def check(found: list[dict[str, Any]], expected: list[Tensor], rtol: float = 1e-
 
 
 @engine
+@needs("timeout_of_init_distributed", "timeouts")
 def test_all_groups_have_the_timeout_given_to_init_distributed(four: Reports) -> None:
     assert [report["timeouts"] for report in four] == [[3 * 3600]] * 4
 
 
 @engine
+@needs("shards_uneven")
 def test_a_replica_may_run_out_of_data_before_the_other(four: Reports) -> None:
     """Two steps and a mean of both, two steps of the first alone: then all have its weights."""
     found = [rank["shards_uneven"] for rank in four]
@@ -121,6 +124,7 @@ def test_a_replica_may_run_out_of_data_before_the_other(four: Reports) -> None:
 
 @engine
 @pytest.mark.parametrize("kind", KINDS)
+@needs("shards")
 def test_shards_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) -> None:
     """In half precision DeepSpeed also rounds the mean of a replica's gradients."""
     stage, dtype, *_ = kind.split("-")
@@ -137,6 +141,7 @@ def test_shards_of_two_replicas_move_as_whole_ones_do(four: Reports, kind: str) 
 
 @engine
 @pytest.mark.parametrize(("name", "stage"), SHARDED_METHODS)
+@needs("shard_methods")
 def test_methods_see_the_whole_model(four: Reports, name: str, stage: int) -> None:
     found = [rank["shard_methods"][f"{name} {stage}"] for rank in four]
     path, optimizer = oracle(METHODS[name])
@@ -146,6 +151,7 @@ def test_methods_see_the_whole_model(four: Reports, name: str, stage: int) -> No
 
 @engine
 @pytest.mark.parametrize("stage", ["1", "2", "3"])
+@needs("shards_clip")
 def test_gradients_are_accumulated_and_clipped_in_each_replica(four: Reports, stage: str) -> None:
     path, _ = oracle(local_sgd(2), clip=0.1, parts=2)
     found = [rank["shards_clip"][stage] for rank in four]
@@ -157,6 +163,7 @@ def test_gradients_are_accumulated_and_clipped_in_each_replica(four: Reports, st
 
 @engine
 @pytest.mark.parametrize("stage", ["1", "2", "3"])
+@needs("shards_overflow")
 def test_an_overflow_in_one_replica_leaves_the_rounds_as_they_are(
     four: Reports, stage: str
 ) -> None:
@@ -169,6 +176,7 @@ def test_an_overflow_in_one_replica_leaves_the_rounds_as_they_are(
 
 @engine
 @pytest.mark.parametrize("kind", ["0-fp32", "1-fp32", "2-bf16", "3-bf16"])
+@needs("shards_saved")
 def test_every_rank_resumes_with_the_same_bits(four: Reports, kind: str) -> None:
     found = [rank["shards_saved"][kind] for rank in four]
     for rank in found:
@@ -183,6 +191,7 @@ def test_every_rank_resumes_with_the_same_bits(four: Reports, kind: str) -> None
 
 
 @engine
+@needs("shards_partly_trained")
 def test_partly_trained_models_of_several_groups_start_and_end_equal(four: Reports) -> None:
     for kind in ("1-fp32", "2-bf16", "3-bf16", "3-fp32"):
         found = [rank["shards_partly_trained"][kind] for rank in four]
@@ -194,6 +203,7 @@ def test_partly_trained_models_of_several_groups_start_and_end_equal(four: Repor
 
 
 @engine
+@needs("shards_beside_others", "shards")
 def test_engines_of_other_replicas_do_not_meet(four: Reports) -> None:
     found = [rank["shards_beside_others"] for rank in four]
     for m, rank in enumerate(found):
@@ -254,6 +264,7 @@ def test_sizes_that_ranks_cannot_form_are_refused(
 
 @engine
 @pytest.mark.parametrize("name", QUANTIZED + UNDER_ZERO)
+@needs("quantized_{name}")
 def test_quantized_gradients(four: Reports, name: str) -> None:
     """These checks assert on the ranks, and report that they have ended."""
     assert all(f"quantized_{name}" in report for report in four)
@@ -261,5 +272,6 @@ def test_quantized_gradients(four: Reports, name: str) -> None:
 
 @engine
 @pytest.mark.parametrize("name", WITHOUT_ZERO)
+@needs("quantized_{name}")
 def test_R291_R292_the_backward_pass_exchanges_the_gradients(four: Reports, name: str) -> None:
     assert all(f"quantized_{name}" in report for report in four)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
 from importlib import import_module
 from typing import Any
 
@@ -14,9 +13,11 @@ from torch import nn
 from consensus_opt import local_sgd
 from tests.support.launchers import RARE_CYCLES, launch
 from tests.support.problems import average_by_hand, flat, loss_of, mlp
+from tests.support.shared_jobs import needs, selected
 
 Build = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
 Step = Callable[[nn.Module, torch.optim.Optimizer, int, int], None]
+Reports = list[dict[str, tuple[bool, Any]]]
 
 MEAN = local_sgd(1)
 TIMEOUT = 30.0
@@ -53,9 +54,10 @@ def on_ranks(*jobs: tuple[str, int]) -> Callable[[Callable[[], None]], Any]:
         for job in jobs:
             TESTS.setdefault(job, {})[body.__name__] = body
 
+        @needs(lambda kind, n: (kind, n, body.__name__))
         @pytest.mark.parametrize(("kind", "n"), jobs)
-        def test(kind: str, n: int) -> None:
-            results = (rank[body.__name__] for rank in _results(kind, n))
+        def test(reports_of: Callable[[str, int], Reports], kind: str, n: int) -> None:
+            results = (rank[body.__name__] for rank in reports_of(kind, n))
             errors = [error for passed, error in results if not passed]
             assert not errors, "\n".join(errors)
 
@@ -64,10 +66,12 @@ def on_ranks(*jobs: tuple[str, int]) -> Callable[[Callable[[], None]], Any]:
     return decorate
 
 
-@cache
-def _results(kind: str, n: int) -> list[dict[str, tuple[bool, Any]]]:
+def run_job(request: pytest.FixtureRequest, kind: str, n: int) -> Reports:
+    """Run the selected tests of one job."""
+    tests = [(kind, n, name) for name in TESTS[kind, n]]
+    names = [name for _, _, name in selected(request, tests)]
     variables = PATIENT | (RARE_CYCLES if (kind, n) == FOUR else {})
-    return launch(kind, n, "tests.engines.horovod.worker", [kind], 480, variables)
+    return launch(kind, n, "tests.engines.horovod.worker", [kind, *names], 480, variables)
 
 
 def wrap(optimizer: Any, method: Any = MEAN, **options: Any) -> hvd.DistributedOptimizer:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import copy
 import pickle
 import time
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 import pytest
@@ -26,12 +28,14 @@ from tests.engines.horovod.rank import (
     GLOO,
     PATIENT,
     TIMEOUT,
+    Reports,
     assert_as_by_hand,
     by_hand,
     hvd,
     on_ranks,
     ordinary,
     process_set,
+    run_job,
     sgd,
     usual,
     wrap,
@@ -44,6 +48,12 @@ from tests.support.launchers import launch
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, train
 
 pytestmark = pytest.mark.horovod
+
+
+@pytest.fixture(scope="module")
+def reports_of(request: pytest.FixtureRequest) -> Callable[[str, int], Reports]:
+    """Start the job of a launcher and a number of ranks when a test first asks for it."""
+    return cache(partial(run_job, request))
 
 
 def test_the_module_is_horovods_own_but_for_the_optimizer() -> None:

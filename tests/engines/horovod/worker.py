@@ -1,6 +1,6 @@
-"""What each rank runs in the tests of Horovod: all tests marked ``@on_ranks`` for this job.
+"""What each rank runs in the tests of Horovod: the named tests among those marked ``@on_ranks``.
 
-horovodrun --gloo -np 4 python -m tests.engines.horovod.worker horovodrun-gloo
+horovodrun --gloo -np 4 python -m tests.engines.horovod.worker horovodrun-gloo TEST [TEST ...]
 
 A job calls ``hvd.init()`` only once, so it tests only one way to end. MPI cannot be started twice,
 and outside of elastic jobs, Horovod's rendezvous server sometimes keeps the ranks' old addresses.
@@ -28,13 +28,13 @@ from tests.support.launchers import report
 from tests.support.problems import mlp, train
 
 
-def main(kind: str) -> None:
+def main(kind: str, *names: str) -> None:
     torch.set_num_threads(1)
     failure_detection._LAST_RANK_SECONDS = 0.1  # the last one will not report
     hvd.init()
     gc.freeze()  # each test begins with a garbage collection
     tests = TESTS[kind, hvd.size()]
-    report(hvd.rank(), {name: run(test) for name, test in tests.items()})
+    report(hvd.rank(), {name: run(tests[name]) for name in names})
     if (kind, hvd.size()) == TWO:
         end_with_horovods_own_shutdown()
     elif (kind, hvd.size()) == FOUR:
@@ -118,4 +118,4 @@ if __name__ == "__main__":
         end_with_our_shutdown()
         report(rank, "complete")
     else:
-        main(sys.argv[1])
+        main(*sys.argv[1:])

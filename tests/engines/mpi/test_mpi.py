@@ -19,6 +19,7 @@ from tests.support import parity, streamed, uneven
 from tests.support.harness import error_of, run_ranks, side_by_side
 from tests.support.launchers import launch, launch_loosely
 from tests.support.problems import same
+from tests.support.shared_jobs import needs, selected
 
 pytestmark = pytest.mark.mpi
 
@@ -64,67 +65,79 @@ def results(n: int, *checks: str) -> Results:
 
 
 @pytest.fixture(scope="module")
-def four() -> Results:
-    return results(4, *ON_FOUR)
+def chosen(request: pytest.FixtureRequest) -> list[str]:
+    return selected(request, [*ON_TWO, *ON_FOUR])
 
 
 @pytest.fixture(scope="module")
-def two() -> Results:
-    return results(2, *ON_TWO)
+def four(chosen: list[str]) -> Results:
+    return results(4, *(name for name in ON_FOUR if name in chosen))
 
 
 @pytest.fixture(scope="module")
-def one() -> Results:
-    return results(1, *EVERYWHERE)
+def two(chosen: list[str]) -> Results:
+    return results(2, *(name for name in ON_TWO if name in chosen))
 
 
-def jobs(request: pytest.FixtureRequest, n: int) -> Results:
-    job: Results = request.getfixturevalue({1: "one", 2: "two", 4: "four"}[n])
-    return job
+@pytest.fixture(scope="module")
+def one(chosen: list[str]) -> Results:
+    return results(1, *(name for name in EVERYWHERE if name in chosen))
+
+
+@pytest.fixture
+def job(request: pytest.FixtureRequest, chosen: list[str], n: int) -> Results:
+    """The job of n ranks. It names ``chosen``, so that the checks of its tests are selected."""
+    return request.getfixturevalue({1: "one", 2: "two", 4: "four"}[n])
 
 
 # ---------------------------------------------------------------------------- the transport
 
 
 @pytest.mark.parametrize("n", [1, 2, 4])
-def test_operations_give_what_stacked_workers_have_in_every_dtype(
-    request: pytest.FixtureRequest, n: int
-) -> None:
-    assert jobs(request, n)["operations"] == [[]] * n
+@needs("operations")
+def test_operations_give_what_stacked_workers_have_in_every_dtype(job: Results, n: int) -> None:
+    assert job["operations"] == [[]] * n
 
 
 @pytest.mark.parametrize(("n", "name"), [(n, name) for n in METHODS for name in METHODS[n]])
-def test_ranks_follow_the_trajectory_of_stacked_workers(
-    request: pytest.FixtureRequest, n: int, name: str
-) -> None:
-    ranks = torch.stack([seen[name] for seen in jobs(request, n)["trajectories"]])
+@needs("trajectories")
+def test_ranks_follow_the_trajectory_of_stacked_workers(job: Results, n: int, name: str) -> None:
+    ranks = torch.stack([seen[name] for seen in job["trajectories"]])
     stacked = parity.train_stacked(name, n)
     parity.assert_same(name, ranks, stacked)
 
 
 @pytest.mark.parametrize("n", [1, 2, 4])
-def test_two_optimizers_in_turns_do_what_each_does_alone(
-    request: pytest.FixtureRequest, n: int
-) -> None:
-    for pairs in jobs(request, n)["two_optimizers"]:
+@needs("two_optimizers")
+def test_two_optimizers_in_turns_do_what_each_does_alone(job: Results, n: int) -> None:
+    for pairs in job["two_optimizers"]:
         assert all(same(in_turns, alone) for in_turns, alone in pairs)
 
 
+@needs("streams")
 def test_streaming_translates_adamw_and_resumes(four: Results) -> None:
     streamed.assert_linear(four["streams"])
 
 
 @pytest.mark.parametrize("name", ["workers_of_two_ranks", "ranks_mapped_by_node"])
+@needs("{name}")
 def test_replica_size_follows_a_plain_loop(four: Results, name: str) -> None:
     assert four[name] == [None] * 4  # the ranks assert
 
 
+@needs("quantized_gradients_follow_their_reference")
+def test_quantized_gradients_follow_their_reference(four: Results) -> None:
+    assert four["quantized_gradients_follow_their_reference"] == [None] * 4  # the ranks assert
+
+
+@needs("operations_of_a_step")
 def test_a_step_of_nodes_gives_mpi_only_its_header_and_payload(four: Results) -> None:
     """The send comes first, or a slow link would carry one direction after the other."""
     for seen in four["operations_of_a_step"]:
         assert seen == {"backward": [], "step": ["Iallgather", "Isend", "Irecv"]}
 
 
+@needs("bytes_sent")
 def test_bytes_are_counted_by_formula(four: Results) -> None:
     for seen in four["bytes_sent"]:
         count = seen["elements"]
@@ -135,6 +148,7 @@ def test_bytes_are_counted_by_formula(four: Results) -> None:
         assert seen["mean bfloat16"] == all_reduce_bytes(bf16, 4)
 
 
+@needs("sums")
 def test_a_sum_avoids_the_binomial_tree_and_is_bitwise_identical_to_it(four: Results) -> None:
     assert four["sums"][0] == {
         2: (["Isend", "Irecv"], True),
@@ -143,14 +157,17 @@ def test_a_sum_avoids_the_binomial_tree_and_is_bitwise_identical_to_it(four: Res
     }
 
 
+@needs("abandoned_sum")
 def test_the_buffer_of_a_sum_that_nobody_waits_for_is_not_freed(four: Results) -> None:
     assert four["abandoned_sum"] == [True] * 4
 
 
+@needs("handles")
 def test_transports_come_and_go_without_using_up_communicators(two: Results) -> None:
     assert all(len(handles) < 5 for handles in two["handles"])  # of 100 transports
 
 
+@needs("communicators")
 def test_any_intra_communicator_serves_and_others_are_refused(four: Results) -> None:
     seen = four["communicators"]
     assert [each["members"] for each in seen] == [[2.0, 0.0], [3.0, 1.0]] * 2
@@ -167,6 +184,7 @@ def test_any_intra_communicator_serves_and_others_are_refused(four: Results) -> 
     assert "write timeout=600.0" in seen[0]["timeout"]
 
 
+@needs("other_model_on_rank_1")
 def test_R039_a_model_that_differs_on_one_rank_is_named_on_all_ranks(four: Results) -> None:
     for longer, reordered in four["other_model_on_rank_1"]:
         assert longer.startswith("RankMismatchError: ranks [1] differ from the other 3")
@@ -176,6 +194,7 @@ def test_R039_a_model_that_differs_on_one_rank_is_named_on_all_ranks(four: Resul
         assert "'parameter #0: shape (2, 4), torch.float32'" in reordered
 
 
+@needs("small_buckets")
 def test_R040_no_message_of_a_model_exceeds_a_bucket_and_none_is_pickled(four: Results) -> None:
     for largest in four["small_buckets"]:
         assert set(largest) == {"Isend", "Irecv", "Iallreduce", "Iallgather", "Ibcast"}
@@ -183,6 +202,7 @@ def test_R040_no_message_of_a_model_exceeds_a_bucket_and_none_is_pickled(four: R
         assert max(largest.values()) <= 1000
 
 
+@needs("unusual_strides")
 def test_R042_parameters_of_any_strides_travel_as_one_flat_buffer(four: Results) -> None:
     for seen in four["unusual_strides"]:
         for did, should, strides_kept in seen:
@@ -190,6 +210,7 @@ def test_R042_parameters_of_any_strides_travel_as_one_flat_buffer(four: Results)
             assert strides_kept
 
 
+@needs("staged")
 def test_R043_without_a_gpu_aware_mpi_data_are_staged_on_the_host(four: Results) -> None:
     told = subprocess.check_output(["ompi_info", "--all", "--parsable"], text=True)
     (line,) = (k for k in told.splitlines() if "mpi_built_with_cuda_support:value" in k)
@@ -198,16 +219,19 @@ def test_R043_without_a_gpu_aware_mpi_data_are_staged_on_the_host(four: Results)
         assert aware == line.endswith(":true")
 
 
+@needs("four_megabytes_both_ways")
 def test_R044_both_partners_send_four_megabytes_first(two: Results) -> None:
     assert two["four_megabytes_both_ways"] == [True] * 2
 
 
+@needs("world_in_another_thread")
 def test_R046_user_code_uses_comm_world_in_another_thread_meanwhile(two: Results) -> None:
     for busy, alone, sums in two["world_in_another_thread"]:
         assert torch.equal(busy, alone)
         assert sums == {0 + 1}
 
 
+@needs("forked_data_loader")
 def test_forked_data_loaders_leave_the_communicator_as_it_is(two: Results) -> None:
     for model, models in two["forked_data_loader"]:
         assert all(torch.equal(model, other) for other in models)
@@ -216,6 +240,7 @@ def test_forked_data_loaders_leave_the_communicator_as_it_is(two: Results) -> No
 # ---------------------------------------------------------------------------- the process
 
 
+@needs("operations", "hook")
 def test_an_uncaught_exception_ends_only_jobs_of_several_ranks(one: Results, four: Results) -> None:
     assert one["hook"] == [(False, True)]
     assert four["hook"] == [(False, True)] * 4  # an earlier check has put it in place
@@ -282,20 +307,23 @@ ENDS = {
 
 
 @pytest.fixture(scope="module")
-def failed() -> dict[str, Any]:
+def failed(request: pytest.FixtureRequest) -> dict[str, Any]:
     of_four = ("rank_1_is_lost", "exit_on_rank_1", "all_exit_and_rank_0_is_late")
 
     def run(name: str) -> Any:
         return launch_loosely("mpirun", 4 if name in of_four else 2, FAILURES, [name], timeout=180)
 
-    return side_by_side(run, [*of_four, *ENDS, "raise_on_rank_1", "rank_0_polls_late"])
+    names = [*of_four, *ENDS, "raise_on_rank_1", "rank_0_polls_late"]
+    return side_by_side(run, selected(request, names))
 
 
+@needs("all_exit_and_rank_0_is_late")
 def test_an_orderly_exit_lets_all_ranks_finish_and_keeps_its_status(failed: dict[str, Any]) -> None:
     job = failed["all_exit_and_rank_0_is_late"].result()
     assert (job.status, job.reports) == (85, ["saved"] * 4), job.output
 
 
+@needs("raise_on_rank_1")
 def test_R038_an_exception_on_one_rank_ends_the_job_with_its_traceback(
     failed: dict[str, Any],
 ) -> None:
@@ -310,6 +338,7 @@ def test_R038_an_exception_on_one_rank_ends_the_job_with_its_traceback(
 
 
 @pytest.mark.parametrize("name", ENDS)
+@needs("{name}")
 def test_the_job_ends_with_the_status_of_the_rank_that_failed_first(
     failed: dict[str, Any], name: str
 ) -> None:
@@ -333,6 +362,7 @@ def without_rank_1(failed: dict[str, Any]) -> list[Any]:
     return job.reports
 
 
+@needs("rank_1_is_lost")
 def test_R038_a_silent_rank_is_named_by_all_others_in_every_call(without_rank_1: list[Any]) -> None:
     for rank in (0, 2, 3):
         for call in ("exchange", "mean", "construction"):
@@ -341,6 +371,7 @@ def test_R038_a_silent_rank_is_named_by_all_others_in_every_call(without_rank_1:
             assert text.startswith(f"rank 1 does not answer rank {rank}: ")
 
 
+@needs("exit_on_rank_1")
 def test_a_rank_that_exits_without_a_word_is_named_by_all_others(failed: dict[str, Any]) -> None:
     job = failed["exit_on_rank_1"].result()
     for rank in (0, 2, 3):
@@ -349,11 +380,13 @@ def test_a_rank_that_exits_without_a_word_is_named_by_all_others(failed: dict[st
         assert f"rank 1 does not answer rank {rank}: " in text
 
 
+@needs("rank_0_polls_late")
 def test_a_call_whose_messages_have_arrived_does_not_fail(failed: dict[str, Any]) -> None:
     job = failed["rank_0_polls_late"].result()
     assert job.reports == [2.0, 1.0], job.output
 
 
+@needs("rank_1_is_lost")
 def test_R003_R132_ranks_that_part_are_named_with_what_to_do(without_rank_1: list[Any]) -> None:
     for rank, seen in enumerate(without_rank_1):
         assert "rank 0: step(), rank 1: synchronize()" in seen["skipped"]
@@ -368,6 +401,7 @@ def test_R003_R132_ranks_that_part_are_named_with_what_to_do(without_rank_1: lis
             assert "'with optimizer.join():' around the loop" in text
 
 
+@needs("uneven_data")
 def test_R130_ranks_go_on_without_those_that_ended_and_stop_with_the_first(four: Results) -> None:
     batches = uneven.BATCHES["all at different steps"]
     for name in ("local_sgd_2", "ring", "one_peer"):
@@ -375,6 +409,7 @@ def test_R130_ranks_go_on_without_those_that_ended_and_stop_with_the_first(four:
     assert [seen["stop"] for seen in four["uneven_data"]] == [[(3, 3), (3, 6)]] * 4
 
 
+@needs("found")
 def test_R047_under_mpirun_the_transport_and_torch_distributed_are_found(two: Results) -> None:
     for rank, seen in enumerate(two["found"]):
         assert seen["mpirun"] == f"MPITransport(rank {rank} of 2)"
@@ -382,6 +417,7 @@ def test_R047_under_mpirun_the_transport_and_torch_distributed_are_found(two: Re
         assert seen["sum"] == "1.0"
 
 
+@needs("found")
 def test_backends_that_disagree_are_both_named(two: Results) -> None:
     for rank, seen in enumerate(two["found"]):
         assert seen["alone in torch"] == (
@@ -391,6 +427,7 @@ def test_backends_that_disagree_are_both_named(two: Results) -> None:
         )
 
 
+@needs("wrong_address")
 def test_R048_a_wrong_address_is_named_with_rank_and_size(two: Results) -> None:
     assert two["wrong_address"][1].startswith(
         "PeerError: rank 1 of 2 did not meet the others at 127.0.0.1:9 within 2 s"

@@ -30,6 +30,7 @@ from consensus_opt.backends.base import HostStaging
 from consensus_opt.cli import estimates
 from consensus_opt.rounds.monitoring.prices import Price
 from tests.support.harness import run_ranks
+from tests.support.shared_jobs import needs, selected
 from tests.support.simulated_cluster import (
     LATENCY,
     NVLINK,
@@ -233,14 +234,19 @@ def with_faults(_: int) -> dict[str, Any]:
     return found | {"stream": job.stream(SMALL).races}
 
 
+CLUSTERS = {2: two_nodes, 4: four_nodes, 8: eight_nodes, "gloo": over_gloo}
+"""Each simulation is one check, because its trainings follow each other on one simulated GPU."""
+
+
 @pytest.fixture(scope="module")
-def runs() -> dict[str, Steps]:
-    clusters = two_nodes, four_nodes, eight_nodes, over_gloo
-    jobs = (run_ranks(1, job, timeout=300)[0] for job in clusters)
+def runs(request: pytest.FixtureRequest) -> dict[str, Steps]:
+    clusters = selected(request, CLUSTERS, "nodes")
+    jobs = (run_ranks(1, CLUSTERS[each], timeout=300)[0] for each in clusters)
     return {name: steps for job in jobs for name, steps in job.items()}
 
 
 @pytest.mark.parametrize(("name", "calls"), [("ResNet-50", 2), ("ResNet-50 on 4 nodes", 3)])
+@needs(2, 4)
 def test_a_streamed_step_waits_for_nothing(runs: dict[str, Steps], name: str, calls: int) -> None:
     assert runs[name].most("host wait", "training") == 0
     assert runs[name].most("blocking message", "training") == 0
@@ -253,6 +259,7 @@ def test_a_streamed_step_waits_for_nothing(runs: dict[str, Steps], name: str, ca
     ("name", "calls"),
     [("frozen base", 2), ("two exchanges", 4), ("one bit, share 0.25", 3)],
 )
+@needs(2, 4)
 def test_a_one_bit_exchange_makes_few_aligned_calls(
     runs: dict[str, Steps], name: str, calls: int
 ) -> None:
@@ -260,6 +267,7 @@ def test_a_one_bit_exchange_makes_few_aligned_calls(
     assert runs[name].most("unaligned message") == 0
 
 
+@needs(2)
 def test_an_exchange_of_resnet_50_is_one_pass_and_few_launches(runs: dict[str, Steps]) -> None:
     steps = runs["two exchanges"]
     searches = 4 * 4  # bytes: the step reads x for NaN in each exchange, and twice for writes
@@ -271,6 +279,7 @@ def test_an_exchange_of_resnet_50_is_one_pass_and_few_launches(runs: dict[str, S
     ("name", "launches"),
     [("one bit, share 0.25", 42), ("one bit, no kernels", 200)],
 )
+@needs(2, 4)
 def test_one_bit_in_the_background_waits_for_nothing(
     runs: dict[str, Steps], name: str, launches: int
 ) -> None:
@@ -284,6 +293,7 @@ def test_one_bit_in_the_background_waits_for_nothing(
 @pytest.mark.parametrize(
     "name", ["DDP on NVLink", "DDP on PCIe", "FSDP2", "two optimizers", "delay=4", "gloo"]
 )
+@needs(2, 4, "gloo")
 def test_a_round_is_hidden_behind_the_next_step(runs: dict[str, Steps], name: str) -> None:
     assert STEP <= runs[name].seconds <= 0.42
 
@@ -321,27 +331,32 @@ def test_a_sharded_models_round_in_two_phases_avoids_nccl_and_is_hidden(
     assert STEP <= steps.seconds <= 0.41
 
 
+@needs(2)
 def test_only_the_all_gather_inside_a_node_is_exposed(runs: dict[str, Steps]) -> None:
     gathered = 7 / 8 * values(gpt2())  # bytes: half of the model in half precision
     slower = runs["all on PCIe"].seconds - runs["DDP on PCIe"].seconds
     assert slower == pytest.approx(gathered / PCIE - gathered / NVLINK, rel=0.01)
 
 
+@needs("gloo")
 def test_gloo_is_staged_off_the_compute_stream(runs: dict[str, Steps]) -> None:
     assert runs["gloo"].most("host wait", "training") == 0
     assert runs["gloo"].most("blocking message", "training") == 0
     assert runs["gloo"].most("blocking copy") == 0
 
 
+@needs(4)
 def test_parameters_that_move_in_each_step_make_no_step_wait(runs: dict[str, Steps]) -> None:
     assert runs["new memory"].most("host wait", "training") == 0
     assert runs["new memory"].most("blocking message", "training") == 0
 
 
+@needs(2)
 def test_settings_on_the_gpu_are_read_once_in_a_step(runs: dict[str, Steps]) -> None:
     assert runs["tensor settings"].most("host wait", "training") == 1
 
 
+@needs(2)
 def test_watching_frozen_weights_makes_the_host_wait_in_no_step(runs: dict[str, Steps]) -> None:
     assert runs["frozen base"].most("host wait", "training") == 0
     assert runs["frozen base"].most("blocking copy") == 0
@@ -349,16 +364,19 @@ def test_watching_frozen_weights_makes_the_host_wait_in_no_step(runs: dict[str, 
 
 
 @pytest.mark.parametrize("name", METHODS)
+@needs(4)
 def test_only_a_round_makes_the_host_wait(runs: dict[str, Steps], name: str) -> None:
     without, with_round = sorted(runs[name].counts("host wait", "training"))
     assert (without, with_round) <= (0, METHODS[name][1])
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "gossip", "dppf"])
+@needs(4)
 def test_a_step_without_a_round_launches_nothing(runs: dict[str, Steps], name: str) -> None:
     assert runs[name].counts("launch")[0] == 0
 
 
+@needs(*CLUSTERS)
 def test_streams_never_race_and_threads_keep_to_their_own(runs: dict[str, Steps]) -> None:
     for name, steps in runs.items():
         assert not steps.races, name

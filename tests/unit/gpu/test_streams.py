@@ -20,6 +20,7 @@ from consensus_opt.backends.torch_distributed import Works
 from consensus_opt.quantized import _stages
 from consensus_opt.quantized._layout import Gradient
 from tests.support.harness import run_ranks
+from tests.support.shared_jobs import selected
 from tests.support.simulated_cluster import Cluster
 from tests.support.simulated_engines import DDP, FSDP, ZeRO2, ZeRO3
 from tests.support.simulated_gpu import DEVICE, SimulatedGPU
@@ -143,14 +144,15 @@ FAULTS: dict[str, tuple[Callable[[Cluster], None], str]] = {
 """Each with a part of the race that it causes."""
 
 
-def with_faults(_: int) -> dict[str, set[str]]:
+def with_faults(_: int, names: list[str]) -> dict[str, set[str]]:
     cluster = Cluster(SimulatedGPU(), 4)
-    return {name: races_of(cluster, run) for name, (run, _) in FAULTS.items()}
+    return {name: races_of(cluster, FAULTS[name][0]) for name in names}
 
 
 @pytest.fixture(scope="module")
-def races() -> Any:
-    return run_ranks(1, with_faults)[0]
+def races(request: pytest.FixtureRequest) -> Any:
+    names = selected(request, FAULTS, "name")
+    return run_ranks(1, with_faults, names)[0]
 
 
 @pytest.mark.parametrize("name", FAULTS)
