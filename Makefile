@@ -11,7 +11,7 @@ ARGS ?=
 # Many tests wait for a peer or a timeout: three files at a time keep two cores busy. In the order
 # of the folders, long jobs come first and short files fill up the end.
 PYTEST := pytest -n 3 --dist loadfile --no-loadscope-reorder
-QUICK_TESTS := tests/unit tests/docs -m "not slow" --ignore tests/unit/gpu --ignore tests/unit/test_packaging.py
+UNIT_TESTS := tests/unit tests/docs -m "not slow" --ignore tests/unit/gpu --ignore tests/unit/test_packaging.py
 BESIDE_LINT = tools/lint.sh >$(STAMPS)/lint.log 2>&1 & $(IN_ENV) $(1); tests=$$?; \
 	wait $$!; lint=$$?; cat $(STAMPS)/lint.log; exit $$((tests ? tests : lint))
 
@@ -20,18 +20,27 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: run test check lint format bench gpu docs site reference dist engines newest clean help
+.PHONY: run test test-all test-long test-setup check lint format bench gpu docs site reference dist engines newest clean help
 
 run: $(STAMPS)/demo $(STAMPS)/kernels ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
 	@$(IN_ENV) python -m benchmarks.demo $(ARGS)
 
-test: $(STAMPS)/test $(STAMPS)/kernels ## lint and every test, with every engine (ARGS="-k ring" for some)
-	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
-		echo "The tests of the engines that are left out will not run." >&2; }
+test: test-setup ## lint, and the quick tests under every launcher (5 minutes)
+	@($(call BESIDE_LINT,$(PYTEST) --suite quick $(ARGS))); status=$$?; \
+		sed -n 's/^#> //p' tests/quick.txt; exit $$status
+
+test-all: test-setup ## lint, and every test (30 minutes; ARGS="-k ring" for some)
 	@$(call BESIDE_LINT,$(PYTEST) --durations=15 $(ARGS))
 
-check: $(STAMPS)/test $(STAMPS)/kernels ## lint, and the quick tests: a contributor's loop
-	@$(call BESIDE_LINT,$(PYTEST) -n 2 --no-preload $(QUICK_TESTS) $(ARGS))
+test-long: test-setup ## every test in its long variant: all combinations, and fresh random examples
+	@$(IN_ENV) CONSENSUS_OPT_LONG=1 $(PYTEST) --durations=15 --timeout=1800 $(ARGS)
+
+test-setup: $(STAMPS)/test $(STAMPS)/kernels
+	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
+		echo "The tests of the engines that are left out will not run." >&2; }
+
+check: $(STAMPS)/test $(STAMPS)/kernels ## lint, and the unit tests, which need no engine
+	@$(call BESIDE_LINT,$(PYTEST) -n 2 --no-preload $(UNIT_TESTS) $(ARGS))
 
 lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
 	@tools/lint.sh
@@ -72,7 +81,7 @@ clean: ## remove the environments and everything that was made here
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 help: ## this list
-	@sed -n 's/^\([a-z]*\):[^#]*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
 
 $(STAMPS)/demo $(STAMPS)/report: $(INSTALLER)
 	@tools/install.sh $(@F)

@@ -20,6 +20,8 @@ import pytest
 
 from tests.support import preload, thoroughness
 
+pytest_plugins = ["pytester", "tests.support.suites"]
+
 ENGINES = {
     "mpi": ("mpi4py", "mpirun"),
     "horovod": ("horovod", "horovodrun"),
