@@ -80,5 +80,5 @@ def _across(optimizer: Any) -> Any:
 
 
 def _answer(optimizer: Any) -> None:
-    optimizer.mean_model.answer(optimizer._rounds.answer())
+    optimizer.mean_model.answer(optimizer._keeper.answer())
     optimizer.transport.wait_for_round()  # Horovod's join must not begin while a message is running

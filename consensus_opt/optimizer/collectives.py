@@ -50,7 +50,7 @@ class Collectives(Connection):
             RankMismatchError: If the elastic job has another name, model or method.
             PeerError: If that job has ended, or its store does not answer in time.
         """
-        return steps(self._rounds, self, stop, stateful, by_time, every)
+        return steps(self._keeper, self, stop, stateful, by_time, every)
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
@@ -90,7 +90,7 @@ class Collectives(Connection):
     def mean_of(self, value: float | Tensor) -> float:
         """Return the mean of a number over the workers, bitwise identical on all; collective."""
         self.connect()
-        return self._rounds.workers.atomically(lambda: means.of_number(self._rounds, value))
+        return self._keeper.workers.atomically(lambda: means.of_number(self._keeper, value))
 
     def ensemble(self, outputs: Tensor) -> Tensor:
         """Return the mean over the workers of their own models' ``outputs``; a collective call.
@@ -101,12 +101,12 @@ class Collectives(Connection):
         """
         self.connect()
         self.mean_model.check_absent("ensemble()")
-        return self._rounds.workers.atomically(lambda: means.of_outputs(self._rounds, outputs))
+        return self._keeper.workers.atomically(lambda: means.of_outputs(self._keeper, outputs))
 
     def consensus_distance(self) -> float:
         """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
         self.connect()
-        return math.hypot(*self._rounds.workers.atomically(self.mean_model.distances).values())
+        return math.hypot(*self._keeper.workers.atomically(self.mean_model.distances).values())
 
     def consensus_distances(self) -> dict[str, float]:
         """Return Xi of each parameter by its name, exactly; a collective call.
@@ -122,7 +122,7 @@ class Collectives(Connection):
         for model in self.mean_model.models[:1]:
             names |= {id(p): name for name, p in model.named_parameters()}
         self.connect()
-        found = self._rounds.workers.atomically(self.mean_model.distances)
+        found = self._keeper.workers.atomically(self.mean_model.distances)
         return {name: found[key] for key, name in names.items() if key in found}
 
     @contextmanager
@@ -138,7 +138,7 @@ class Collectives(Connection):
           raises ``EndOfDataError``, which the block catches. If the last batch called
           ``scaler.unscale_``, call ``scaler.update()`` after the block.
         """
-        rounds = self._rounds
+        keeper = self._keeper
         if uneven not in _JOIN_MODES:
             raise ValueError(
                 f"uneven is {uneven!r}; it must be one of {_JOIN_MODES}; write "
@@ -151,39 +151,39 @@ class Collectives(Connection):
                 "round is next: give all ranks equally many batches, "
                 "DistributedSampler(dataset, drop_last=True)"
             )
-        if rounds.context.method.keeps_workers_identical and rounds.context.transport.size > 1:
+        if keeper.context.method.keeps_workers_identical and keeper.context.transport.size > 1:
             raise RuntimeError(
                 "join() lets a worker without data take part in rounds, and quantized_gradients() "
                 "has none; write 'with ddp_model.join():', or give all ranks equally many batches"
             )
-        rounds.workers.check(Call.ENDED)
+        keeper.workers.check(Call.ENDED)
         _OPEN.block = True
-        rounds.configure(join=uneven)
+        keeper.configure(join=uneven)
         try:
             with suppress(EndOfDataError):
                 yield
                 self._answer_others()
         finally:
             _OPEN.block = False
-            rounds.configure(join=None)
+            keeper.configure(join=None)
 
     def _answer_others(self) -> None:
         """Shadow the collective calls of workers with more data, until all have finished."""
         self.connect()
         call = None
         while self.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
-            call = self._rounds.answer()
+            call = self._keeper.answer()
             self.mean_model.answer(call)
 
     def _stop_with_others(self) -> None:
         """Before a step with a round, raise ``EndOfDataError`` if a worker has no more data."""
-        rounds = self._rounds
-        if not (is_due(rounds.context, rounds.state) or is_awaited(rounds.context, rounds.state)):
+        keeper = self._keeper
+        if not (is_due(keeper.context, keeper.state) or is_awaited(keeper.context, keeper.state)):
             return
-        with rounds.context.guard.hold():
-            ended = list(rounds.checks.before_call(Call.ASK).ended)
+        with keeper.context.guard.hold():
+            ended = list(keeper.checks.before_call(Call.ASK).ended)
         if ended:
             raise EndOfDataError(
-                f"ranks {ended} have run out of data before step {rounds.state.clock + 1}, and "
+                f"ranks {ended} have run out of data before step {keeper.state.clock + 1}, and "
                 "join('stop') ends the loop on all ranks"
             )

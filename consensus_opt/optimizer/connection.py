@@ -21,7 +21,7 @@ _HAS_ROUNDS: Any = WeakIdKeyDictionary()
 class Connection(Wrapper):
     """The transports of an optimizer; a copy of it has none until it connects."""
 
-    _rounds: Keeper
+    _keeper: Keeper
     _timeout: float | None
     _replica_size: ReplicaSize
     _is_connected = False
@@ -37,7 +37,12 @@ class Connection(Wrapper):
                 "this is a copy of an optimizer, and finds the other workers in its first step; "
                 "call optimizer.connect() on all ranks to find them now"
             )
-        return self._rounds.context.transport
+        return self._keeper.context.transport
+
+    @property
+    def _rounds(self) -> Keeper:
+        """The name of ``_keeper`` in earlier releases, which profiling scripts use."""
+        return self._keeper
 
     def connect(
         self, transport: Transport | None = None, shards: Transport | None = None
@@ -49,7 +54,7 @@ class Connection(Wrapper):
         """
         self._connect(transport, shards)
         if self.transport.drain is not None:  # the caller's messages would mix with those in flight
-            self._rounds.drain()
+            self._keeper.drain()
         return self.transport
 
     def _connect(
@@ -58,16 +63,16 @@ class Connection(Wrapper):
         shards: Transport | None = None,
         is_default: bool = False,
     ) -> None:
-        rounds = self._rounds
+        keeper = self._keeper
         if transport is not None:
-            rounds.connect(transport, shards)
+            keeper.connect(transport, shards)
             self._is_connected = Connection.is_in_use = True
-            self._shards = rounds.context.shards.size
+            self._shards = keeper.context.shards.size
             transport.attach(self)
-            rounds.hook_gradients(self, is_default)
-        elif (new := rounds.context.engine.new_transport()) is not None:
-            rounds.connect(new, restarted=True)
-            rounds.checks.start([])
+            keeper.hook_gradients(self, is_default)
+        elif (new := keeper.context.engine.new_transport()) is not None:
+            keeper.connect(new, restarted=True)
+            keeper.checks.start([])
             new.attach(self)
         elif not self._is_connected:
             if self._shards > 1:
@@ -79,18 +84,18 @@ class Connection(Wrapper):
 
     def _follow_earlier_method(self) -> None:
         """Take over, if the running script changes to or from ``quantized_gradients()``."""
-        context = self._rounds.context
+        context = self._keeper.context
         if context.transport.size == 1 or not isinstance(self._inner, Optimizer):
             return
         if context.method.keeps_workers_identical:
-            self._rounds.are_identical = not _HAS_ROUNDS.pop(self._inner, False)
+            self._keeper.are_identical = not _HAS_ROUNDS.pop(self._inner, False)
         else:
             remove_hooks_across_workers(context.engine.parameters())
             _HAS_ROUNDS[self._inner] = True
 
     def _find_transport(self) -> Transport:
-        if own := self._rounds.workers.find_transport(self._timeout, self._replica_size):
+        if own := self._keeper.workers.find_transport(self._timeout, self._replica_size):
             return own
-        keeps_ddp = self._rounds.context.method.keeps_workers_identical
-        model = None if keeps_ddp else next(iter(self._rounds.context.inventory.models), None)
+        keeps_ddp = self._keeper.context.method.keeps_workers_identical
+        model = None if keeps_ddp else next(iter(self._keeper.context.inventory.models), None)
         return find_transport(self._timeout, model, self._replica_size)

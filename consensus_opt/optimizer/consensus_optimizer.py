@@ -117,12 +117,12 @@ class ConsensusOptimizer(Collectives):
         self._timeout = None if timeout is None else seconds(timeout)
         self._replica_size = replica_size
         self._broadcast = broadcast
-        self._rounds.monitor.sinks = as_sinks(telemetry)
+        self._keeper.monitor.sinks = as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards, is_default=transport is None)
         self._follow_earlier_method()
-        context = self._rounds.context
+        context = self._keeper.context
         holds_only_private = transport is not None and not context.inventory.shared()
-        if self._shards > 1 or (holds_only_private and self._rounds.ddp is None):
+        if self._shards > 1 or (holds_only_private and self._keeper.ddp is None):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
@@ -132,13 +132,13 @@ class ConsensusOptimizer(Collectives):
         if method.adds_differences and model is not None and not context.engine.weights():
             Loads(self, model)  # an engine with master weights follows loads itself
         if context.ranks_per_node > 1 and not context.is_elastic:
-            self._rounds.checks.start([])  # so the node can tell whether all its ranks have loaded
+            self._keeper.checks.start([])  # so the node can tell whether all its ranks have loaded
         if (carried := state_dicts.take_carried(optimizer)) is not None:
-            self._rounds.load(carried)  # the optimizer was loaded before it was wrapped
-            state_dicts.reassign(carried, self._rounds)
-            warn_of_lost_state(self._rounds.context, carried["worker"])
-        start = self._rounds.start_values(self._untrained(self.models))
-        self._rounds.checks.start(start if broadcast else [])
+            self._keeper.load(carried)  # the optimizer was loaded before it was wrapped
+            state_dicts.reassign(carried, self._keeper)
+            warn_of_lost_state(self._keeper.context, carried["worker"])
+        start = self._keeper.start_values(self._untrained(self.models))
+        self._keeper.checks.start(start if broadcast else [])
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
@@ -146,34 +146,34 @@ class ConsensusOptimizer(Collectives):
         self._wrap(optimizer, forwards_methods=method.keeps_workers_identical)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         if method.keeps_workers_identical:
-            self._rounds = GradientSteps(inventory, method)
+            self._keeper = GradientSteps(inventory, method)
         elif engine is None:  # a copy, which is no member of an elastic job
-            self._rounds = Rounds(inventory, method)
+            self._keeper = Rounds(inventory, method)
         else:
-            self._rounds = find_rounds(inventory, method)
+            self._keeper = find_rounds(inventory, method)
         self._overwritten = Overwritten()
         vars(self).update(
-            workers=Workers(self._rounds), mean_model=MeanModel(optimizer, self._rounds)
+            workers=Workers(self._keeper), mean_model=MeanModel(optimizer, self._keeper)
         )
 
     def _untrained(self, models: Sequence[nn.Module]) -> list[Tensor]:
         """Return the tensors of these modules that the engine does not hold."""
-        engine = self._rounds.context.engine
+        engine = self._keeper.context.engine
         held = {id(p) for p in (*engine.parameters(), *engine.weights())}
         found = (t for model in models for t in (*model.parameters(), *model.buffers()))
         return [t for t in found if id(t) not in held and can_be_averaged(t)]
 
     def _add_models(self, models: Sequence[nn.Module]) -> None:
         """Broadcast new modules from rank 0, unless training has begun."""
-        context = self._rounds.context
+        context = self._keeper.context
         context.inventory.listen()
-        if self._rounds.ddp is not None:
-            self._rounds.ddp.add(nn.ModuleList(models))
+        if self._keeper.ddp is not None:
+            self._keeper.ddp.add(nn.ModuleList(models))
         has_peers = context.transport.size * context.ranks_per_node > 1
         if self._broadcast and self._last is None and has_peers:
             tensors = self._untrained(models)
             with self._overwritten.keeping(tensors):
-                self._rounds.checks.start(tensors, if_resumed=False)
+                self._keeper.checks.start(tensors, if_resumed=False)
 
     @property
     def models(self) -> list[nn.Module]:
@@ -183,18 +183,18 @@ class ConsensusOptimizer(Collectives):
     @property
     def method(self) -> Method:
         """The ``Method`` in use."""
-        return self._rounds.context.method
+        return self._keeper.context.method
 
     @property
     def total_steps(self) -> int | None:
         """Number of steps that training will take, or None; set it to one number on all ranks."""
-        return self._rounds.context.total_steps
+        return self._keeper.context.total_steps
 
     @total_steps.setter
     def total_steps(self, steps: int) -> None:
         example = "total_steps=epochs * len(loader)"
-        self._rounds.configure(total_steps=integer(steps, "total_steps", example))
-        self._rounds.monitor.expected_steps = None
+        self._keeper.configure(total_steps=integer(steps, "total_steps", example))
+        self._keeper.monitor.expected_steps = None
 
     def expect_steps(self, steps: int) -> None:
         """Pass the number of steps that a scheduler or a framework expects; on all ranks.
@@ -202,7 +202,7 @@ class ConsensusOptimizer(Collectives):
         It becomes ``total_steps``, unless that is already set or the method's schedules depend on
         it. In either case it warns if the period is longer than the training.
         """
-        monitor = self._rounds.monitor
+        monitor = self._keeper.monitor
         if steps < 1 or (self.total_steps is not None and monitor.expected_steps is None):
             return
         if self.method.ignores_total_steps:
@@ -212,17 +212,17 @@ class ConsensusOptimizer(Collectives):
     @property
     def clock(self) -> int:
         """Calls of ``step()`` so far."""
-        return self._rounds.state.clock
+        return self._keeper.state.clock
 
     @property
     def rounds(self) -> int:
         """Rounds so far."""
-        return self._rounds.state.rounds
+        return self._keeper.state.rounds
 
     @property
     def bytes_sent(self) -> int:
         """Payload bytes that this process has sent in rounds so far."""
-        return self._rounds.monitor.log.bytes_sent
+        return self._keeper.monitor.log.bytes_sent
 
     def summary(self) -> dict[str, float]:
         """Return this process's statistics since its first step, without communicating.
@@ -235,14 +235,14 @@ class ConsensusOptimizer(Collectives):
         - the latest ``distance``, ``target``, ``push`` and ``quantization_error``, if the method
           has them
         """
-        return self._rounds.monitor.log.figures()
+        return self._keeper.monitor.log.figures()
 
     def log_summary(self) -> None:
         """Print the summary that rank 0 otherwise prints at exit."""
-        self._rounds.monitor.log.finish()
+        self._keeper.monitor.log.finish()
 
     def __repr__(self) -> str:
-        workers = self._rounds.state.workers
+        workers = self._keeper.state.workers
         return f"{type(self).__name__}({self.method}, workers={workers}) around {self._inner!r}"
 
     # ------------------------------------------------------------------ the step
@@ -261,7 +261,7 @@ class ConsensusOptimizer(Collectives):
         """
         arguments = () if arguments == (None,) else arguments
         keywords = {} if keywords == {"closure": None} else keywords
-        if not self._rounds.context.engine.begin_step():
+        if not self._keeper.context.engine.begin_step():
             self._is_asked_by_dcp = isinstance(self._inner, torch.optim.Optimizer)  # not ZeRO
             return self._inner.step(*arguments, **keywords)
         self.mean_model.check_absent("step()")
@@ -269,7 +269,7 @@ class ConsensusOptimizer(Collectives):
         loss = step.update(*arguments, **keywords)
         if loss is not None:
             self.report_loss(loss)
-        self._rounds.after_update(step)
+        self._keeper.after_update(step)
         return loss
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -285,20 +285,20 @@ class ConsensusOptimizer(Collectives):
                 "invalidate the capture"
             )
         self._connect()
-        if self._rounds.ddp is not None:
-            self._rounds.ddp.before_step()
-        if isinstance(self._rounds, GradientSteps) and not self._rounds.are_identical:
+        if self._keeper.ddp is not None:
+            self._keeper.ddp.before_step()
+        if isinstance(self._keeper, GradientSteps) and not self._keeper.are_identical:
             self.mean_model.synchronize("average")
-            self._rounds.make_state_identical(scalers_of(self) if self._scaled else [])
+            self._keeper.make_state_identical(scalers_of(self) if self._scaled else [])
             if self._scaled:  # the workers may have computed these gradients at different scales
                 self._scaled.skip()
-        if self._rounds.context.join == "stop":
+        if self._keeper.context.join == "stop":
             self._stop_with_others()
         self._overwritten.values.clear()
         vars(self)["_last"] = step = self._scaled or Step(self._inner.step)
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
-        self._rounds.before_update(step)
+        self._keeper.before_update(step)
         return step
 
     def report_loss(self, loss: float | Tensor) -> None:
@@ -307,7 +307,7 @@ class ConsensusOptimizer(Collectives):
         Call it before ``step()``. A loss that a closure returns is reported automatically. Stacked
         workers pass one loss each.
         """
-        self._rounds.report_loss(loss)
+        self._keeper.report_loss(loss)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group to the inner optimizer. Call it on all ranks.
@@ -316,11 +316,11 @@ class ConsensusOptimizer(Collectives):
         rounds: it leaves that to DistributedDataParallel, and without one this call broadcasts.
         """
         if "_inner" in vars(self):
-            known = {id(p) for p in self._rounds.context.engine.start_values()}
+            known = {id(p) for p in self._keeper.context.engine.start_values()}
             self._inner.add_param_group(param_group)
-            new = [p for p in self._rounds.context.engine.start_values() if id(p) not in known]
+            new = [p for p in self._keeper.context.engine.start_values() if id(p) not in known]
             if self._broadcast:
-                self._rounds.add_parameters(new)
+                self._keeper.add_parameters(new)
 
     # ------------------------------------------------------------------ checkpoints and copies
 
@@ -333,8 +333,8 @@ class ConsensusOptimizer(Collectives):
         """
         for pre_hook in self._optimizer_state_dict_pre_hooks.values():
             pre_hook(self)
-        self._rounds.monitor.saves.note()
-        state = state_dicts.with_rounds(self._inner.state_dict(), self._rounds)
+        self._keeper.monitor.saves.note()
+        state = state_dicts.with_rounds(self._inner.state_dict(), self._keeper)
         if self._is_asked_by_dcp:  # of a flattened state, it loads only the keys that a group has
             self.param_groups[0][KEY] = {}
         for post_hook in self._optimizer_state_dict_post_hooks.values():
@@ -355,14 +355,14 @@ class ConsensusOptimizer(Collectives):
         carried = None
         if state_dict or own is None:
             state_dicts.restore_indices(state_dict)
-            self._inner.load_state_dict(state_dicts.in_own_order(state_dict, self._rounds))
+            self._inner.load_state_dict(state_dicts.in_own_order(state_dict, self._keeper))
             carried = state_dicts.take_carried(self._inner)
         if own := own or carried:
-            self._rounds.load(state_dicts.unpacked(own, carried, self._rounds))
+            self._keeper.load(state_dicts.unpacked(own, carried, self._keeper))
             if self.clock:
                 self._overwritten.restore()
         elif not self.method.keeps_workers_identical:  # otherwise it needs no state
-            self._rounds.reset_memory()
+            self._keeper.reset_memory()
             warnings.warn(
                 f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "
                 f"ConsensusOptimizer; the communication clock stays at {self.clock}",
@@ -378,14 +378,14 @@ class ConsensusOptimizer(Collectives):
         moving centre, error feedback, control variates, and a round in flight. The clock and the
         inner optimizer are unchanged. It does not communicate.
         """
-        self._rounds.reset_memory()
+        self._keeper.reset_memory()
 
     def __getstate__(self) -> dict[str, Any]:
-        context = self._rounds.context
+        context = self._keeper.context
         return {
             "held": (self._inner, self.method, list(self.models)),
             "settings": (self._timeout, self._replica_size, self._broadcast),
-            "rounds": self._rounds.save(),
+            "rounds": self._keeper.save(),
             "workers": (context.total_steps, self._shards),
             "agreed": {"order": context.order, "whole": context.replicated},
             "has private": context.inventory.has_private,
@@ -395,12 +395,12 @@ class ConsensusOptimizer(Collectives):
         self._set_up(*state["held"])
         self._timeout, self._replica_size, self._broadcast = state["settings"]
         total_steps, self._shards = state["workers"]
-        self._rounds.configure(total_steps=total_steps)
+        self._keeper.configure(total_steps=total_steps)
         if agreed := state.get("agreed"):
-            self._rounds.configure(order=agreed["order"], replicated=agreed["whole"])
+            self._keeper.configure(order=agreed["order"], replicated=agreed["whole"])
         if not state.get("has private", self._shards == 1):
-            self._rounds.context.inventory.share_all()
-        self._rounds.load(state["rounds"])
+            self._keeper.context.inventory.share_all()
+        self._keeper.load(state["rounds"])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ConsensusOptimizer:
         twin = type(self).__new__(type(self))

@@ -17,30 +17,30 @@ from consensus_opt.transports.tensors import layout
 from consensus_opt.transports.transport import Pending, Transport, total
 
 
-def of_number(rounds: Keeper, value: float | Tensor) -> float:
+def of_number(keeper: Keeper, value: float | Tensor) -> float:
     """Return the mean of a number over all ranks."""
-    context = rounds.context
+    context = keeper.context
     context.check_outside_join("mean_of()")
     own = one_number(value, context.transport.batch)
     with context.guard.hold():
-        rounds.checks.before_call(Call.MEAN_OF)
+        keeper.checks.before_call(Call.MEAN_OF)
         own = context.transport.of_worker(own.unsqueeze(-1))
         rows = context.transport.gather(total(own, context.shards) / context.shards.size)
     return float(rows.mean())
 
 
-def of_outputs(rounds: Keeper, outputs: Tensor) -> Tensor:
+def of_outputs(keeper: Keeper, outputs: Tensor) -> Tensor:
     """Return the mean of a tensor over the workers."""
-    rounds.context.check_outside_join("ensemble()")
+    keeper.context.check_outside_join("ensemble()")
     if not outputs.is_floating_point():
         raise TypeError(
             f"outputs are {outputs.dtype}, and ensemble() forms their mean; write "
             "optimizer.ensemble(model(x).softmax(-1)).argmax(-1)"
         )
     mean = outputs.detach().clone(memory_format=torch.contiguous_format)
-    transport = rounds.context.transport
-    with rounds.context.guard.hold():
-        rounds.checks.before_call(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
+    transport = keeper.context.transport
+    with keeper.context.guard.hold():
+        keeper.checks.before_call(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
         transport.mean(mean.view(*transport.batch, -1))
     return mean[0] if transport.batch else mean
 

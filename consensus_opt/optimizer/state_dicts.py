@@ -62,13 +62,13 @@ def _rebuilt(values: Iterable[Any], context: Any) -> Entry:
 register_pytree_node(Entry, lambda e: (list(e.values()), (list(e), dict(vars(e)))), _rebuilt)
 
 
-def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Keeper) -> dict[str, Any]:
+def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, keeper: Keeper) -> dict[str, Any]:
     """Return the state of rounds, also if ``torch.distributed.checkpoint`` has loaded it."""
     value = own["history"][_CARRIER]
     if not isinstance(value, str):  # tensors of another shard would corrupt this one
-        return dict(value[0] if value[1] == _shard(rounds) else without_tensors(value[0]))
+        return dict(value[0] if value[1] == _shard(keeper) else without_tensors(value[0]))
     if isinstance(own, Entry) and own.unloaded and value is not own.unloaded:  # an earlier folder
-        if rounds.state.compressors and not own.tensors:
+        if keeper.state.compressors and not own.tensors:
             warn_of_loss("the error-feedback state", "convert this folder with dcp_to_torch_save")
         own = own.shown()
     empty: dict[str, Any] = {"kept": {}, "outer": None, "compressed": []}  # a folder omits {}
@@ -76,23 +76,23 @@ def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, rounds: Keeper
     return rest | own | {"history": empty | own["history"]}
 
 
-def _shard(rounds: Keeper) -> str:
-    return f"{rounds.context.shards.rank} of {rounds.context.shards.size}"
+def _shard(keeper: Keeper) -> str:
+    return f"{keeper.context.shards.rank} of {keeper.context.shards.size}"
 
 
-def with_rounds(inner: dict[str, Any], rounds: Keeper) -> dict[str, Any]:
+def with_rounds(inner: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
     """Return the inner optimizer's state dict with the state of rounds, and no NumPy numbers."""
-    own = Entry(rounds.save())
-    own.shard = _shard(rounds)
+    own = Entry(keeper.save())
+    own.shard = _shard(keeper)
     own.unloaded = own["history"][_CARRIER]
-    if not rounds.context.method.adds_differences:
+    if not keeper.context.method.adds_differences:
         own.tensors = tuple(n for n in ("kept", "outer", "compressed") if own["history"][n])
     if not inner.get("param_groups"):
         return {**inner, KEY: own}
     groups = [{name: _plain(value) for name, value in g.items()} for g in inner["param_groups"]]
     carried = without_tensors(own)
-    if rounds.context.inventory.is_named:
-        carried["names"] = _names(rounds)
+    if keeper.context.inventory.is_named:
+        carried["names"] = _names(keeper)
     groups[0][KEY] = json.dumps(carried, default=float)
     return {**inner, "param_groups": groups, KEY: own}
 
@@ -111,11 +111,11 @@ def restore_indices(state: dict[str, Any]) -> None:
             held[index] = held.get(index, {}) | held.pop(str(index))
 
 
-def in_own_order(state: dict[str, Any], rounds: Keeper) -> dict[str, Any]:
+def in_own_order(state: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
     """Reorder groups that were saved with the same names in another order: torch goes by order."""
     groups = state.get("param_groups") or [{}]
     before = json.loads(groups[0].get(KEY) or "{}").get("names", [])
-    now = _names(rounds)
+    now = _names(keeper)
     if before == now or list(map(sorted, before)) != list(map(sorted, now)):
         return state
     ordered = [dict(group) for group in groups]
@@ -128,22 +128,22 @@ def in_own_order(state: dict[str, Any], rounds: Keeper) -> dict[str, Any]:
     return state | {"param_groups": ordered}
 
 
-def reassign(carried: dict[str, Any], rounds: Keeper) -> None:
+def reassign(carried: dict[str, Any], keeper: Keeper) -> None:
     """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
     before = list(chain(*carried.get("names", [])))
-    now = list(chain(*_names(rounds)))
+    now = list(chain(*_names(keeper)))
     if before != now and sorted(before) == sorted(now):
-        inner = rounds.context.engine.optimizer
+        inner = keeper.context.engine.optimizer
         held = [p for group in inner.param_groups for p in group["params"]]
         saved = zip(before, held, strict=True)
         loaded = {name: inner.state.pop(p) for name, p in saved if p in inner.state}
         inner.state.update({p: loaded[n] for n, p in zip(now, held, strict=True) if n in loaded})
 
 
-def _names(rounds: Keeper) -> list[list[str]]:
+def _names(keeper: Keeper) -> list[list[str]]:
     """Return the names of each group's parameters."""
-    groups = rounds.context.engine.optimizer.param_groups
-    held = rounds.context.inventory.named((p for g in groups for p in g["params"]), private=True)
+    groups = keeper.context.engine.optimizer.param_groups
+    held = keeper.context.inventory.named((p for g in groups for p in g["params"]), private=True)
     names = {id(p): name for name, p in held.items()}
     return [[names[id(p)] for p in group["params"]] for group in groups]
 

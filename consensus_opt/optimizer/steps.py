@@ -24,7 +24,7 @@ _NO_SKIP_SHARE = 0.9
 
 
 def steps(
-    rounds: Keeper,
+    keeper: Keeper,
     optimizer: Any,
     stop: int,
     stateful: Sequence[Any],
@@ -40,16 +40,16 @@ def steps(
                 f"steps() was given a {type(each).__name__}, and takes objects with state_dict() "
                 "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
             )
-    clocks = rounds.workers.loop(optimizer, stop, stateful)
+    clocks = keeper.workers.loop(optimizer, stop, stateful)
     if by_time is not False:
         example = "by_time=True, or seconds"
         seconds = None if by_time is True else positive(by_time, "by_time", example)
-        if getattr(timing := rounds.context.method.timing, "period", 4) < 4:
+        if getattr(timing := keeper.context.method.timing, "period", 4) < 4:
             raise ValueError(
                 "by_time lets slow workers skip steps between rounds, and the method has "
                 f"{timing}; the period must be at least 4; write local_sgd(period=16) or diloco()"
             )
-        clocks = _ByTime(rounds, stateful, seconds, stop, every).loop(clocks)
+        clocks = _ByTime(keeper, stateful, seconds, stop, every).loop(clocks)
     optimizer.expect_steps(stop)
     return clocks
 
@@ -65,9 +65,9 @@ class _ByTime:
     """Measures this worker's steps, and skips those for which a period has no time."""
 
     def __init__(
-        self, rounds: Keeper, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
+        self, keeper: Keeper, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
     ) -> None:
-        self._rounds, self._seconds, self._stop, self._every = rounds, seconds, stop, every
+        self._keeper, self._seconds, self._stop, self._every = keeper, seconds, stop, every
         # For each scheduler: steps in which the loop has advanced it, minus those in which not.
         self._schedulers = {each: 0 for each in stateful if _epoch(each) is not None}
         self._durations: deque[float] = deque(maxlen=15)
@@ -76,7 +76,7 @@ class _ByTime:
 
     def loop(self, clocks: Iterator[int]) -> Iterator[int]:
         """Yield the steps that this worker takes."""
-        timer = self._rounds.context.timer
+        timer = self._keeper.context.timer
         timer.given = 0.0
         try:
             for clock in clocks:
@@ -91,26 +91,26 @@ class _ByTime:
             timer.given = None
 
     def _timed_step(self, clock: int) -> Iterator[int]:
-        before, begun = self._rounds.state, time.perf_counter()
+        before, begun = self._keeper.state, time.perf_counter()
         epochs = {each: _epoch(each) for each in self._schedulers}
         yield clock
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.current_stream().synchronize()
-        after = self._rounds.state
+        after = self._keeper.state
         if (before.rounds, before.period.last_round) == (after.rounds, after.period.last_round):
             self._durations.append(time.perf_counter() - begun)
         for each, epoch in epochs.items() if after.clock > clock else ():
             self._schedulers[each] += 1 if _epoch(each) > epoch else -1
 
     def _skip(self) -> None:
-        self._rounds.skip_step()
+        self._keeper.skip_step()
         for scheduler, balance in self._schedulers.items():
             if balance > 0:
                 scheduler.step()
 
     def _plan(self, clock: int) -> None:
         """Choose the steps to skip before the next round, spread evenly over the skippable ones."""
-        context, period = self._rounds.context, self._rounds.state.period
+        context, period = self._keeper.context, self._keeper.state.period
         method, every = context.method, self._every
         due = method.timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
         self._end = end = min(due, self._stop)
@@ -121,7 +121,7 @@ class _ByTime:
 
     def _share(self, steps: int) -> float:
         """Return the share of a period's steps that fits; the same on all ranks of a worker."""
-        context = self._rounds.context
+        context = self._keeper.context
         step_times, share = context.timer.of_workers, 1.0
         if steps > 0 and (own := step_times.get(context.transport.rank)):
             share = (self._seconds / steps if self._seconds else min(step_times.values())) / own

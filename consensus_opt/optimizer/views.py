@@ -50,35 +50,35 @@ class Models(list[nn.Module]):
 class Workers:
     """Lets adapters read the fields of the rounds' ``Context`` and ``State``."""
 
-    def __init__(self, rounds: Keeper) -> None:
-        self._rounds = rounds
+    def __init__(self, keeper: Keeper) -> None:
+        self._keeper = keeper
 
     def __getattr__(self, name: str) -> Any:
-        context = self._rounds.context
-        state = self._rounds.state
+        context = self._keeper.context
+        state = self._keeper.state
         known = {"size": state.workers, "rank": state.worker}
-        known |= state._asdict() | {"is_left_out": self._rounds.workers.is_left_out}
+        known |= state._asdict() | {"is_left_out": self._keeper.workers.is_left_out}
         return known[name] if name in known else getattr(context, name)
 
     @property
     def are_identical(self) -> bool:
         """Whether all workers are known to hold the same parameters and optimizer state."""
-        return self._rounds.are_identical
+        return self._keeper.are_identical
 
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
-        return self._rounds.workers.atomically(call)
+        return self._keeper.workers.atomically(call)
 
     def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
         """Run ``write(path)`` in that way, without replacing files of an elastic job's members."""
-        return self._rounds.workers.save_to(path, write)
+        return self._keeper.workers.save_to(path, write)
 
     def handshake(self, call: Call) -> None:
         """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective."""
-        self._rounds.drain()
-        with self._rounds.context.guard.hold():
-            self._rounds.checks.before_call(call)
+        self._keeper.drain()
+        with self._keeper.context.guard.hold():
+            self._keeper.checks.before_call(call)
 
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""
-        return self._rounds.context.participants(self._rounds.state.moved).x
+        return self._keeper.context.participants(self._keeper.state.moved).x

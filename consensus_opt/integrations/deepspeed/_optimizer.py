@@ -85,14 +85,14 @@ class EngineOptimizer(ConsensusOptimizer):
         dtypes = {weight.dtype for weight in engine.parameters() if weight.requires_grad}
         writes = written.find(min(dtypes or [torch.float32], key=lambda dtype: dtype.itemsize))
         if self.method.delay:  # applied later, the round would be undone with the writes
-            self._rounds.begin_call()
-            self._rounds.apply_flight()
+            self._keeper.begin_call()
+            self._keeper.apply_flight()
         return written.in_masters(writes, keep)
 
     @property
     def is_apart(self) -> bool:
         """Whether the workers should be identical, and have loaded those of another method."""
-        return self.method.keeps_workers_identical and not self._rounds.are_identical
+        return self.method.keeps_workers_identical and not self._keeper.are_identical
 
     @property
     def step_applied(self) -> bool:

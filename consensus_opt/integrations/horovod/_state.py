@@ -70,7 +70,7 @@ def broadcast_state(
     is_root = hvd.rank() == root
     state: dict[str, Any] = {}
     if is_root and is_training:  # state_dict() would count as a save of one worker's model
-        state = state_dicts.with_rounds(optimizer.inner.state_dict(), optimizer._rounds)
+        state = state_dicts.with_rounds(optimizer.inner.state_dict(), optimizer._keeper)
         del state[state_dicts.KEY]
     elif is_root:
         state = state_dict()
@@ -103,7 +103,7 @@ def _load_inner(optimizer: ConsensusOptimizer, state: dict[str, Any]) -> None:
     engine = optimizer.workers.engine
     names = VARIATE, MEAN, STEPS
     own = {p: {n: held[n] for n in names} for p, held in engine.state.items() if VARIATE in held}
-    optimizer.inner.load_state_dict(state_dicts.in_own_order(state, optimizer._rounds))
+    optimizer.inner.load_state_dict(state_dicts.in_own_order(state, optimizer._keeper))
     state_dicts.take_carried(optimizer.inner)
     for parameter, values in own.items():
         if parameter in engine.state:

@@ -48,10 +48,10 @@ class MeanModel:
             permanent. An engine with master weights updates them there.
     """
 
-    def __init__(self, inner: Any, rounds: Keeper) -> None:
+    def __init__(self, inner: Any, keeper: Keeper) -> None:
         self._inner = inner
-        self._rounds = rounds
-        self.models = rounds.context.inventory.models
+        self._keeper = keeper
+        self.models = keeper.context.inventory.models
         # A schedule-free optimizer evaluates other parameters than it trains.
         self._has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
@@ -78,10 +78,10 @@ class MeanModel:
         """Identical workers leave a schedule-free ``eval()`` local, as it is without a wrapper."""
         layers = (module for model in self.models for module in model.modules())
         has_statistics = (getattr(layer, "track_running_stats", False) for layer in layers)
-        return self._has_modes and self._rounds.are_identical and not any(has_statistics)
+        return self._has_modes and self._keeper.are_identical and not any(has_statistics)
 
     def train(self) -> None:
-        self._rounds.monitor.saves.stop()  # this script knows of the mean model
+        self._keeper.monitor.saves.stop()  # this script knows of the mean model
         self._evaluation.close()
         if self.in_place is None and self._has_modes:
             self._inner.train()
@@ -102,12 +102,12 @@ class MeanModel:
             self._enter(buffers, own, warns)
 
         with entered:
-            self._rounds.workers.atomically(put, lambda: own.close)
+            self._keeper.workers.atomically(put, lambda: own.close)
             stack.enter_context(entered.pop_all())
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes = Modes(self.models)
-        context = self._rounds.context
+        context = self._keeper.context
         at_first = Snapshot([], modes.written)
         with ExitStack() as undo:
             undo.callback(setattr, self, "in_place", self.in_place)
@@ -126,7 +126,7 @@ class MeanModel:
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)
-        self._rounds.monitor.log.note_mean_model()
+        self._keeper.monitor.log.note_mean_model()
 
     def synchronize(self, buffers: Buffers) -> None:
         self.check_absent("synchronize()")
@@ -136,12 +136,12 @@ class MeanModel:
             self._replace(buffers)
 
         with self.around(True):
-            self._rounds.workers.atomically(replace, self._savepoint)
+            self._keeper.workers.atomically(replace, self._savepoint)
 
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
-        if self._rounds.context.method.delay:
-            self._rounds.apply_flight()
+        if self._keeper.context.method.delay:
+            self._keeper.apply_flight()
         return Snapshot(self.models, [*self._trained(), *self._untrained().values()]).restore
 
     def distances(self) -> dict[int, float]:
@@ -163,37 +163,37 @@ class MeanModel:
 
     def _handshake(self, call: Call, buffers: Buffers = "average") -> None:
         """Apply a delayed round that is still in flight, and compare the ranks."""
-        rounds = self._rounds
-        context = self._rounds.context
+        keeper = self._keeper
+        context = self._keeper.context
         if buffers != "average":
             context.check_outside_join(f"buffers={buffers!r}")
         check_buffers(buffers, self.models)
         if context.method.delay:
-            rounds.begin_call()
-            rounds.apply_flight()
+            keeper.begin_call()
+            keeper.apply_flight()
         with context.guard.hold():
             untrained = self._frozen() if call is Call.DISTANCE else self._untrained()
             policy = {"buffers": buffers if isinstance(buffers, str) else "Recompute"}
-            rounds.checks.before_call(
+            keeper.checks.before_call(
                 call, layouts(context, "untrained parameter", untrained) | policy
             )
 
     def _replace(self, buffers: Buffers) -> None:
-        with self._rounds.writing(), Modes(self.models).training():
+        with self._keeper.writing(), Modes(self.models).training():
             make_writable(self.models)
             self._average(buffers)
-            self._rounds.drop_flight()
+            self._keeper.drop_flight()
             self.recompute(buffers)
-        self._rounds.monitor.log.note_mean_model()
+        self._keeper.monitor.log.note_mean_model()
 
     def recompute(self, buffers: Buffers) -> None:
         """Give BatchNorm the statistics of the current parameters, if ``buffers`` asks for it."""
         if isinstance(buffers, Recompute):
             for model in self.models:
-                buffers.run(model, self._rounds.context.transport)
+                buffers.run(model, self._keeper.context.transport)
 
     def _measure(self) -> dict[int, float]:
-        context = self._rounds.context
+        context = self._keeper.context
         with context.guard.hold():
             measured = means.distances(context, self._parameters(self._frozen()))
         return dict.fromkeys(map(id, distinct(self._trained())), 0.0) | measured
@@ -202,17 +202,17 @@ class MeanModel:
         if sys.is_finalizing():  # a block that was never left ends with Python
             return
         modes.restore(in_training.restore, at_first.restore)
-        self._rounds.context.refresh()
-        self._rounds.accept_writes()
+        self._keeper.context.refresh()
+        self._keeper.accept_writes()
 
     # ------------------------------------------------------------------ what is averaged
 
     def _trained(self) -> list[Tensor]:
-        return self._rounds.context.trained(self._rounds.state.moved)
+        return self._keeper.context.trained(self._keeper.state.moved)
 
     def _frozen(self) -> Named:
         """Return the optimizer's parameters that rounds leave out."""
-        context = self._rounds.context
+        context = self._keeper.context
         trained = set(map(id, self._trained()))
         context.engine.refresh()  # modules may hold copies derived from the parameters
         found = context.inventory.shared().items()
@@ -220,7 +220,7 @@ class MeanModel:
 
     def _untrained(self) -> Named:
         """Return the tensors that the mean model averages like parameters, and rounds do not."""
-        context = self._rounds.context
+        context = self._keeper.context
         found = self._frozen()
         if self._has_modes:  # what it evaluates is made from parameters and state
             state = chain(*averaged_state(context.engine.state, self._trained()))
@@ -230,15 +230,15 @@ class MeanModel:
 
     def _parameters(self, untrained: Named) -> list[Tensor]:
         """Return the trained parameters, and the others in which workers differ; collective."""
-        levels = self._rounds.context.transport.levels()
+        levels = self._keeper.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
-        if self._rounds.context.method.keeps_workers_identical:
+        if self._keeper.context.method.keeps_workers_identical:
             return self._differing([*self._trained(), *found], levels)
         return distinct([*self._trained(), *self._differing(found, levels)])
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
         """Return the tensors that are not bitwise identical on these ranks; a collective call."""
-        return differing(tensors, levels, self._rounds.context.shards)
+        return differing(tensors, levels, self._keeper.context.shards)
 
     @torch.no_grad()
     def _average(self, buffers: Buffers, snapshot: Snapshot | None = None) -> None:
@@ -246,7 +246,7 @@ class MeanModel:
 
         Every rank of a sharded replica has its own shard of the parameters, and all buffers.
         """
-        context = self._rounds.context
+        context = self._keeper.context
         ranks = [*context.transport.levels(), context.shards]
         with context.guard.hold():
             parameters = self._parameters(self._untrained())
@@ -255,7 +255,7 @@ class MeanModel:
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
             unequal = without_nan(context, self._differing(found, ranks), ranks)
-            if self._rounds.state.clock:
+            if self._keeper.state.clock:
                 warn_of_learning(context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
             self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)
@@ -267,7 +267,7 @@ class MeanModel:
 
     @torch.no_grad()
     def _average_again(self) -> None:
-        context = self._rounds.context
+        context = self._keeper.context
         with context.guard.hold():
             if unequal := self._differing(self._trained(), context.transport.levels()):
                 self._mean(unequal, [context.transport])
@@ -276,7 +276,7 @@ class MeanModel:
     @torch.no_grad()
     def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
         """Return the swapped-in mean's state dict; average other optimizers' parameters in it."""
-        context = self._rounds.context
+        context = self._keeper.context
         state = model.state_dict()
         levels = context.transport.levels()
         held = model.state_dict(keep_vars=True)
@@ -290,7 +290,7 @@ class MeanModel:
         return state
 
     def _mean(self, tensors: Sequence[Tensor], transports: Sequence[Transport]) -> None:
-        buckets = self._rounds.context.cut(tensors)
+        buckets = self._keeper.context.cut(tensors)
         for transport in transports:
             if transport.size > 1:
                 Pipeline(transfers(transport, buckets, None), transport.window).wait()

@@ -36,7 +36,7 @@ def make(stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any
 
 
 def exchange_of(engine: Any) -> Any:
-    return consensus_of(engine)._rounds.exchange
+    return consensus_of(engine)._keeper.exchange
 
 
 def assert_identical(engine: Any) -> None:
