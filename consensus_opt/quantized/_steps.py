@@ -33,7 +33,7 @@ from consensus_opt.rounds.monitoring import idle_settings
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
-from consensus_opt.rounds.state_dict.format import RESIDUALS
+from consensus_opt.rounds.state_dict.format import RESIDUALS, to_dict
 from consensus_opt.rounds.state_dict.upgrades import upgrade
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import without_autocast
@@ -114,9 +114,6 @@ class GradientSteps(Keeper):
         if self.ddp is not None:
             self.context.inventory.keep_local(self.ddp.parameters_outside())
 
-    def open_call_counter(self) -> None:
-        """Do nothing: the ranks of a node share no state, and so each may load alone."""
-
     def make_state_identical(self, scalers: Sequence[Any]) -> None:
         """Let all that enters an update agree, after the parameters were averaged; collective."""
         self.are_identical = True
@@ -130,17 +127,20 @@ class GradientSteps(Keeper):
     # ------------------------------------------------------------------ checkpoints
 
     def save(self) -> dict[str, Any]:
-        saved = super().save()
+        saved = to_dict(self.context, self.state)
         if self.are_identical:
             saved["history"][RESIDUALS] = self.exchange.save()
         return saved
 
-    def _read(self, saved: dict[str, Any]) -> State:
-        """Load the residuals and the clock; the state of rounds means nothing here."""
+    def load(self, saved: dict[str, Any]) -> None:
+        """Load the residuals and the clock, and ignore any state of rounds.
+
+        The ranks of a node share no state, so each of them may load alone.
+        """
         saved = upgrade(saved)
         self.exchange.load(saved["history"].get(RESIDUALS))
         self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
-        return State(BufferStore(), saved["clock"])
+        self._resume(State(BufferStore(), saved["clock"]))
 
     # ------------------------------------------------------------------ a step
 

@@ -21,11 +21,11 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds import statistics
 from consensus_opt.rounds._agreement.agree import Start
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds._round_keeper import RoundKeeper
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import State
@@ -36,7 +36,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import without_autocast
 
 
-class Rounds(Keeper):
+class Rounds(RoundKeeper):
     """The local steps and the rounds of one worker."""
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
@@ -315,7 +315,7 @@ class Rounds(Keeper):
         for values, copy in self._backups:
             values.copy_(copy)
         self._backups = []
-        self._flight = self.checks.deferred = None
+        self._forget_flight()
 
     def end_repeated_round(self) -> None:
         """Count a round whose further exchanges are lost, because the workers change.

@@ -30,7 +30,6 @@ from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.streaming import ahead
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.call_counter import CallCounter
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.tensors import distinct
 
@@ -43,7 +42,6 @@ class Owner(Protocol):
     context: Context
     state: State
     workers: FixedWorkers
-    call_counter: CallCounter | None
 
     def assign(self, **changes: Any) -> None: ...
     def begin_period(self, clock: int, lr: float | None = None) -> None: ...
@@ -53,6 +51,7 @@ class Owner(Protocol):
     def reset_shared_state(self, why: str) -> None: ...
     def begin_call(self) -> None: ...
     def open_call_counter(self) -> None: ...
+    def restart_call_counter(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -103,7 +102,8 @@ class Checks:
                 alignment.check_order(context)
             if if_resumed or agreed.clock == 0:
                 ordered = [named[name] for name in sorted(named)]
-                self._broadcast(alignment.differing(ordered, context.transport.levels()))
+                unequal = alignment.differing(ordered, context.transport.levels())
+                self._broadcast(unequal)
             if not context.transport.batch and context.has_rounds:
                 context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
             context.refresh()
@@ -220,8 +220,8 @@ class Checks:
             is_in_step = all(CALLS[int(each.call)] is not Call.ENDED for each in check.headers)
             return agreed
         finally:
-            if not is_in_step and self._owner.call_counter is not None:
-                self._owner.call_counter.restart()
+            if not is_in_step:
+                self._owner.restart_call_counter()
 
     def _discard_round(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""
