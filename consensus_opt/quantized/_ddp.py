@@ -16,13 +16,14 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.deprecation import moved
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.transports import Pending
 
 _CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
 """DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
-_HOOKS: WeakKeyDictionary[DDP, _Hook] = WeakKeyDictionary()
+_HOOKS: WeakKeyDictionary[DDP, BucketHook] = WeakKeyDictionary()
 
 
 def hook_ddp(exchange: Exchange, ddp: DDP, number: int = 0) -> None:
@@ -42,7 +43,7 @@ def hook_ddp(exchange: Exchange, ddp: DDP, number: int = 0) -> None:
             "needs the buckets of DDP's own reducer; leave that setting at its default, True"
         )
     if ddp not in _HOOKS:
-        hook = _Hook()
+        hook = BucketHook()
         try:
             ddp.register_comm_hook(hook, _average)
         except RuntimeError as error:
@@ -67,7 +68,7 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
     )
 
 
-class _Hook:
+class BucketHook:
     """The state of the communication hook. A copy of a DDP has no hook, and so needs none."""
 
     def __init__(self) -> None:
@@ -130,5 +131,8 @@ def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
 
 
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
-def _average(hook: _Hook, bucket: Any) -> Any:
+def _average(hook: BucketHook, bucket: Any) -> Any:
     return hook.average(bucket)
+
+
+__getattr__ = moved(__name__, _Hook=f"{__name__}.BucketHook")

@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from consensus_opt.methods import Method
 from consensus_opt.quantized._codec import row_bytes
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._residuals import Residuals
@@ -55,6 +56,12 @@ class Exchange:
         self._captured: dict[str, _Bucket] = {}
         self.connect(SoloTransport())
         self.load(None)
+
+    @classmethod
+    def of(cls, method: Method) -> Exchange:
+        """Return an exchange with the settings of this ``quantized_gradients()``."""
+        assert method.gradient_bits is not None
+        return cls(method.gradient_bits, method.column_scales is not False)
 
     def connect(self, transport: Transport) -> None:
         """Use this transport from now on; collective, unless it has been used before."""

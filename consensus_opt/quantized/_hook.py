@@ -1,10 +1,13 @@
 """``quantized_gradients()`` as a communication hook that a script registers, without an optimizer.
 
-This module's annotations are no strings, because DDP compares those of a hook with its own.
+This module does not postpone its annotations, because DDP rejects a hook whose annotations are
+strings.
 """
 
+import warnings
 from collections.abc import Iterator
 from itertools import count
+from multiprocessing.util import Finalize
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -19,26 +22,33 @@ from consensus_opt.errors import RankMismatchError, integer
 from consensus_opt.methods import Method
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.patching import instances
-from consensus_opt.quantized._ddp import _Hook, advice_on_buffers
-from consensus_opt.quantized._steps import GradientSteps
-from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.monitoring.idle_settings import check_workers
-from consensus_opt.rounds.monitoring.monitor import Monitor
-from consensus_opt.rounds.parameters import Inventory
-from consensus_opt.transports import Transport
+from consensus_opt.quantized._ddp import BucketHook, advice_on_buffers
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._limits import check_fixed_size
+from consensus_opt.quantized._records import StepRecorder
+from consensus_opt.rounds.monitoring._job import Job, one_worker_warning
+from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.rounds.parameters import Announcer
+from consensus_opt.rounds.step_timer import StepTimer
+from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
-from consensus_opt.transports.tensors import is_capturing
+from consensus_opt.transports.tensors import is_capturing, without_autocast
 
 
 class _Connection(NamedTuple):
-    """What the states of one process group share, so that a new wrapper opens no socket."""
+    """The transport and the log of all states that have the same process group and options.
+
+    Because they share it, a new DDP opens no socket, and continues the log of the earlier one.
+    """
 
     transport: Transport
-    monitor: Monitor
-    clock: Iterator[int]
+    job: Job
+    log: RunLog
+    step_numbers: Iterator[int]
 
 
 _CONNECTIONS: dict[tuple[Any, str], _Connection] = {}
+"""The connections, by process group and options."""
 
 
 class QuantizedState:
@@ -59,26 +69,56 @@ class QuantizedState:
         self._set_up(quantized_gradients(bits, column_scales=column_scales), replica_size or 1)
 
     def _set_up(self, method: Method, replica_size: ReplicaSize) -> None:
-        self._hook, self._replica_size = _Hook(), replica_size
-        self._steps = GradientSteps(Inventory(_Model(self._hook), []), method)
+        self._method = method
+        self._replica_size = replica_size
+        self._hook = BucketHook()
+        self._timer = StepTimer()
+        self._exchange = Exchange.of(method)
+        self._exchange.timing = self._timer.waiting
+        self._recorder = StepRecorder(self._exchange)
+        self._announcer = Announcer([])
+        self._clock = 0
+        self._has_warned = False
 
     def __getstate__(self) -> tuple[Any, ...]:
-        return self._steps.context.method, self._replica_size, self._steps.exchange.save()
+        return self._method, self._replica_size, self._exchange.save()
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        self._set_up(*state[:2])
-        self._steps.exchange.load(state[2])
+        method, replica_size, residuals = state
+        self._set_up(method, replica_size)
+        self._exchange.load(residuals)
 
     def _serve(self, ddp: DDP) -> None:
         """Average the gradients of this DDP; one that replaces another keeps its residuals."""
-        steps = self._steps
-        transport, steps.monitor, self._clock = _connect(
-            ddp, steps.context.method, self._replica_size
-        )
-        steps.connect(transport)
-        self._hook.serve(ddp, steps.exchange)
-        steps.monitor.log.start(steps.context, steps.state, advice_on_buffers([ddp]))
-        check_workers(steps.context)
+        self._connection = _connect(ddp, self._method, self._replica_size)
+        check_fixed_size()
+        self._exchange.connect(self._connection.transport)
+        self._hook.serve(ddp, self._exchange)
+        self._announcer.is_announced = False
+        self._start_log(ddp)
+
+    def _start_log(self, ddp: DDP) -> None:
+        job = self._connection.job
+        advice = advice_on_buffers([ddp])
+        self._connection.log.start(job, type(ddp).__name__, self._clock, advice=advice)
+        warning = one_worker_warning(job, lambda name, value: f"{name}={value!r}")
+        if warning and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(warning, stacklevel=1)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def _end_step(self, device: torch.device) -> None:
+        """Log a backward pass as a step, because a hook does not see the optimizer's steps."""
+        if not self._announcer.is_announced:  # so that no ConsensusOptimizer averages them again
+            self._announcer.claim(self._hook.ddp()._module_parameters)
+        connection = self._connection
+        self._clock = next(connection.step_numbers)
+        connection.log.count_step(self._clock)
+        if connection.job.workers > 1:
+            record = self._recorder.end_step(self._clock)
+            idle_seconds = self._timer.take_idle_seconds(device, record.wait_seconds)
+            connection.log.add(record, connection.job, idle_seconds)
 
     def _find(self, parameter: Tensor) -> DDP:
         """Return the DDP that has this state, and remove it from what that DDP would pickle."""
@@ -107,23 +147,8 @@ def quantized_hook(
         state._serve(state._find(parameter))
     future: torch.futures.Future[Tensor] = hook.average(bucket)
     if bucket.is_last() and not is_capturing(parameter.device):
-        state._steps.assign(clock=next(state._clock))
-        state._steps.end_step()
+        state._end_step(parameter.device)
     return future
-
-
-class _Model(Engine):
-    """Takes the parameters from the DDP of a hook, which knows no optimizer."""
-
-    @property
-    def base_optimizer(self) -> Any:
-        return self.optimizer.ddp()
-
-    def parameters(self) -> list[Tensor]:
-        return list(getattr(self.base_optimizer, "_module_parameters", ()))
-
-    def names(self) -> dict[int, str]:
-        return {}
 
 
 def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection:
@@ -138,9 +163,15 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
     options = f"{method} and replica_size={replica_size!r}"
     if (group, options) not in _CONNECTIONS:
         ranks = TorchTransport(group)
-        compare_options(dict(zip(ranks.job_ranks, gather_texts(ranks, options), strict=True)))
-        transport = between_workers(None, replica_size, None) or ranks
-        _CONNECTIONS[group, options] = _Connection(transport, Monitor(), count())
+        all_options = gather_texts(ranks, options)
+        compare_options(dict(zip(ranks.job_ranks, all_options, strict=True)))
+        transport = between_workers(None, replica_size, None)
+        if transport is None:  # each rank is a worker
+            transport = ranks
+        log = RunLog()
+        Finalize(None, log.finish, exitpriority=0)  # this prints the summary when Python ends
+        job = Job.of(method, transport, shards=SoloTransport())
+        _CONNECTIONS[group, options] = _Connection(transport, job, log, count(1))
     return _CONNECTIONS[group, options]
 
 
@@ -148,7 +179,8 @@ def compare_options(options: dict[int, str]) -> None:
     """Raise ``RankMismatchError`` if the options of a rank differ from those of most ranks."""
     texts = list(options.values())
     usual = max(texts, key=texts.count)
-    if odd := tuple(rank for rank, text in options.items() if text != usual):
+    odd = tuple(rank for rank, text in options.items() if text != usual)
+    if odd:
         raise RankMismatchError(
             f"rank {', '.join(map(str, odd))} has {options[odd[0]]}, and the others have {usual}; "
             "give all ranks the same options",

@@ -6,8 +6,6 @@ that the plain library leaves alone, and no step makes a collective call of its 
 
 from __future__ import annotations
 
-import math
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
@@ -16,13 +14,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.elastic.store import configured_address
 from consensus_opt.methods import Method
 from consensus_opt.quantized import _identical
 from consensus_opt.quantized._buckets import hook_optimizer
-from consensus_opt.quantized._codec import BLOCK, row_bytes
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
+from consensus_opt.quantized._limits import check_job
+from consensus_opt.quantized._records import StepRecorder
 from consensus_opt.quantized._self_check import has_kernels
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
@@ -30,17 +28,12 @@ from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import idle_settings
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, to_dict
 from consensus_opt.rounds.state_dict.upgrades import upgrade
-from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
-
-_ERROR_INTERVAL = 16
-"""The quantization error costs two more passes over the gradients, so few steps measure it."""
 
 
 class ReducingEngine(Engine, ABC):
@@ -59,27 +52,25 @@ class GradientSteps(Keeper):
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
-        assert method.gradient_bits is not None
-        self.exchange = Exchange(method.gradient_bits, method.column_scales is not False)
+        self.exchange = Exchange.of(method)
         self.exchange.timing = self.context.timer.waiting
-        self.exchange.sums = []
         self.are_identical = True  # unless an earlier method has left the workers apart
-        self._before = 0, 0, 0.0, 0  # the exchange's totals at the end of the last step
-        self._steps = 0
-        self._copied: tuple[Tensor, Any] | None = None  # with the event that ends the copy
-        self._error: float | None = None
+        self._recorder = StepRecorder(self.exchange)
 
     # ------------------------------------------------------------------ the start
 
     def connect(
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
     ) -> None:
-        _check_job(transport, shards, self.context.engine)
+        check_job(transport, shards, isinstance(self.context.engine, ReducingEngine))
         self.exchange.connect(transport)
         super().connect(transport, shards, restarted)
 
     def hook_gradients(self, optimizer: Any, is_default: bool) -> None:
-        """Give the exchange the gradients of each backward pass; stacked workers have none."""
+        """Hook the backward pass, so that it hands its gradients to the exchange.
+
+        Stacked workers need no hook, because ``step()`` averages their gradients.
+        """
         engine, transport = self.context.engine, self.context.transport
         if self.exchange.ranks == 1 or transport.batch:
             return
@@ -98,7 +89,7 @@ class GradientSteps(Keeper):
             self.begin_call()
 
     def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
-        """Leave out what the plain library does not make identical."""
+        """Return the tensors to broadcast, without those that the plain library keeps local."""
         if self.ddp is not None:
             untrained = [each for each in untrained if isinstance(each, nn.Parameter)]
         elif isinstance(self.context.engine, ReducingEngine):
@@ -115,14 +106,18 @@ class GradientSteps(Keeper):
             self.context.inventory.keep_local(self.ddp.parameters_outside())
 
     def make_state_identical(self, scalers: Sequence[Any]) -> None:
-        """Let all that enters an update agree, after the parameters were averaged; collective."""
+        """Make the optimizer's state and the loss scale identical on all ranks; collective.
+
+        The caller has already averaged the parameters.
+        """
         self.are_identical = True
         _identical.make_identical(self.context, self.context.trained(self.state.moved), scalers)
 
     def answer(self) -> Call:
         with torch.no_grad(), self.context.guard.hold():
             lr = self.context.engine.lr()
-            return self.checks.before_round(Call.ENDED, self.state, lr, False).agreed.call
+            start = self.checks.before_round(Call.ENDED, self.state, lr, may_go_ahead=False)
+        return start.agreed.call
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -147,11 +142,11 @@ class GradientSteps(Keeper):
     @without_autocast()
     def before_update(self, step: Step) -> None:
         context = self.context
-        self.monitor.log.note_gradients(context)
+        self.monitor.log.note_gradients(context.engine.parameters)
         if not self._has_stepped:
             self._has_stepped = True
             self.begin_call()
-            self.monitor.log.start(context, self.state, self._advice())
+            self.monitor.start_log(context, self.state, self._advice())
             idle_settings.check_workers(context)
         if isinstance(context.engine, ReducingEngine):
             context.engine.before_update()
@@ -166,89 +161,22 @@ class GradientSteps(Keeper):
         return advice_on_buffers(self.ddp.found)
 
     def _average_stacked(self) -> None:
+        """Average the gradients of stacked workers, each parameter as a bucket of its own."""
         for name, parameter in self.context.inventory.shared().items():
-            if (gradient := parameter.grad) is not None:
-                parameter.grad = dense = gradient.to_dense().resolve_conj().contiguous()
-                reals = torch.view_as_real(dense) if dense.is_complex() else dense
-                rows = reals.view(len(reals), reals[0].numel())
-                self.exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
-
-    def after_update(self, step: Step) -> None:
-        self.end_step()
+            if parameter.grad is None:
+                continue
+            dense = parameter.grad.to_dense().resolve_conj().contiguous()
+            parameter.grad = dense
+            reals = torch.view_as_real(dense) if dense.is_complex() else dense
+            rows = reals.view(len(reals), reals[0].numel())
+            self.exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
-    def end_step(self) -> None:
-        """Count and record a step; a hook without an optimizer calls this itself."""
+    def after_update(self, step: Step) -> None:
+        """Count the step, and record what its backward passes have sent."""
         self._mark_moved()
         self.skip_step()
         if self.context.transport.size > 1:
-            self.monitor.report_step(self.context, self.state, self._record())
-
-    def _record(self) -> RoundRecord:
-        exchange = self.exchange
-        self._steps += 1
-        if exchange.count == self._before[0]:
-            exchange.count_replay()
-        self._measure_error()
-        now = exchange.count, exchange.bytes_sent, exchange.wait_seconds, exchange.plain_bytes
-        before, self._before = self._before, now
-        return RoundRecord(
-            step=self.state.clock,
-            round=self.state.clock,
-            exchanges=int(now[0] > before[0]),
-            distance=None,
-            distance_source=None,
-            target=None,
-            radius=None,
-            pull=1.0,
-            push=0.0,
-            pushed=False,
-            bytes_sent=now[1] - before[1],
-            wait_seconds=now[2] - before[2],
-            ddp_step_bytes=now[3] - before[3] if exchange.is_under_ddp else None,
-            due_step=self.state.clock,
-            bits=8 * row_bytes(exchange.bits) / BLOCK,
-            quantization_error=self._error,
-        )
-
-    def _measure_error(self) -> None:
-        """On a GPU the result is read in a later step, so that the host does not wait."""
-        if sums := self.exchange.sums:
-            device = sums[0].device
-            total = torch.stack([each.to(device) for each in sums]).sum(0)
-            copy = total.to("cpu", non_blocking=True)
-            event = torch.cuda.current_stream(device).record_event() if total.is_cuda else None
-            self._copied = copy, event
-        self.exchange.sums = None if self._steps % _ERROR_INTERVAL else []
-        if self._copied is not None and (self._copied[1] is None or self._copied[1].query()):
-            error, gradient = self._copied[0].tolist()
-            self._error = math.sqrt(error / gradient) if gradient else self._error
-            self._copied = None
-
-
-def check_fixed_size() -> None:
-    """Raise ``ValueError`` in an elastic job."""
-    if configured_address() or os.environ.get("HOROVOD_ELASTIC") == "1":
-        raise ValueError(
-            "this job is elastic, and quantized_gradients() needs the same ranks in every backward "
-            "pass; write controlled_streaming(), or start a job of fixed size"
-        )
-
-
-def _check_job(transport: Transport, shards: Transport | None, engine: Engine) -> None:
-    """Raise if ``quantized_gradients()`` cannot work in this job."""
-    check_fixed_size()
-    instead = "write controlled_streaming()"
-    if shards is not None and shards.size > 1 and not isinstance(engine, ReducingEngine):
-        raise ValueError(
-            f"shards= spans {shards.size} ranks, and quantized_gradients() gets the gradients of a "
-            f"sharded model only from fsdp.consensus() or DeepSpeed; use one of them, or {instead}"
-        )
-    *inside, across = transport.levels()
-    sends_messages = across.size > 1 and not across.batch
-    if len(inside) > 1 or (sends_messages and not isinstance(across, PointToPoint)):
-        raise TypeError(
-            f"transport is {transport!r}, and quantized_gradients() needs point-to-point messages "
-            "between the nodes; leave transport= out, or derive its class from PointToPoint"
-        )
+            record = self._recorder.end_step(self.state.clock)
+            self.monitor.report_step(self.context, self.state, record)

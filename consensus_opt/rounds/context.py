@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -16,6 +15,7 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.monitoring._job import Job
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.probes import Searched
@@ -116,23 +116,22 @@ class Context:
     @cached_property
     def ranks_per_node(self) -> int:
         """Number of ranks that hold the same parameters as one worker, and share its messages."""
-        return math.prod(level.size for level in self.transport.levels()[:-1])
+        return self.job.ranks_per_node
 
     @cached_property
     def is_rank_0(self) -> bool:
         """Whether this is the first rank of the first worker."""
-        return not any(level.rank for level in (*self.transport.levels(), self.shards))
+        return self.job.is_rank_0
 
     @cached_property
     def job_rank(self) -> int | None:
         """The number of this process, counted worker by worker; None for stacked workers."""
-        if self.transport.batch:
-            return None
-        rank = 0
-        *inside, across = self.transport.levels()
-        for level in across, *inside, self.shards:
-            rank = rank * level.size + level.rank
-        return rank
+        return self.job.rank
+
+    @cached_property
+    def job(self) -> Job:
+        """The job in plain values, as the log takes it."""
+        return Job.of(self.method, self.transport, self.shards, self.total_steps)
 
     @cached_property
     def _weight_itemsize(self) -> int | None:

@@ -28,30 +28,60 @@ Named: TypeAlias = dict[str, Tensor]
 WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module")
 """What DistributedDataParallel, torch.compile and activation checkpointing add to names."""
 _PREFIXES = re.compile(rf"\b({'|'.join(WRAPPERS)})\.")
-_LISTENERS: WeakSet[Inventory] = WeakSet()
-"""Inventories to notify. Nothing is read from them, so it does not matter when one is freed."""
+_LISTENERS: WeakSet[Announcer] = WeakSet()
+"""Whom to notify. Nothing is read from them, so it does not matter when one is freed."""
 _LOCK = threading.Lock()
 
 
-class Inventory:
+class Announcer:
+    """Lets the optimizers and hooks of a process tell each other which parameters they average.
+
+    Attributes:
+        foreign: By ``id``, the parameters of the models that others have announced.
+        is_announced: Whether all others know which parameters this one averages.
+    """
+
+    def __init__(self, models: list[nn.Module]) -> None:
+        self.models = models
+        self.foreign: dict[int, Tensor] = {}
+        self.is_announced = False
+        self.listen()
+
+    def listen(self) -> None:
+        """Ask all others to announce their parameters when they next step or load."""
+        with _LOCK:
+            _LISTENERS.add(self)
+            for other in _LISTENERS:
+                other.is_announced = False
+
+    def claim(self, parameters: Iterable[Tensor]) -> None:
+        """Announce these parameters, which all others then treat as foreign."""
+        held = set(map(id, parameters))
+        with _LOCK:
+            self.is_announced = True
+            for other in set(_LISTENERS) - {self}:
+                found = (p for model in other.models for p in model.parameters())
+                other.foreign |= {id(p): p for p in found if id(p) in held}
+
+
+class Inventory(Announcer):
     """The tensors of one optimizer and of its models.
 
     Attributes:
         has_private: Whether flags of DDP or of MoE layers make a tensor private.
-        foreign: By ``id``, the parameters of the models that other optimizers have announced.
         positions: The index of each shared parameter in the optimizer, by its name.
         is_named: Whether the names are the model's or the engine's, and not mere positions.
-        is_announced: Whether all other inventories know which parameters this one holds.
     """
 
     def __init__(self, engine: Engine, models: list[nn.Module]) -> None:
-        self.engine, self.models, self.has_private = engine, models, True
+        super().__init__(models)
+        self.engine = engine
+        self.has_private = True
         self.positions: dict[str, int] = {}
-        self.is_named = self.is_announced = False
+        self.is_named = False
         self._held: list[Tensor] = []
         self._local: dict[int, Tensor] = {}
-        self._shared, self.foreign = Named(), dict[int, Tensor]()
-        self.listen()
+        self._shared = Named()
         self.announce()
 
     def shared(self) -> Named:
@@ -70,7 +100,8 @@ class Inventory:
 
     def keep_local(self, tensors: Iterable[Tensor]) -> None:
         """Treat these tensors as private, in place of those of the last call."""
-        self._local, self._held = {id(tensor): tensor for tensor in tensors}, []
+        self._local = {id(tensor): tensor for tensor in tensors}
+        self._held = []  # so that shared() looks again
 
     def untrained(self) -> Named:
         """Return the models' parameters that are neither private nor in a ConsensusOptimizer."""
@@ -117,18 +148,6 @@ class Inventory:
                 found = (*module.named_parameters(), *module.named_buffers())
                 yield from (id(tensor) for name, tensor in found if {name, f".{name}"} & ignored)
 
-    def listen(self) -> None:
-        """Ask all optimizers to announce their parameters when they next step or load."""
-        with _LOCK:
-            _LISTENERS.add(self)
-            for other in _LISTENERS:
-                other.is_announced = False
-
     def announce(self) -> None:
         """Tell the other inventories which parameters of their models this optimizer averages."""
-        held = set(map(id, (*self.engine.parameters(), *self.engine.weights())))
-        with _LOCK:
-            self.is_announced = True
-            for other in set(_LISTENERS) - {self}:
-                found = (p for model in other.models for p in model.parameters())
-                other.foreign |= {id(p): p for p in found if id(p) in held}
+        self.claim([*self.engine.parameters(), *self.engine.weights()])

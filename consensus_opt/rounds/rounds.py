@@ -65,7 +65,7 @@ class Rounds(RoundKeeper):
         method = self.context.method
         self.workers.check(Call.STEP)
         self.begin_call()
-        self.monitor.log.note_gradients(self.context)
+        self.monitor.log.note_gradients(self.context.engine.parameters)
         if not self._has_stepped:
             self._first_step()
         for extension in self._extensions:

@@ -6,16 +6,36 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from consensus_opt.transports.tensors import is_capturing
 
 
-class StepTimer:
-    """On a GPU it uses events, which are read a round later, so that the host does not wait.
+class _Start(NamedTuple):
+    """The beginning of an interval."""
 
+    moment: Any  # a CUDA event, or the host's time
+    clock: int
+    device: torch.device
+
+
+class _Interval(NamedTuple):
+    """The time between two CUDA events."""
+
+    begun: Any
+    ended: Any
+    steps: int = 1
+
+    def seconds(self) -> float:
+        return float(self.begun.elapsed_time(self.ended) / 1000)
+
+
+class StepTimer:
+    """Times the steps of a rank, and its waits for communication.
+
+    On a GPU it uses events, which are read a round later, so that the host does not wait.
     An event is dropped when it has been read, so only those that the GPU has yet to reach are kept.
 
     Attributes:
@@ -26,9 +46,9 @@ class StepTimer:
     def __init__(self) -> None:
         self.given: float | None = None
         self.of_workers: dict[int, float] = {}
-        self._started: tuple[Any, int, torch.device] | None = None
-        self._intervals: deque[tuple[Any, Any, int]] = deque()
-        self._waits: deque[tuple[Any, Any]] = deque()
+        self._started: _Start | None = None
+        self._intervals: deque[_Interval] = deque()
+        self._waits: deque[_Interval] = deque()
         self._seconds = self._waited = 0.0
 
     @property
@@ -38,7 +58,7 @@ class StepTimer:
 
     def start(self, clock: int, device: torch.device) -> None:
         """Begin an interval in which this rank only computes."""
-        self._started = _now(device), clock, device
+        self._started = _Start(_now(device), clock, device)
 
     def stop(self, clock: int) -> None:
         """End that interval, if there is one."""
@@ -49,10 +69,10 @@ class StepTimer:
         if device.type != "cuda":
             self._seconds = (ended - begun) / steps
             return
-        while self._intervals and self._intervals[0][1].query():
-            start, end, length = self._intervals.popleft()
-            self._seconds = start.elapsed_time(end) / 1000 / length
-        self._intervals.append((begun, ended, steps))
+        while self._intervals and self._intervals[0].ended.query():
+            interval = self._intervals.popleft()
+            self._seconds = interval.seconds() / interval.steps
+        self._intervals.append(_Interval(begun, ended, steps))
 
     @contextmanager
     def waiting(self, device: torch.device) -> Iterator[None]:
@@ -62,7 +82,14 @@ class StepTimer:
         yield
         if is_timed:
             self._read_waits()
-            self._waits.append((begun, _now(device)))
+            self._waits.append(_Interval(begun, _now(device)))
+
+    def take_idle_seconds(self, device: torch.device, host_wait: float) -> float:
+        """Return the time lost to waiting, given the seconds for which the host has blocked.
+
+        A GPU may compute while the host waits, so there only the device's own waits count.
+        """
+        return self.take_device_wait() if device.type == "cuda" else host_wait
 
     def take_device_wait(self) -> float:
         """Return the seconds of those waits that have ended since the last call."""
@@ -71,9 +98,8 @@ class StepTimer:
         return seconds
 
     def _read_waits(self) -> None:
-        while self._waits and self._waits[0][1].query():
-            begun, ended = self._waits.popleft()
-            self._waited += begun.elapsed_time(ended) / 1000
+        while self._waits and self._waits[0].ended.query():
+            self._waited += self._waits.popleft().seconds()
 
 
 def _now(device: torch.device) -> Any:

@@ -142,7 +142,7 @@ def fork() -> None:
         assert (
             fit(OnCpu(ddp_comm_state=state, ddp_comm_hook=quantized_hook), "own.ckpt") == switched
         )
-        assert state._steps.exchange.bytes_sent
+        assert state._exchange.bytes_sent
 
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
 

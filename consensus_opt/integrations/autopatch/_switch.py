@@ -32,7 +32,7 @@ from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import after_import, patched
 from consensus_opt.quantized._hook import QuantizedState, compare_options, quantized_hook
-from consensus_opt.quantized._steps import check_fixed_size
+from consensus_opt.quantized._limits import check_fixed_size
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring._job import one_worker_warning
 from consensus_opt.rounds.state import State
 
 
 def check_workers(context: Context) -> None:
     """Warn if several ranks form a single worker, which has nobody to average with."""
-    ranks = context.ranks_per_node * context.shards.size
-    if context.transport.size == 1 < ranks and not context.is_elastic:
-        smaller = max(size for size in range(1, ranks) if ranks % size == 0)
-        context.diagnostics.warn_once(
-            "one worker",
-            f"all {ranks} ranks are one worker, so there are no rounds, and {context.method.name} "
-            "does nothing: gradients are averaged in every step. Start more nodes, or make several "
-            f"workers of these ranks, as with {context.engine.spell('replica_size', smaller)}",
-        )
+    warning = one_worker_warning(context.job, context.engine.spell)
+    if warning and not context.is_elastic:
+        context.diagnostics.warn_once("one worker", warning)
 
 
 def check_period(context: Context, state: State, steps: int | None) -> None:

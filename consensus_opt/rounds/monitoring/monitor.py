@@ -1,4 +1,4 @@
-"""``Monitor`` passes the events of ``Rounds`` on to telemetry, the log and warnings."""
+"""``Monitor`` passes the events of an optimizer on to telemetry, the log and warnings."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.parts import repeats
+from consensus_opt.transports.buckets import Buckets
 
 _PATIENCE = 20
 """Steps for which a limit keeps the distance above its target before the warning."""
@@ -54,7 +55,7 @@ class Monitor:
         """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context)
         self._limited = state.steering.limited
-        self.log.start(context, state)
+        self.start_log(context, state)
         if (steering := context.method.steering) is not None and steering.rule.measures_motion:
             if self._heterogeneity is None:  # a load does not repeat the advice
                 known_gaps.check(context, steering.tolerance)
@@ -62,6 +63,30 @@ class Monitor:
         idle_settings.check_workers(context)
         self.saves.start(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
+
+    def start_log(self, context: Context, state: State, advice: str = "") -> None:
+        """Print the start line with this advice, unless it has been printed."""
+        x = context.participants(state.moved).x
+        self.log.start(
+            context.job,
+            type(context.engine.base_optimizer).__name__,
+            state.clock,
+            advice=advice,
+            dense_bytes=context.gradient_bytes(x),
+            is_resumed=state.rounds > 0,
+            total_steps_example=context.engine.spell("total_steps", 10000),
+        )
+
+    def _add_to_log(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
+        """Count a record of the parameters x, and return it as the log has completed it."""
+        idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)
+        return self.log.add(
+            record,
+            context.job,
+            idle_seconds,
+            dense_bytes=context.gradient_bytes(x),
+            are_averaged=context.diagnostics.are_averaged,
+        )
 
     def after_update(self, context: Context, state: State) -> None:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
@@ -73,7 +98,7 @@ class Monitor:
 
     def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
         """Record a step of identical workers."""
-        record = self.log.add(record, context, context.participants(state.moved).x)
+        record = self._add_to_log(record, context, context.participants(state.moved).x)
         for sink in self.sinks:
             tell(sink, record)
 
@@ -92,7 +117,7 @@ class Monitor:
         self._first = record if repeats(context, state) else None
         if self._first is not None:
             return
-        record = self.log.add(record, context, flight.write_back.parameters)
+        record = self._add_to_log(record, context, flight.write_back.parameters)
         if state.steering.limited == _PATIENCE and context.is_rank_0:
             context.diagnostics.warn_once("limited", _above_target(context, record))
         for sink in self.sinks:

@@ -15,11 +15,8 @@ from torch import nn
 
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring.run_log import ADVICE
 
-ADVICE = (
-    "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
-    "train() afterwards"
-)
 _WARNING = (
     "state_dict() has returned one worker's own model, and the mean model has not been formed; "
     + ADVICE

@@ -1,4 +1,7 @@
-"""The start line and the summary that rank 0 logs; they need no communication."""
+"""The start line and the summary that rank 0 logs; they need no communication.
+
+The log takes plain values, so that it serves a DDP hook as well as an optimizer.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +9,22 @@ import logging
 import sys
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass, replace
 
 from quantiphy import Quantity
+from torch import Tensor
 
 from consensus_opt.methods import Method, recipes
-from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import gradient_sample
-from consensus_opt.rounds.monitoring.own_saves import ADVICE
+from consensus_opt.rounds.monitoring._job import Job
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
-from consensus_opt.rounds.state import State
-from consensus_opt.transports.buckets import Buckets
 
 LOG = logging.getLogger("consensus_opt")
+ADVICE = (
+    "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
+    "train() afterwards"
+)
 _SPARSE_INTERVAL = 16
 
 
@@ -46,67 +51,101 @@ class RunLog:
     """All optimizers share this time, because a GAN's discriminator is never evaluated."""
 
     def __init__(self) -> None:
-        self.bytes_sent = self._ddp_bytes = self._ddp_step_bytes = 0
-        self._gradient_bytes = self._recorded_gradient_bytes = 0  # averaged beside the rounds
-        self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
-        self._are_averaged = False
-        self._steps = self._rounds = self._exchanges = self._clock = self._workers = 0
+        # The job.
+        self._trainer = ""
+        self._total_steps_example = ""
+        self._workers = 0
+        self._is_rank_0 = False
+        self._is_resumed = False
+        self._are_identical = False
+        self._mixes_first = False
+        self._awaits_push = False
+        # Its progress.
         self._first_clock = 0
-        self._waited = self._began = self._last_step = 0.0
-        self._started = self._recorded_at = 0.0  # by the wall clock, and by the monotonic one
+        self._clock = 0
+        self._steps = 0
+        self._rounds = 0
+        self._exchanges = 0
+        self._finished_at = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
-        self._finished_at = 0
-        self._is_rank_0 = self._awaits_push = self._is_resumed = self._mixes_first = False
-        self._advice = self._optimizer = ""
-        self._sparse = self._sparse_as_dense = 0  # bytes of this process's sparse gradients
-        self._are_identical = False
+        # Bytes.
+        self.bytes_sent = 0
+        self._ddp_bytes = 0
+        self._ddp_step_bytes = 0
+        self._sparse = 0  # of this process's sparse gradients
+        self._sparse_as_dense = 0
+        # Gradients that the script averages beside the rounds.
+        self._are_averaged = False
+        self._gradient_bytes = 0
+        self._recorded_gradient_bytes = 0
+        self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
+        # Times.
+        self._started = 0.0  # by the wall clock; the others are by the monotonic one
+        self._began = 0.0
+        self._last_step = 0.0
+        self._recorded_at = 0.0
+        self._waited = 0.0
 
-    def start(self, context: Context, state: State, advice: str = "") -> None:
-        """Print the start line, once."""
-        self._update_sizes(context, context.participants(state.moved).x)
+    def start(
+        self,
+        job: Job,
+        trainer: str,
+        clock: int,
+        *,
+        advice: str = "",
+        dense_bytes: int = 0,
+        is_resumed: bool = False,
+        total_steps_example: str = "",
+    ) -> None:
+        """Print the start line, once.
+
+        Args:
+            job: The method and the ranks.
+            trainer: The name of the optimizer's class, or under a hook that of the DDP.
+            clock: The number of steps before this start.
+            advice: A sentence to append to the line.
+            dense_bytes: The size of this process's gradients, if all were dense. It is needed only
+                if the records have no ``ddp_step_bytes``.
+            is_resumed: Whether there were rounds before this start.
+            total_steps_example: How the user sets ``total_steps``, for the warning of DPPF.
+        """
+        self._update_sizes(job, dense_bytes)
         if self._began:
             return
-        self._began, self._is_resumed = time.monotonic(), state.rounds > 0
-        self._started, self._recorded_at = time.time(), self._began
-        self._first_clock = state.clock
-        self._awaits_push = context.method.pushes and context.total_steps is None
-        self._mixes_first = context.method.mix_first
-        self._are_identical = context.method.keeps_workers_identical
-        self._advice = context.engine.spell("total_steps", 10000)
-        self._optimizer = type(context.engine.base_optimizer).__name__
-        across = context.transport.levels()[-1]
-        ranks = _counted(context.ranks_per_node * context.shards.size, "rank")
-        text = (
-            f"Training starts on {_counted(self._workers, 'worker')} of {ranks} "
-            f"(backend {across.backend or type(across).__name__}) with {_short(context.method)}."
-        )
-        if context.method.translate and self._workers > 1:
-            text += f" It may rescale {self._optimizer}'s settings."
-        self._print(logging.INFO, f"{text} {advice}".rstrip())
+        self._began = time.monotonic()
+        self._started = time.time()
+        self._recorded_at = self._began
+        self._first_clock = clock
+        self._is_resumed = is_resumed
+        self._awaits_push = job.method.pushes and job.total_steps is None
+        self._mixes_first = job.method.mix_first
+        self._are_identical = job.method.keeps_workers_identical
+        self._total_steps_example = total_steps_example
+        self._trainer = trainer
+        self._print(logging.INFO, f"{_start_line(job, trainer)} {advice}".rstrip())
 
-    def _update_sizes(self, context: Context, x: Buckets) -> None:
+    def _update_sizes(self, job: Job, dense_bytes: int) -> None:
         """Update the number of workers, and the bytes that DDP would send in a step."""
-        n = context.transport.size
-        self._workers, self._is_rank_0 = n, context.is_rank_0
-        dense = context.gradient_bytes(x) - self._sparse_as_dense
-        self._ddp_step_bytes = (
-            (n - 1) * (2 * dense + n * self._sparse) // (n * context.ranks_per_node)
-        )
+        n = job.workers
+        self._workers = n
+        self._is_rank_0 = job.is_rank_0
+        dense = dense_bytes - self._sparse_as_dense
+        self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
 
-    def note_gradients(self, context: Context) -> None:
+    def note_gradients(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
         """Measure sparse gradients in every few steps: DDP all-gathers their indices and values."""
         if self._steps % _SPARSE_INTERVAL == 0:
-            found = [
-                p for p in context.engine.parameters() if p.grad is not None and p.grad.is_sparse
-            ]
+            found = [p for p in parameters() if p.grad is not None and p.grad.is_sparse]
             merged = [p.grad.coalesce() for p in found if p.grad is not None]
             self._sparse = sum(each.indices().nbytes + each.values().nbytes for each in merged)
             self._sparse_as_dense = sum(p.nbytes for p in found)
 
     def count_step(self, clock: int) -> None:
         """Count a step, and the bytes that DDP would have sent in it."""
-        self._steps, self._clock, self._last_step = self._steps + 1, clock, time.monotonic()
+        self._steps += 1
+        self._clock = clock
+        self._last_step = time.monotonic()
         self._ddp_bytes += self._ddp_step_bytes
         if self._are_averaged:
             self._gradient_bytes += self._ddp_step_bytes
@@ -127,35 +166,48 @@ class RunLog:
         self._recorded_gradient_bytes = self._gradient_bytes
         return new
 
-    def add(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
-        """Count a round; return its record with the job's facts, the times and DDP's bytes."""
+    def add(
+        self,
+        record: RoundRecord,
+        job: Job,
+        idle_seconds: float,
+        *,
+        dense_bytes: int = 0,
+        are_averaged: bool | None = None,
+    ) -> RoundRecord:
+        """Count a round, and return its record with the job's facts, the times and DDP's bytes.
+
+        ``dense_bytes`` is as for :meth:`start`. ``are_averaged`` tells whether the script was seen
+        to average its gradients itself, and is None if that is unknown.
+        """
         counted = self._ddp_step_bytes
-        self._update_sizes(context, x)
+        self._update_sizes(job, dense_bytes)
         if record.ddp_step_bytes is not None:
             # DDP's hook has counted all backward passes, where count_step() has assumed one.
             self._ddp_step_bytes = record.ddp_step_bytes
             self._ddp_bytes += record.ddp_step_bytes - counted
-        self._rounds, self._exchanges = self._rounds + 1, self._exchanges + record.exchanges
+        self._rounds += 1
+        self._exchanges += record.exchanges
         self.bytes_sent += record.bytes_sent
-        on_gpu = x.device.type == "cuda"  # there the host may wait while the device computes
-        idle = context.timer.take_device_wait() if on_gpu else record.wait_seconds
-        self._waited += idle
-        self._last, self._last_step = record, time.monotonic()
-        self._measured = record if record.distance_source == "sketch" else self._measured
+        self._waited += idle_seconds
+        self._last = record
+        self._last_step = time.monotonic()
+        if record.distance_source == "sketch":
+            self._measured = record
         self._awaits_push &= not record.pushed
         record = replace(
             record,
-            method=context.method.name,
-            rank=context.job_rank,
-            workers=context.transport.size,
-            ranks_per_worker=context.ranks_per_node * context.shards.size,
-            total_steps=context.total_steps,
+            method=job.method.name,
+            rank=job.rank,
+            workers=job.workers,
+            ranks_per_worker=job.ranks_per_worker,
+            total_steps=job.total_steps,
             ddp_step_bytes=self._ddp_step_bytes,
             seconds=self._last_step - self._recorded_at,
-            idle_seconds=idle,
+            idle_seconds=idle_seconds,
             time=self._started + (self._last_step - self._began),  # it never runs backward
             started=self._started,
-            gradient_bytes=self._count_gradients(context.diagnostics.are_averaged),
+            gradient_bytes=self._count_gradients(are_averaged),
         )
         self._recorded_at = self._last_step
         return record
@@ -201,7 +253,7 @@ class RunLog:
         if self._steps == self._finished_at:
             return
         self._finished_at = self._steps
-        ending = f"Training with {self._optimizer} ended at step {self._clock}."
+        ending = f"Training with {self._trainer} ended at step {self._clock}."
         self._print(logging.INFO, f"{ending} {self._summary()}")
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         if self._workers > 1 and not has_crashed:
@@ -240,7 +292,7 @@ class RunLog:
         elif last is not None and self._awaits_push:
             texts.append(
                 "DPPF never pushed the workers apart; give the length of training, as in "
-                + self._advice
+                + self._total_steps_example
             )
         if not (self.has_formed_mean or self.are_workers_equal):
             texts.append(
@@ -256,8 +308,19 @@ class RunLog:
             LOG.log(level, "consensus_opt: %s", text)
 
 
+def _start_line(job: Job, trainer: str) -> str:
+    ranks = _counted(job.ranks_per_worker, "rank")
+    text = (
+        f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "
+        f"(backend {job.backend}) with {_short(job.method)}."
+    )
+    if job.method.translate and job.workers > 1:
+        text += f" It may rescale {trainer}'s settings."
+    return text
+
+
 def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def _size(number: float) -> str:

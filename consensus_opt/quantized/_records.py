@@ -1,0 +1,103 @@
+"""Makes the record of each step from the counters of an exchange, for an optimizer or a hook."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from consensus_opt.quantized._codec import BLOCK, row_bytes
+from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+
+_ERROR_INTERVAL = 16
+"""The number of steps between two measurements of the quantization error.
+
+A measurement costs two more passes over the gradients.
+"""
+
+
+class _Totals(NamedTuple):
+    """The counters of an exchange at the end of a step."""
+
+    buckets: int = 0
+    bytes_sent: int = 0
+    wait_seconds: float = 0.0
+    plain_bytes: int = 0
+
+
+class _HostCopy(NamedTuple):
+    """The squared norms of the error and of the gradients, on their way to the CPU."""
+
+    sums: Tensor
+    event: Any  # marks the end of a copy from a GPU; otherwise None
+
+    def has_arrived(self) -> bool:
+        return self.event is None or bool(self.event.query())
+
+
+class StepRecorder:
+    """Records what an exchange does in each step, and tells it when to measure its error."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self._before = _Totals()
+        self._steps = 0
+        self._copy: _HostCopy | None = None
+        self._error: float | None = None
+        exchange.sums = []  # the first step measures the error
+
+    def end_step(self, clock: int) -> RoundRecord:
+        """Return the record of all that the exchange has done since the last call."""
+        exchange = self._exchange
+        before = self._before
+        self._steps += 1
+        if exchange.count == before.buckets:  # the replay of a CUDA graph runs no Python
+            exchange.count_replay()
+        self._start_copy_of_error()
+        exchange.sums = None if self._steps % _ERROR_INTERVAL else []
+        self._read_error()
+        now = _Totals(
+            exchange.count, exchange.bytes_sent, exchange.wait_seconds, exchange.plain_bytes
+        )
+        self._before = now
+        return RoundRecord(
+            step=clock,
+            round=clock,
+            exchanges=int(now.buckets > before.buckets),
+            distance=None,
+            distance_source=None,
+            target=None,
+            radius=None,
+            pull=1.0,
+            push=0.0,
+            pushed=False,
+            bytes_sent=now.bytes_sent - before.bytes_sent,
+            wait_seconds=now.wait_seconds - before.wait_seconds,
+            ddp_step_bytes=now.plain_bytes - before.plain_bytes if exchange.is_under_ddp else None,
+            due_step=clock,
+            bits=8 * row_bytes(exchange.bits) / BLOCK,
+            quantization_error=self._error,
+        )
+
+    def _start_copy_of_error(self) -> None:
+        """Add up what this step has measured, if anything, and start to copy it to the CPU."""
+        sums = self._exchange.sums
+        if not sums:
+            return
+        device = sums[0].device
+        total = torch.stack([each.to(device) for each in sums]).sum(0)
+        on_host = total.to("cpu", non_blocking=True)
+        event = torch.cuda.current_stream(device).record_event() if total.is_cuda else None
+        self._copy = _HostCopy(on_host, event)
+
+    def _read_error(self) -> None:
+        """Read the copy if it has arrived. Otherwise a later step does, so the host never waits."""
+        if self._copy is None or not self._copy.has_arrived():
+            return
+        error, gradient = self._copy.sums.tolist()
+        if gradient:
+            self._error = math.sqrt(error / gradient)
+        self._copy = None
