@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from textwrap import fill, indent
 
+from consensus_opt.cli import _prices as prices
 from consensus_opt.cli import estimates
 from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring import prices
 
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"

@@ -10,10 +10,10 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from consensus_opt.cli import _prices as prices
 from consensus_opt.cli.planner import all_reduce_seconds
 from consensus_opt.quantized._codec import BLOCK, row_bytes
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
-from consensus_opt.rounds.monitoring import prices
 
 BASELINES = {
     "torch": "DDP",

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from consensus_opt.cli import _prices as prices
 from consensus_opt.cli.report import distance
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding, listed, percent
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring import prices
 from consensus_opt.rounds.monitoring.diagnostics import NOISE, SLOW
 
 _MUCH = 0.1

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from consensus_opt.cli import main, tcp
+from consensus_opt.cli._prices import Price
 from consensus_opt.cli.estimates import BYTES, Cluster
 from consensus_opt.cli.link import Link
-from consensus_opt.rounds.monitoring.prices import Price
 
 GBIT = 1e9 / 8
 DEFAULTS = {

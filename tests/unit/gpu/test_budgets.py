@@ -28,7 +28,7 @@ from consensus_opt import (
 )
 from consensus_opt.backends.base import HostStaging
 from consensus_opt.cli import estimates
-from consensus_opt.rounds.monitoring.prices import Price
+from consensus_opt.cli._prices import Price
 from tests.support.harness import run_ranks
 from tests.support.simulated_cluster import (
     LATENCY,
