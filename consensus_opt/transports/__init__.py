@@ -1,4 +1,14 @@
-"""How workers reach each other: one interface, whatever backend carries the messages."""
+"""The interface through which workers reach each other, and the compression of rounds.
+
+The transports that use a network (torch.distributed, Horovod and MPI) are in ``backends/``. This
+package has what does not depend on a backend:
+
+- ``transport`` and ``point_to_point``: the interfaces that a backend implements.
+- ``hierarchical`` and ``stacked``: transports for workers of several ranks, and for simulations.
+- ``buckets`` and ``pipeline``: cut the parameters into messages, and keep some of them in flight.
+- ``compressors/``, which is most of the code: sends the parameters of a round in 16 bits, 8 bits
+  or one bit. The codec for gradients is in ``quantized/``.
+"""
 
 from consensus_opt.deprecation import moved
 from consensus_opt.transports.hierarchical import HierarchicalTransport
