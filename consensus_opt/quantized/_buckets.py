@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -31,18 +31,32 @@ from consensus_opt.transports.tensors import local
 Named: TypeAlias = Mapping[str, Tensor]
 Shapes: TypeAlias = Mapping[str, torch.Size]
 
-_NEGOTIATIONS: WeakKeyDictionary[Transport, tuple[Transport, Coordinator, Iterator[str]]]
-_NEGOTIATIONS = WeakKeyDictionary()
+
+class _Negotiation(NamedTuple):
+    """The means by which all ranks of a job agree on which gradients to average."""
+
+    requests: Transport
+    coordinator: Coordinator
+    keys: Iterator[str]  # one for each optimizer
+
+
+_NEGOTIATIONS: WeakKeyDictionary[Transport, _Negotiation] = WeakKeyDictionary()
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
-    """Yield the names in each bucket, in their order; a shard without values is in none."""
-    most = min(BUCKET_VALUES, bucket_values(sum(each.numel() for each in tensors.values())))
-    return fill({name: each for name, each in tensors.items() if each.numel()}, 8 * most, most)
+    """Divide the tensors into buckets, and yield the names in each. Empty shards are left out."""
+    total = sum(each.numel() for each in tensors.values())
+    most = min(BUCKET_VALUES, bucket_values(total))
+    nonempty = {name: each for name, each in tensors.items() if each.numel()}
+    return fill(nonempty, most_bytes=8 * most, most_values=most)
 
 
 def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = None) -> Bucket:
-    """Start to average a row-major copy of gradients; those in ``shapes`` are flat slices."""
+    """Copy gradients into a bucket in row-major order, and start to average it.
+
+    For a gradient that is a flat slice of a parameter, as under ZeRO, ``shapes`` has the shape of
+    the whole parameter, from which its columns follow.
+    """
     described = []
     for name, each in gradients.items():
         whole = torch.empty((shapes or {}).get(name, each.shape), device="meta")
@@ -55,25 +69,34 @@ def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = N
 def _exchange(
     exchange: Exchange, names: Sequence[str], flat: Tensor, views: Sequence[Tensor]
 ) -> list[Pending]:
-    return [exchange.start(flat, list(map(Gradient.of, names, views)))]
+    gradients = list(map(Gradient.of, names, views))
+    pending = exchange.start(flat, gradients)
+    return [pending]
 
 
 def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> None:
     """Average an optimizer's gradients without DDP; collective, once for each transport."""
     if transport not in _NEGOTIATIONS:
-        if isinstance(transport, ReplicaTransport) and transport.world is not None:
-            requests = transport.world.split([range(transport.world.size)])
-            requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
-        elif isinstance(transport, BackendTransport):
-            requests = cast(BackendTransport, transport.duplicate())
-        else:
-            raise TypeError(
-                f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
-                'the job; leave transport= out, and write replica_size="node"'
-            )
-        _NEGOTIATIONS[transport] = requests, *Coordinator.connect(requests, spans_workers=True)
+        requests = _connect_all_ranks(transport)
+        coordinator, keys = Coordinator.connect(requests, spans_workers=True)
+        _NEGOTIATIONS[transport] = _Negotiation(requests, coordinator, keys)
+    known = _NEGOTIATIONS[transport]
     reduction = Reduction(partial(_exchange, exchange), bucket_values)
-    averager_of(optimizer).use(*_NEGOTIATIONS[transport], reduction)
+    averager_of(optimizer).use(known.requests, known.coordinator, known.keys, reduction)
+
+
+def _connect_all_ranks(transport: Transport) -> BackendTransport:
+    """Return a new transport over all ranks of the job; collective."""
+    if isinstance(transport, ReplicaTransport) and transport.world is not None:
+        requests = transport.world.split([range(transport.world.size)])
+        requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
+        return requests
+    if isinstance(transport, BackendTransport):
+        return cast(BackendTransport, transport.duplicate())
+    raise TypeError(
+        f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
+        'the job; leave transport= out, and write replica_size="node"'
+    )
 
 
 class HookedAverager:
@@ -86,17 +109,19 @@ class HookedAverager:
         self._names = {id(p): name for name, p in self._parameters.items()}
         self._order = list(reversed(self._parameters))
         self._arrived: dict[str, int] = {}  # each gradient of this pass, with its position
-        self._repeated: set[str] = set()
-        self._plan: list[list[str]] = []
+        self._repeated: set[str] = set()  # gradients that have arrived more than once
+        self._plan: list[list[str]] = []  # the names in each bucket
         self._started: list[Bucket] = []
         self._streams: set[Any] = set()
         for parameter in self._parameters.values():
-            is_trained = parameter.requires_grad  # a frozen one takes no hook, and may train later
-            parameter.requires_grad_().register_post_accumulate_grad_hook(WeakHook(self._arrive))
+            # A frozen parameter may train later, but torch lets it take no hook while it is frozen.
+            is_trained = parameter.requires_grad
+            parameter.requires_grad_()
+            parameter.register_post_accumulate_grad_hook(WeakHook(self._arrive))
             parameter.requires_grad_(is_trained)
 
     def _may_still_change(self, parameter: Any) -> bool:
-        """Tell whether a gradient that arrives now has to wait for the next one."""
+        """Tell whether a gradient may change after its hook; its bucket then starts later."""
         return False
 
     @torch.no_grad()
@@ -104,7 +129,8 @@ class HookedAverager:
         """Start the buckets that are complete, in the order that all replicas have planned."""
         if not self._arrived:
             self._make_plan()
-        if (name := self._names[id(parameter)]) in self._arrived:
+        name = self._names[id(parameter)]
+        if name in self._arrived:
             self._repeated.add(name)
         self._arrived.setdefault(name, len(self._arrived))
         if parameter.is_cuda:  # FSDP reduces on a stream of its own
@@ -113,14 +139,15 @@ class HookedAverager:
             has_all = all(each in self._arrived for each in names)
             if not has_all or (name in names and self._may_still_change(parameter)):
                 break
-            self._started.append(self._start(names))
+            bucket = self._start(names)
+            self._started.append(bucket)
         if is_in_backward():
             after_backward(self._end_pass)  # each time: a pass that raises drops its callbacks
         elif len(self._arrived) == sum(p.requires_grad for p in self._parameters.values()):
             self._end_pass()  # FSDP may reduce after the pass, as in a pipeline schedule
 
     def before_update(self) -> None:
-        """Finish a reduction outside of a backward pass, which has not reached all parameters."""
+        """Finish a reduction that ran outside of a backward pass, and skipped some parameters."""
         self._repeated = set(self._arrived)  # the script may have changed them since
         self._end_pass()
 
@@ -129,6 +156,7 @@ class HookedAverager:
         self._plan = list(divide({name: local(self._parameters[name]) for name in trained}))
 
     def _start(self, names: list[str]) -> Bucket:
+        """Start the bucket of these gradients; a missing one counts as zeros."""
         own = self._gradients(names)
         missing = (name for name in names if name not in own)
         own |= {name: torch.zeros_like(local(self._parameters[name])) for name in missing}
@@ -148,17 +176,21 @@ class HookedAverager:
         while self._streams:
             stream = self._streams.pop()
             torch.cuda.current_stream(stream.device).wait_stream(stream)
-        started, self._started = self._started, []
-        started += map(self._start, self._plan[len(started) :])
+        started = self._started
+        self._started = []
+        for names in self._plan[len(started) :]:
+            bucket = self._start(names)
+            started.append(bucket)
         repeated = self._agree()
         for names, bucket in zip(self._plan, started, strict=True):
             if repeated.intersection(names):  # its copy may lack what has arrived later
                 bucket.finish()
                 bucket = self._start(names)
-            bucket.finish(list(map(self._gradients(names).get, names)))
+            gradients = self._gradients(names)
+            bucket.finish([gradients.get(name) for name in names])
 
     def _agree(self) -> set[str]:
-        """Return the gradients that any replica has reduced twice; the replicas may differ in it.
+        """Compare the replicas' passes, and return the gradients that any of them reduced twice.
 
         A parameter that only other replicas have used gets a gradient. The next pass plans its
         buckets in the order in which the gradients have arrived on the first replica.
@@ -167,7 +199,8 @@ class HookedAverager:
             [self._arrived.get(name, math.inf), p.grad is not None, name in self._repeated]
             for name, p in self._parameters.items()
         ]
-        self._arrived, self._repeated = {}, set()
+        self._arrived = {}
+        self._repeated = set()
         rows = torch.tensor(own, dtype=torch.float32, device="cpu")
         for level in reversed(self._transport.levels()):  # few bytes go between the nodes
             rows = level.gather(rows.flatten())

@@ -27,7 +27,7 @@ bitwise identical values, with or without fused multiply-adds.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import NamedTuple
 
@@ -35,25 +35,44 @@ import torch
 from torch import Tensor
 from torch.nn.functional import hardshrink
 
+from consensus_opt.quantized._chunks import chunks_of
 from consensus_opt.quantized._columns import BLOCK as BLOCK
 from consensus_opt.quantized._columns import (
     KEPT_LEVELS,
     MAX_SHIFT,
+    Header,
     Run,
     merged,
-    repeated,
     shifts_of,
 )
 
 MIN_STEP = 2.0**-116
-"""Even 1/1024 of it is a normal number, so a mean does not depend on whether a CPU flushes."""
+"""The smallest distance between two levels.
+
+Even 1/1024 of it is a normal number, so a mean does not depend on whether a CPU flushes subnormal
+numbers to zero.
+"""
 MAX_SUBNORMAL = 2.0**-126 - 2.0**-149
 MAX_SCALES = {4: 145 * 2.0**118, 8: 2.0**121}
 """By bits, the largest scale whose levels are all finite in bf16."""
-_CPU_ROWS, _GPU_ROWS = 1 << 11, 1 << 16
-"""The blocks of a chunk: a CPU keeps them in its cache, and a GPU needs few launches."""
-_Header = tuple[Tensor, Tensor]
-"""The shifts and the top of each header row."""
+_CPU_ROWS = 1 << 11
+"""The number of blocks in a chunk on a CPU, which should fit into its cache."""
+_GPU_ROWS = 1 << 16
+"""The number of blocks in a chunk on a GPU, where larger chunks need fewer kernel launches."""
+
+
+class MeanFactors(NamedTuple):
+    """The two factors of a mean, whose product is ``1 / count``."""
+
+    before: float  # a power of two for each term, which keeps the sum from overflowing
+    after: float  # the rest, for the sum
+
+
+class _Contents(NamedTuple):
+    """The rows of several messages, sorted by their kind."""
+
+    headers: Header | None
+    blocks: Tensor
 
 
 def row_bytes(bits: int) -> int:
@@ -61,64 +80,10 @@ def row_bytes(bits: int) -> int:
     return BLOCK * bits // 8 + 2
 
 
-def mean_factors(count: int) -> tuple[float, float]:
-    """Split ``1 / count``: a power of two, which keeps a sum from overflowing, and the rest."""
+def mean_factors(count: int) -> MeanFactors:
+    """Return the factors for a mean of ``count`` terms."""
     power = 1 << (count - 1).bit_length()
-    return 1 / power, power / count
-
-
-class _Place(NamedTuple):
-    """A part of a run: where it lies in ``flat`` and in a chunk, and its run's shifts."""
-
-    in_flat: slice
-    in_blocks: slice
-    shifts: slice
-    offset: int
-
-
-class _Chunk(NamedTuple):
-    """Consecutive blocks of a message."""
-
-    rows: slice
-    places: list[_Place]
-
-    def view(self, flat: Tensor) -> Tensor | None:
-        """Return the blocks without a copy, if they are whole and follow each other."""
-        start = self.places[0].in_flat.start
-        for in_flat, in_blocks, *_ in self.places:
-            if in_blocks.stop % BLOCK or in_flat.start != start + in_blocks.start:
-                return None
-        return flat[start : in_flat.stop].view(-1, BLOCK)
-
-    def read(self, flat: Tensor) -> Tensor:
-        if (blocks := self.view(flat)) is None:
-            blocks = flat.new_zeros(self.rows.stop - self.rows.start, BLOCK)
-            in_flat, in_blocks = self._runs(flat, blocks.view(-1))
-            torch._foreach_copy_(in_blocks, in_flat)
-        return blocks
-
-    def write(self, blocks: Tensor, flat: Tensor) -> None:
-        if (view := self.view(flat)) is None:
-            torch._foreach_copy_(*self._runs(flat, blocks.to(flat.dtype).view(-1)))
-        else:
-            view.copy_(blocks)
-
-    def spread(self, factors: Tensor | None) -> Tensor | None:
-        """Return each value's ``2^-shift``, given those of the headers in the last dimension."""
-        if factors is None:
-            return None
-        parts, senders = [], factors.shape[:-1]
-        for _, in_blocks, shifts, offset in self.places:
-            count = in_blocks.stop - in_blocks.start + -in_blocks.stop % BLOCK
-            if shifts.start == shifts.stop:
-                parts.append(factors.new_ones(*senders, count))
-            else:
-                parts.append(repeated(factors[..., shifts], offset, count))
-        return (torch.cat(parts, -1) if len(parts) > 1 else parts[0]).view(*senders, -1, BLOCK)
-
-    def _runs(self, flat: Tensor, values: Tensor) -> tuple[list[Tensor], list[Tensor]]:
-        in_flat = [flat[each.in_flat] for each in self.places]
-        return in_flat, [values[each.in_blocks] for each in self.places]
+    return MeanFactors(1 / power, power / count)
 
 
 class Codec:
@@ -144,14 +109,16 @@ class Codec:
         column_scales: bool = False,
     ) -> None:
         self.bits = bits
-        self.runs = [Run(*run) for run in runs if run[1]]
+        given = [Run(*run) for run in runs]
+        self.runs = [run for run in given if run.length]
         self.column_scales = column_scales
-        self.min_scale = MIN_STEP * 2 ** (MAX_SHIFT * column_scales)
+        self.min_scale = MIN_STEP * 2**MAX_SHIFT if column_scales else MIN_STEP
         self.kept_levels = KEPT_LEVELS if column_scales else 1
-        self.blocks = sum(run.blocks for run in self.runs)
-        self._sizes = [count for run in self.runs for count in (run.header_rows, run.blocks)]
-        self.rows = sum(self._sizes) if column_scales else self.blocks
-        self._chunks = list(_chunks(self.runs, _CPU_ROWS if device.type == "cpu" else _GPU_ROWS))
+        self._header_rows = [run.header_rows for run in self.runs]
+        self._block_rows = [run.blocks for run in self.runs]
+        self.blocks = sum(self._block_rows)
+        self.rows = self.blocks + sum(run.sent_header_rows(column_scales) for run in self.runs)
+        self._chunks = list(chunks_of(self.runs, _CPU_ROWS if device.type == "cpu" else _GPU_ROWS))
 
     @torch.no_grad()
     def encode(
@@ -163,19 +130,23 @@ class Codec:
         gradient, over the finite blocks. Both are taken after the shifts, whether those are used or
         not, so that all columns count alike. A value's error counts at most as much as the value.
         """
-        needs_shifts = (self.column_scales or sums is not None) and any(self._sizes[::2])
+        needs_shifts = (self.column_scales or sums is not None) and any(self._header_rows)
         header = shifts_of(flat, self.runs) if needs_shifts else None
-        factors, blocks = _factors(header), self._room_for_blocks(message)
+        factors = _factors(header)
+        blocks = self._room_for_blocks(message)
         for chunk in self._chunks:
-            values, rows = _in_fp32(chunk.read(flat)), chunk.rows
+            values = _in_fp32(chunk.read(flat))
+            rows = chunk.rows
             self._encode(values, chunk.spread(factors), residual[rows], blocks[rows], sums)
         self._join(header, blocks, message)
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
         """Encode the mean of the messages that are stacked in ``received``, with merged shifts."""
         headers, sent = self._split(received)
-        header = merged(*headers) if headers else None
-        theirs, ours, blocks = _factors(headers), _factors(header), self._room_for_blocks(message)
+        header = None if headers is None else merged(headers)
+        theirs = _factors(headers)
+        ours = _factors(header)
+        blocks = self._room_for_blocks(message)
         for chunk in self._chunks:
             mean = _mean(sent[:, chunk.rows], self.bits, chunk.spread(theirs))
             self._encode(mean, chunk.spread(ours), residual[chunk.rows], blocks[chunk.rows])
@@ -195,25 +166,29 @@ class Codec:
                 chunk.write(mean, flat)
 
     def _room_for_blocks(self, message: Tensor) -> Tensor:
+        """Return where to encode the blocks: in the message itself, unless it has headers."""
         return message if self.rows == self.blocks else torch.empty_like(message[: self.blocks])
 
-    def _join(self, header: _Header | None, blocks: Tensor, message: Tensor) -> None:
-        """Write each run's header and blocks, unless the blocks are the message."""
-        if header is not None and blocks is not message:
-            shifts, tops = header
-            _pack(shifts, tops, 4, rows := torch.empty_like(message[self.blocks :]))
-            headers = torch.split(rows, self._sizes[::2])
-            runs = torch.split(blocks, self._sizes[1::2])
-            torch.cat([*chain(*zip(headers, runs, strict=True))], out=message)
+    def _join(self, header: Header | None, blocks: Tensor, message: Tensor) -> None:
+        """Write each run's header and blocks to the message, unless it has no headers."""
+        if header is None or blocks is message:
+            return
+        rows = torch.empty_like(message[self.blocks :])
+        _pack(header.shifts, header.tops, 4, rows)
+        headers = torch.split(rows, self._header_rows)
+        runs = torch.split(blocks, self._block_rows)
+        torch.cat([*chain(*zip(headers, runs, strict=True))], out=message)
 
-    def _split(self, received: Tensor) -> tuple[_Header | None, Tensor]:
-        """Return the headers of some messages, and their blocks."""
+    def _split(self, received: Tensor) -> _Contents:
+        """Separate the headers of some messages from their blocks, which undoes :meth:`_join`."""
         if self.rows == self.blocks:
-            return None, received
-        parts = torch.split(received, self._sizes, 1)
+            return _Contents(None, received)
+        sizes = [*chain(*zip(self._header_rows, self._block_rows, strict=True))]
+        parts = torch.split(received, sizes, 1)
         rows = torch.cat(parts[::2], 1)
-        shifts, tops = _unpack(rows[..., :-2], 4).int() & 0xF, rows[..., -2:].view(torch.int16)
-        return (shifts, tops.int()), torch.cat(parts[1::2], 1)
+        shifts = _unpack(rows[..., :-2], 4).int() & 0xF
+        tops = rows[..., -2:].view(torch.int16).int()
+        return _Contents(Header(shifts, tops), torch.cat(parts[1::2], 1))
 
     def _encode(
         self,
@@ -223,49 +198,46 @@ class Codec:
         blocks: Tensor,
         sums: Tensor | None = None,
     ) -> None:
-        levels, shifted = 2 ** (self.bits - 1) - 1, factors if self.column_scales else None
-        values = _flushed(values) if shifted is None else _flushed(values).div_(shifted)
+        """Quantize one chunk by the formulas at the top of this module, mostly in place."""
+        levels = 2 ** (self.bits - 1) - 1
+        shifted = factors if self.column_scales else None
+        values = _flushed(values)
+        if shifted is not None:
+            values.div_(shifted)
+
+        # Find each block's scale.
         largest = values.abs().amax(1, keepdim=True)
         scale = largest.div(torch.full_like(largest, levels))  # a GPU would multiply by 1 / levels
         scale.nan_to_num_(0.0).clamp_(self.min_scale, MAX_SCALES[self.bits])
-        scale.view(torch.int32).add_(0xFFFF).bitwise_and_(-0x10000)
+        scale.view(torch.int32).add_(0xFFFF).bitwise_and_(-0x10000)  # this rounds up to bf16
         sent_scale = torch.where(largest < torch.inf, scale, torch.nan)
         step = scale if shifted is None else scale * shifted
+
+        # Express the gradient and the residual in levels; at most one level is fed back.
         own = _flushed(values.div_(sent_scale).nan_to_num_(0.0))
         is_sent = torch.ne(own, 0, out=values)  # masks of floats are much faster
         kept = _flushed(_flushed(residual).div_(step))
-        fed = kept.clamp_(-self.kept_levels, self.kept_levels).mul_(is_sent).clamp(-1, 1)
+        kept.clamp_(-self.kept_levels, self.kept_levels).mul_(is_sent)
+        fed = kept.clamp(-1, 1)
         kept.sub_(fed)
+
+        # Round, and keep what is lost for the next step.
         wanted = fed.add_(own)
         codes = wanted.round().clamp_(-levels, levels)
         error = wanted.sub_(codes)
         if sums is not None:
             _measure(error, own, scale, factors if shifted is None else None, sums)
-        residual.addcmul_(residual, is_sent, value=-1).add_(error.add_(kept).mul_(step))
+        residual.addcmul_(residual, is_sent, value=-1)  # this clears it where a value is sent
+        residual.add_(error.add_(kept).mul_(step))
         _pack(codes, sent_scale.view(torch.int32) >> 16, self.bits, blocks)
 
 
-def _chunks(runs: Sequence[Run], most: int) -> Iterator[_Chunk]:
-    """Cut the runs into chunks of ``most`` blocks, and a smaller last one."""
-    first, filled, header, places = 0, 0, 0, list[_Place]()
-    for run in runs:
-        start, stop, shifts = run.start, run.start + run.length, slice(header, header + run.width)
-        header += run.header_rows * BLOCK
-        while start < stop:
-            size = min(stop - start, (most - filled) * BLOCK)
-            in_blocks = slice(filled * BLOCK, filled * BLOCK + size)
-            places.append(_Place(slice(start, start + size), in_blocks, shifts, start - run.start))
-            start, filled = start + size, filled - (-size // BLOCK)
-            if filled == most:
-                yield _Chunk(slice(first, first + most), places)
-                first, filled, places = first + most, 0, []
-    if places:
-        yield _Chunk(slice(first, first + filled), places)
-
-
-def _factors(header: _Header | None) -> Tensor | None:
+def _factors(header: Header | None) -> Tensor | None:
     """Return ``2^-shift`` for all rows of a header, one after the other."""
-    return None if header is None else (127 - header[0] << 23).view(torch.float32).flatten(-2)
+    if header is None:
+        return None
+    bits = (127 - header.shifts) << 23  # the exponent field of an fp32 number
+    return bits.view(torch.float32).flatten(-2)
 
 
 def _in_fp32(values: Tensor) -> Tensor:
@@ -276,13 +248,17 @@ def _in_fp32(values: Tensor) -> Tensor:
 
 
 def _flushed(values: Tensor) -> Tensor:
+    """Return a copy in which subnormal numbers are zero."""
     return hardshrink(values, MAX_SUBNORMAL)
 
 
 def _measure(
     error: Tensor, own: Tensor, scale: Tensor, factors: Tensor | None, sums: Tensor
 ) -> None:
-    """Add the squared norms of an error and of values in levels; ``factors`` are still to apply."""
+    """Add the squared norms of the rounding error and of the gradient to ``sums``.
+
+    Both are given in levels. Pass the ``factors`` of their columns if they have not been shifted.
+    """
     for total, levels in (sums[0], torch.minimum(error.abs(), own.abs())), (sums[1], own):
         shifted = levels if factors is None else levels / factors
         norms = torch.linalg.vector_norm(shifted, dim=1, keepdim=True).to(sums.dtype).mul_(scale)
@@ -305,6 +281,7 @@ def _mean(sent: Tensor, bits: int, factors: Tensor | None, out: Tensor | None = 
 
 
 def _pack(codes: Tensor, last_words: Tensor, bits: int, rows: Tensor) -> None:
+    """Write each row's codes, and after them 16 bits for its scale or its top."""
     if bits == 4:
         pairs = codes.to(torch.int8).view(torch.int16).bitwise_and_(0x0F0F)
         codes = pairs.bitwise_or_(pairs >> 4)
@@ -313,6 +290,7 @@ def _pack(codes: Tensor, last_words: Tensor, bits: int, rows: Tensor) -> None:
 
 
 def _unpack(codes: Tensor, bits: int) -> Tensor:
+    """Return the signed codes in these bytes, in fp32."""
     if bits == 4:
         pairs = codes.to(torch.int16)
         pairs.bitwise_or_(pairs << 4).bitwise_and_(0x0F0F).bitwise_xor_(0x0808)

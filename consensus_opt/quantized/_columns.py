@@ -21,9 +21,39 @@ from torch import Tensor
 
 BLOCK = 64
 """Number of values that share one scale."""
-MAX_SHIFT, MAX_EXPONENT = 15, 253
+MAX_SHIFT = 15
+"""The largest shift that fits into the 4 bits which a message has for it."""
+MAX_EXPONENT = 253
 KEPT_LEVELS = 4
-"""The largest residual. A column's scale often falls from step to step, and would cut one level."""
+"""With column scales, a residual is clamped to this many quantization levels.
+
+A column's scale often falls from one step to the next. Its residual then spans several of the new,
+finer levels, and a limit of one level would discard most of it.
+"""
+
+
+def ceil_div(count: int, size: int) -> int:
+    """Return how many groups of ``size`` it takes to hold ``count`` items."""
+    return -(-count // size)
+
+
+class Header(NamedTuple):
+    """The column scales of a message in int32; for several messages, both have a leading axis.
+
+    Attributes:
+        shifts: ``BLOCK`` shifts for each header row.
+        tops: For each header row, the largest exponent of its gradient; of shape ``(rows, 1)``.
+    """
+
+    shifts: Tensor
+    tops: Tensor
+
+
+class _GradientShifts(NamedTuple):
+    """The shift of each column of one gradient, and the gradient's largest exponent."""
+
+    of_columns: Tensor
+    top: Tensor
 
 
 class Run(NamedTuple):
@@ -46,7 +76,7 @@ class Run(NamedTuple):
     @property
     def blocks(self) -> int:
         """The number of blocks; zeros fill the last one."""
-        return -(-self.length // BLOCK)
+        return ceil_div(self.length, BLOCK)
 
     @property
     def width(self) -> int:
@@ -56,42 +86,50 @@ class Run(NamedTuple):
     @property
     def header_rows(self) -> int:
         """The number of rows that its shifts take in a message."""
-        return -(-self.width // BLOCK)
+        return ceil_div(self.width, BLOCK)
+
+    def sent_header_rows(self, column_scales: bool) -> int:
+        """Return the number of rows that precede its blocks in a message."""
+        return self.header_rows if column_scales else 0
 
 
-def shifts_of(flat: Tensor, runs: Sequence[Run]) -> tuple[Tensor, Tensor]:
-    """Return the shifts and the top of each header row, in int32; some run must have columns."""
-    known: dict[int, tuple[Tensor, Tensor]] = {}
-    shifts, tops = [], []
+def shifts_of(flat: Tensor, runs: Sequence[Run]) -> Header:
+    """Return the column scales of these runs, at least one of which must have columns."""
+    known: dict[int, _GradientShifts] = {}  # by origin, because a gradient may have several runs
+    shifts = []
+    tops = []
     for run in (each for each in runs if each.width):
         if run.origin not in known:
             known[run.origin] = _shifts(flat[run.origin : run.origin + run.size], run.columns)
         of_columns, top = known[run.origin]
         shifts.append(repeated(of_columns, run.start - run.origin, run.header_rows * BLOCK))
         tops.append(top.expand(run.header_rows, 1))
-    return torch.cat(shifts).view(-1, BLOCK), torch.cat(tops)
+    return Header(torch.cat(shifts).view(-1, BLOCK), torch.cat(tops))
 
 
-def merged(shifts: Tensor, tops: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the shifts and tops for a mean: each column has the largest of its exponents."""
-    top = tops.amax(0)
-    return top - (tops - shifts).amax(0), top
+def merged(headers: Header) -> Header:
+    """Return the header for the mean of several messages; each column has its largest exponent."""
+    tops = headers.tops.amax(0)
+    exponents = (headers.tops - headers.shifts).amax(0)
+    return Header(tops - exponents, tops)
 
 
 def repeated(values: Tensor, first: int, count: int) -> Tensor:
     """Return ``count`` values from ``first`` on, as if the last dimension went on cyclically."""
-    first %= (width := values.shape[-1])
+    width = values.shape[-1]
+    first %= width
     if first + count > width:
-        values = values.tile(-(-(first + count) // width))
+        values = values.tile(ceil_div(first + count, width))
     return values[..., first : first + count]
 
 
-def _shifts(gradient: Tensor, columns: int) -> tuple[Tensor, Tensor]:
+def _shifts(gradient: Tensor, columns: int) -> _GradientShifts:
     whole = len(gradient) - len(gradient) % columns
-    rows, rest = gradient[:whole].view(-1, columns), gradient[whole:]
+    rows = gradient[:whole].view(-1, columns)
+    rest = gradient[whole:]
     largest = torch.maximum(rows.amax(0), rows.amin(0).neg_())
     if len(rest):
         largest[: len(rest)] = torch.maximum(largest[: len(rest)], rest.abs())
     exponents = (largest.float().view(torch.int32) >> 23 & 0xFF).clamp_(max=MAX_EXPONENT)
     top = exponents.amax()
-    return (top - exponents).clamp_(max=MAX_SHIFT), top
+    return _GradientShifts((top - exponents).clamp_(max=MAX_SHIFT), top)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,11 +17,21 @@ from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 SOURCE = Path(__file__).with_suffix(".c")
 
 
-class CpuCodec(Codec):
-    """Calls ``_cpu_codec.c``, and leaves to the plain operations what that cannot address.
+class _Received(NamedTuple):
+    """The arguments that describe stacked messages to a kernel."""
 
-    All results have the bits of the plain operations, but for the payload of a decoded NaN and for
-    ``sums``, which are added in another order.
+    messages: Tensor
+    senders: int
+    stride: int
+    before: float
+    after: float
+
+
+class CpuCodec(Codec):
+    """Calls ``_cpu_codec.c``; other dtypes and layouts fall back to the plain operations.
+
+    The results are bitwise identical to those of the plain operations. The exceptions are the
+    payload of a decoded NaN, and ``sums``, which are added in another order.
     """
 
     def encode(
@@ -47,8 +58,9 @@ class CpuCodec(Codec):
             super().decode(received, flat)
 
     def _holds_runs(self, flat: Tensor) -> bool:
+        """Tell whether ``flat`` is a C array in which the kernels stay within bounds."""
         is_whole = flat.dtype in ADDRESSABLE and is_array(flat, flat.dtype, flat.numel())
-        return is_whole and all(0 <= edge <= len(flat) for edge in self._extent)
+        return is_whole and self._extent.start >= 0 and self._extent.stop <= len(flat)
 
     def _is_message(self, message: Tensor) -> bool:
         return is_array(message, torch.uint8, self.rows, row_bytes(self.bits))
@@ -57,30 +69,42 @@ class CpuCodec(Codec):
         return is_array(residual, torch.float32, self.blocks, BLOCK) and self._is_message(message)
 
     def _call(self, kernel: str, tables: int, *arguments: Tensor | float | None) -> None:
-        """Run a kernel with scratch space for so many tables of factors, and two rows more."""
+        """Run a kernel. Its scratch space has ``tables`` rows for column factors, and two more."""
         scratch = self._layout.new_empty(tables + 2, self._pitch, dtype=torch.float32)
         call(SOURCE, kernel, self._layout, scratch, *arguments)
 
     @cached_property
-    def _extent(self) -> tuple[int, int]:
-        edges = [(*run, run.start + run.length, run.origin + run.size) for run in self.runs]
-        return min(chain([0], *edges)), max(chain([0], *edges))
+    def _extent(self) -> range:
+        """The range from the smallest to the largest offset or size in any run."""
+        edges = [0]
+        for run in self.runs:
+            edges += [*run, run.start + run.length, run.origin + run.size]
+        return range(min(edges), max(edges))
 
     @cached_property
     def _pitch(self) -> int:
-        return (max((run.columns for run in self.runs), default=0) // BLOCK + 2) * BLOCK
+        """The length of a row of scratch space: any run's columns fit, and one block more."""
+        columns = max((run.columns for run in self.runs), default=0)
+        return (columns // BLOCK + 2) * BLOCK
 
     @cached_property
     def _layout(self) -> Tensor:
-        """The ``Layout`` of the C source; sorted, so that the runs of a gradient are together."""
-        entries, row, block = [], 0, 0
+        """The struct ``Layout`` of the C source, which ends with a struct ``Run`` for each run.
+
+        The runs are sorted by their start, so that those of one gradient follow each other.
+        """
+        entries = []
+        header_row = 0
+        residual_row = 0
         for run in self.runs:
-            first = row + self.column_scales * run.header_rows
-            entries.append((*run, run.width, run.header_rows, row, first, block))
-            row, block = first + run.blocks, block + run.blocks
-        numbers = self.bits, self.column_scales, self.kept_levels, self._pitch, len(entries)
+            codes_row = header_row + run.sent_header_rows(self.column_scales)
+            entries.append([*run, run.width, run.header_rows, header_row, codes_row, residual_row])
+            header_row = codes_row + run.blocks
+            residual_row += run.blocks
+        numbers = [self.bits, self.column_scales, self.kept_levels, self._pitch, len(entries)]
         return torch.tensor([*chain(numbers, *sorted(entries))], dtype=torch.int64, device="cpu")
 
 
-def _senders(received: Tensor) -> tuple[Tensor | float, ...]:
-    return received, len(received), received.stride(0), *mean_factors(len(received))
+def _senders(received: Tensor) -> _Received:
+    factors = mean_factors(len(received))
+    return _Received(received, len(received), received.stride(0), factors.before, factors.after)

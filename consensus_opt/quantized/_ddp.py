@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import wraps
 from inspect import signature
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -21,8 +21,10 @@ from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.transports import Pending
 
-_CHUNK_BYTES, _CHUNK_BYTES_ALONE = 32 << 20, 8 << 20
-"""DDP's usual buckets stay whole, unless a rank is alone in its node, and has all residuals."""
+_CHUNK_BYTES = 32 << 20
+"""A larger bucket is sent in chunks. DDP's usual buckets of 25 MB stay whole."""
+_CHUNK_BYTES_ALONE = 8 << 20
+"""The limit for the only rank of a node, which holds the residuals of a whole chunk."""
 _HOOKS: WeakKeyDictionary[DDP, BucketHook] = WeakKeyDictionary()
 
 
@@ -60,47 +62,60 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
     """Say how to stop the blocking broadcast that DDP makes in each step, if it makes one."""
     if not any(each.broadcast_buffers and each.modules_buffers for each in found):
         return ""
-    name = "forward_sync_buffers"  # older releases of torch know it by another name
-    name = name if name in signature(DDP).parameters else "broadcast_buffers"
+    name = "forward_sync_buffers"
+    if name not in signature(DDP).parameters:  # an older release of torch
+        name = "broadcast_buffers"
     return (
         "DDP broadcasts the model's buffers, such as BatchNorm's statistics, between the nodes in "
         f"each forward pass, and waits for that; to stop it, write DDP(model, {name}=False)."
     )
 
 
+class _Started(NamedTuple):
+    """A bucket in flight, and the future through which DDP gets its mean."""
+
+    chunks: list[Pending]
+    future: Any
+    flat: torch.Tensor
+
+
 class BucketHook:
-    """The state of the communication hook. A copy of a DDP has no hook, and so needs none."""
+    """The state of the communication hook, which hands the buckets of one DDP to an exchange."""
 
     def __init__(self) -> None:
-        self.ddp: Any = lambda: None
-        self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
+        self.ddp: Any = lambda: None  # a weak reference, once it serves a DDP
+        self._started: list[_Started] = []
         self._index = -1  # of this pass's latest bucket
 
     def serve(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
         """From now on, give this exchange the buckets of its ``number``-th DDP."""
         exchange.is_under_ddp = True
-        self.ddp, self.exchange = ref(ddp), exchange
+        self.ddp = ref(ddp)
+        self.exchange = exchange
         self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
 
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
-        flat, ddp = bucket.buffer(), self.ddp()
+        flat = bucket.buffer()
+        ddp = self.ddp()
         if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
-            flat.div_(_share_with_data(ddp, flat.device))
+            share = _share_with_data(ddp, flat.device)
+            flat.div_(share)
         if flat.is_sparse:
             future = allreduce_hook(ddp.process_group, bucket)
         else:
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
-            self._started.append((list(self._start(flat, bucket.parameters())), future, flat))
+            chunks = self._start(flat, bucket.parameters())
+            self._started.append(_Started(chunks, future, flat))
         # In the first pass of a static graph all buckets have the index 0, and so none is the last.
         may_be_last = bucket.index() <= self._index
         may_be_last |= getattr(ddp, "skip_all_reduce_unused_params", False)
         self._index = -1 if bucket.is_last() else bucket.index()
         if bucket.is_last() or may_be_last:
-            self._finish(ddp)
+            self._finish()
         return future
 
-    def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> Iterator[Pending]:
+    def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> list[Pending]:
         """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.
 
         When the buckets change, residuals are copied. Those of one chunk are then held twice, and
@@ -110,21 +125,30 @@ class BucketHook:
         most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
         chunks = list(fill(gradients, most))
         sizes = [sum(each.size for each in chunk) for chunk in chunks]
-        return map(self.exchange.start, torch.split(flat[: sum(sizes)], sizes), chunks)
+        started = []
+        for values, chunk in zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True):
+            pending = self.exchange.start(values, chunk)
+            started.append(pending)
+        return started
 
-    def _finish(self, ddp: Any) -> None:
+    def _finish(self) -> None:
+        """Wait for all buckets in their order, and free each chunk's messages once it is done."""
         while self._started:
-            chunks, future, flat = self._started.pop(0)
-            while chunks:
-                chunks.pop(0).wait()
-            future.set_result(flat)
+            bucket = self._started.pop(0)
+            while bucket.chunks:
+                bucket.chunks.pop(0).wait()
+            bucket.future.set_result(bucket.flat)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as an empty tuple, because the copy of a DDP has no hook."""
         return tuple, ()
 
 
 def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
-    """Return the share of the ranks that have not joined; a joined one runs no backward pass."""
+    """Return the fraction of the ranks that still have data under ``ddp.join()``; collective.
+
+    A rank without data calls the hook too, but not from a backward pass.
+    """
     count = torch.full((), float(is_in_backward()), device=device)
     dist.all_reduce(count, group=ddp.process_group)
     return count.div_(ddp.process_group.size())

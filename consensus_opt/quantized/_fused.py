@@ -7,26 +7,50 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK, Codec, mean_factors
+from consensus_opt.quantized._columns import ceil_div
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.fused import OPTIONS
 from consensus_opt.transports.tensors import is_capturing, start_copy_to_device
 
 ROWS = 16
-"""The blocks of a program, which has 128 threads: 8 values for each."""
+"""The number of blocks in the tile of a Triton program; each of its 128 threads has 8 values."""
+
+
+class _GradientEntry(NamedTuple):
+    """A gradient with columns, as the kernel ``find_exponents`` reads it."""
+
+    origin: int
+    size: int
+    columns: int
+    top: int  # the index of its top among the exponents; those of its columns follow
+
+
+class _RunEntry(NamedTuple):
+    """A run, as the other kernels read it; ``_kernels.py`` has a constant for each field."""
+
+    start: int
+    length: int
+    residual: int  # its first row in the residual
+    header: int  # the row of a message at which its header begins
+    codes: int  # the row at which its blocks begin
+    columns: int
+    column: int  # that of its first value
+    top: int  # the index of its gradient's top among the exponents
 
 
 class FusedCodec(Codec):
-    """Launches ``_kernels.py``, and leaves to the plain operations what those cannot address.
+    """Launches ``_kernels.py``; other dtypes and layouts fall back to the plain operations.
 
-    All results have the bits of the plain operations, but for the payload of a decoded NaN and for
-    ``sums``, which are added in no fixed order. They take two more launches unless they are fp64.
+    The results are bitwise identical to those of the plain operations. The exceptions are the
+    payload of a decoded NaN, and ``sums``, which are added in no fixed order. Unless ``sums`` are
+    in fp64, they take two more launches.
     """
 
     def __init__(
@@ -38,21 +62,38 @@ class FusedCodec(Codec):
     ) -> None:
         super().__init__(bits, runs, device, column_scales)
         self._device = device
-        self._runs, self._gradients = _Table(device), _Table(device)
-        self._stop = self._exponents = block = row = 0
-        tops: dict[int, int] = {}
-        for run in self.runs:
-            start, length, columns, origin, size = run
-            if columns and origin not in tops:
-                tops[origin], self._exponents = self._exponents, self._exponents + 1 + columns
-                tiles = -(-columns // BLOCK) * -(-size // (columns * ROWS))
-                self._gradients.add(tiles, origin, size, columns, tops[origin])
-            codes = row + column_scales * run.header_rows
-            of_columns = columns, (start - origin) % max(columns, 1), tops.get(origin, 0)
-            self._runs.add(-(-run.blocks // ROWS), start, length, block, row, codes, *of_columns)
-            self._stop = max(self._stop, start + length, origin + size)
-            block, row = block + run.blocks, codes + run.blocks
+        self._runs = _Table(device)
+        self._gradients = _Table(device)
+        self._exponents = 0  # the number of tops and columns in all gradients
+        ends = (max(run.start + run.length, run.origin + run.size) for run in self.runs)
+        self._stop = max(ends, default=0)
+        self._fill_tables()
         self._no_sums = torch.empty(0, dtype=torch.float64, device=device)
+
+    def _fill_tables(self) -> None:
+        tops: dict[int, int] = {}  # by the gradient's origin
+        residual_row = 0
+        header_row = 0
+        for run in self.runs:
+            if run.columns and run.origin not in tops:
+                tops[run.origin] = self._exponents
+                self._exponents += 1 + run.columns
+                tiles = ceil_div(run.columns, BLOCK) * ceil_div(run.size, run.columns * ROWS)
+                gradient = _GradientEntry(run.origin, run.size, run.columns, tops[run.origin])
+                self._gradients.add(tiles, gradient)
+            entry = _RunEntry(
+                start=run.start,
+                length=run.length,
+                residual=residual_row,
+                header=header_row,
+                codes=header_row + run.sent_header_rows(self.column_scales),
+                columns=run.columns,
+                column=(run.start - run.origin) % max(run.columns, 1),
+                top=tops.get(run.origin, 0),
+            )
+            self._runs.add(ceil_div(run.blocks, ROWS), entry)
+            residual_row += run.blocks
+            header_row = entry.codes + run.blocks
 
     def encode(
         self, flat: Tensor, residual: Tensor, message: Tensor, sums: Tensor | None = None
@@ -70,8 +111,9 @@ class FusedCodec(Codec):
             outputs = {"residual": residual, "message": message, "sums": sums}
             self._launch("encode", **inputs, **outputs, count=len(sums))
         else:  # in fp32, the share of one tile would be lost in a large sum
-            self.encode(flat, residual, message, own := sums.new_zeros(2, dtype=torch.float64))
-            sums.add_(own)
+            in_fp64 = sums.new_zeros(2, dtype=torch.float64)
+            self.encode(flat, residual, message, in_fp64)
+            sums.add_(in_fp64)
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
         self._launch("average", **_messages(received), residual=residual, message=message)
@@ -91,7 +133,10 @@ class FusedCodec(Codec):
 
 
 class _Table:
-    """What the programs of a kernel work on; each entry begins with its first tile."""
+    """A table on the device, in which each program of a kernel looks up its run or its gradient.
+
+    A program works on one tile, and each entry begins with the number of its first tile.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.entries: list[tuple[int, ...]] = []
@@ -99,7 +144,7 @@ class _Table:
         self._device = device
         self._copies: dict[object, Tensor] = {}
 
-    def add(self, tiles: int, *fields: int) -> None:
+    def add(self, tiles: int, fields: _RunEntry | _GradientEntry) -> None:
         self.entries.append((self._tiles, *fields))
         self._tiles += tiles
 
@@ -109,7 +154,10 @@ class _Table:
             launch(name, self._tiles, table | arguments)
 
     def copy(self) -> Tensor:
-        """Each stream has its own copy, so none reads one that is unwritten or has been freed."""
+        """Return the table on the device.
+
+        Each stream has its own copy, so that none reads one that is unwritten or has been freed.
+        """
         stream = torch.get_device_module(self._device).current_stream(self._device)
         if is_capturing(self._device):  # a capture begins when all copies are written
             stream = next(iter(self._copies))

@@ -142,7 +142,8 @@ def quantized_hook(
 
     The gradients, the log and the errors are those of :func:`quantized_gradients`.
     """
-    hook, parameter = state._hook, bucket.parameters()[0]
+    hook = state._hook
+    parameter = bucket.parameters()[0]
     if hook.ddp() is None or id(parameter) not in hook.names:
         state._serve(state._find(parameter))
     future: torch.futures.Future[Tensor] = hook.average(bucket)
@@ -165,9 +166,8 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
         ranks = TorchTransport(group)
         all_options = gather_texts(ranks, options)
         compare_options(dict(zip(ranks.job_ranks, all_options, strict=True)))
-        transport = between_workers(None, replica_size, None)
-        if transport is None:  # each rank is a worker
-            transport = ranks
+        workers = between_workers(None, replica_size, None)  # None if each rank is a worker
+        transport = workers or ranks
         log = RunLog()
         Finalize(None, log.finish, exitpriority=0)  # this prints the summary when Python ends
         job = Job.of(method, transport, shards=SoloTransport())

@@ -31,7 +31,8 @@ def make_identical(context: Context, parameters: Sequence[Tensor], scalers: Sequ
         _drop_unmatched_state(context, parameters)
         moments = list(chain(*averaged_state(context.engine.state, parameters)))
         for level in context.transport.levels():
-            buckets = context.cut(differing(moments, [level], context.shards))
+            unequal = differing(moments, [level], context.shards)
+            buckets = context.cut(unequal)
             Pipeline(transfers(level, buckets, None), level.window).wait()
             buckets.store()
         _broadcast_other_state(context, parameters, averaged=moments)
@@ -42,7 +43,8 @@ def _drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> Non
     """Let the state of a parameter start anew, if some workers have never had its gradient."""
     state: Any = context.engine.state
     texts = [f"{number} {_structure(state.get(p, {}))}" for number, p in enumerate(parameters)]
-    matching = set(common(context.transport.levels(), texts))
+    on_all_ranks = common(context.transport.levels(), texts)
+    matching = set(on_all_ranks)
     for parameter, text in zip(parameters, texts, strict=True):
         if text not in matching:
             state.pop(parameter, None)
@@ -63,7 +65,8 @@ def _broadcast_other_state(
     groups = context.engine.optimizer.param_groups
     holders = [each for each in (*states, *groups) if isinstance(each, dict)]
     own = [{k: v for k, v in each.items() if isinstance(v, int | float)} for each in holders]
-    for holder, numbers in zip(holders, _of_worker_0(context, own), strict=True):
+    agreed = _of_worker_0(context, own)
+    for holder, numbers in zip(holders, agreed, strict=True):
         holder.update(numbers)
 
 

@@ -1,4 +1,4 @@
-"""Triton kernels that give the bits of ``_codec.py``; ``_fused.py`` launches them.
+"""Triton kernels whose results are bitwise those of ``_codec.py``; ``_fused.py`` launches them.
 
 A program takes a tile of ``ROWS`` consecutive blocks of one run. The ``table`` has ``FIELDS``
 numbers for each of the ``runs``. They are int64, and so is every offset that follows from them.
@@ -25,21 +25,34 @@ from consensus_opt.transports.compressors.kernels import (
 )
 
 BLOCK = tl.constexpr(codec.BLOCK)
-MAX_SHIFT, MAX_EXPONENT = tl.constexpr(_columns.MAX_SHIFT), tl.constexpr(_columns.MAX_EXPONENT)
-MIN_STEP, KEPT_LEVELS = tl.constexpr(codec.MIN_STEP), tl.constexpr(float(_columns.KEPT_LEVELS))
-MAX_SCALE_4, MAX_SCALE_8 = tl.constexpr(codec.MAX_SCALES[4]), tl.constexpr(codec.MAX_SCALES[8])
-START, LENGTH, RESIDUAL, HEADER, CODES, COLUMNS, COLUMN, TOP = map(tl.constexpr, range(1, 9))
+MAX_SHIFT = tl.constexpr(_columns.MAX_SHIFT)
+MAX_EXPONENT = tl.constexpr(_columns.MAX_EXPONENT)
+MIN_STEP = tl.constexpr(codec.MIN_STEP)
+KEPT_LEVELS = tl.constexpr(float(_columns.KEPT_LEVELS))
+MAX_SCALE_4 = tl.constexpr(codec.MAX_SCALES[4])
+MAX_SCALE_8 = tl.constexpr(codec.MAX_SCALES[8])
+
+# An entry of the table has the number of a run's first tile, and then the fields of a _RunEntry.
+START = tl.constexpr(1)
+LENGTH = tl.constexpr(2)
+RESIDUAL = tl.constexpr(3)
+HEADER = tl.constexpr(4)
+CODES = tl.constexpr(5)
+COLUMNS = tl.constexpr(6)
+COLUMN = tl.constexpr(7)
+TOP = tl.constexpr(8)
 FIELDS = tl.constexpr(9)
-"""After a run's first tile come its start and length; its first row in the residual; the rows of a
-message at which its header and its codes begin; its gradient's columns and its own first column;
-and the place of its gradient's top among the exponents."""
+
 MAX_FP16 = tl.constexpr(65504.0)
 ROUNDER = tl.constexpr(1.5 * 2**23)
 """In fp32, a sum with it is rounded to an integer, with ties to even."""
 
 
 def _kernel(function):
-    """Compile once for each ``BITS``, in the self-check: loading a kernel may wait for the GPU."""
+    """Make a kernel that is specialized only for its upper-case arguments.
+
+    So the self-check compiles all variants. Loading one later could make the host wait for the GPU.
+    """
     names = [name for name in inspect.signature(function).parameters if name.islower()]
     return triton.jit(function, do_not_specialize=names, do_not_specialize_on_alignment=names)
 
@@ -61,7 +74,10 @@ def _in_flat(entry, ROWS: tl.constexpr):
 
 @triton.jit
 def _columns_of(entry, first, ROWS: tl.constexpr):
-    """Return each value's column, if the run begins in ``first``; int32 divides much faster."""
+    """Return the column of each value in this tile, if the run begins in column ``first``.
+
+    The remainder of each value is taken in int32, which is much faster than int64.
+    """
     count = tl.maximum(tl.load(entry + COLUMNS), 1)
     first = (first + (tl.program_id(0) - tl.load(entry)) * (ROWS * BLOCK)) % count
     in_tile = tl.arange(0, ROWS)[:, None] * BLOCK + tl.arange(0, BLOCK)[None, :]
@@ -81,7 +97,7 @@ def _power(exponent):
 
 @triton.jit
 def _flushed(values):
-    """Triton before 3.5 flushes in ``div_rn``, so nothing may depend on subnormal numbers there."""
+    """Replace subnormal numbers by zero, as ``div_rn`` does by itself before Triton 3.5."""
     return tl.where(values.to(tl.int32, bitcast=True) & 0x7F800000 == 0, 0.0, values)
 
 
@@ -89,22 +105,25 @@ def _flushed(values):
 def _mean(
     received, senders, stride, before, after, entry, shifted, BITS: tl.constexpr, ROWS: tl.constexpr
 ):
-    """Decode this tile of the messages, and add them in order; also merge shifts and tops."""
+    """Return the mean of this tile over the messages, and its merged shifts and top."""
     WORDS: tl.constexpr = BLOCK * BITS // 16
     first_bit = tl.arange(0, BLOCK)[None, :] * BITS
     blocks, exists = _blocks(entry, ROWS)
     column = _columns_of(entry, 0, ROWS)
     has_header = (shifted != 0) & (tl.load(entry + COLUMNS) != 0)
     total = tl.zeros((ROWS, BLOCK), tl.float32)
-    exponents, largest_top = column * 0, senders * 0
+    exponents = column * 0
+    largest_top = senders * 0
     for _ in range(senders):
         message = received.to(tl.pointer_type(tl.int16))
+        # Read this sender's column scales.
         header = message + tl.load(entry + HEADER) * (WORDS + 1)
         at = header + column // BLOCK * (WORDS + 1) + column % BLOCK // 4
         shifts = tl.load(at, exists & has_header, 0).to(tl.int32) >> (column % 4 * 4) & 0xF
         top = tl.load(header + WORDS, has_header, 0).to(tl.int32)
         exponents = tl.maximum(exponents, top - shifts)
         largest_top = tl.maximum(largest_top, top)
+        # Decode its blocks, and add them in the order of the senders.
         at = message + (tl.load(entry + CODES) + blocks) * (WORDS + 1)
         words = tl.load(at + first_bit // 16, exists, 0).to(tl.int32)
         codes = (words << (32 - BITS - first_bit % 16)) >> (32 - BITS)  # this extends the sign
@@ -118,10 +137,14 @@ def _mean(
 def _encode(
     values, shifts, top, residual, message, entry, shifted, BITS: tl.constexpr, ROWS: tl.constexpr
 ):
-    """Write this tile and its residual; return the error and values in levels, and scales."""
+    """Write this tile to the message, and update its residual.
+
+    Return the rounding error and the values, both in levels, and the scale of each block.
+    """
     LEVELS: tl.constexpr = 2.0 ** (BITS - 1) - 1
     blocks, exists = _blocks(entry, ROWS)
     values = _flushed(values) * _power(shifts)
+    # Find each block's scale, rounded up to bf16.
     largest = tl.max(values.to(tl.int32, bitcast=True) & 0x7FFFFFFF, 1)[:, None]  # NaN wins here
     is_finite = largest < 0x7F800000
     scale = tl.div_rn(tl.where(is_finite, largest, 0).to(tl.float32, bitcast=True), LEVELS)
@@ -130,6 +153,7 @@ def _encode(
     scale_bits = (scale.to(tl.int32, bitcast=True) + 0xFFFF) >> 16
     scale = from_bf16_bits(scale_bits)
     step = scale * _power(-shifts)
+    # Express the gradient and the residual in levels; at most one level is fed back.
     levels = _flushed(tl.div_rn(tl.where(is_finite, values, 0.0), scale))
     at = residual + (tl.load(entry + RESIDUAL) + blocks) * BLOCK + tl.arange(0, BLOCK)[None, :]
     left = tl.load(at, exists, 0.0)
@@ -137,11 +161,13 @@ def _encode(
     kept = _clamp(_flushed(tl.div_rn(_flushed(left), step)), -most, most)
     kept = tl.where(levels != 0, kept, 0.0)
     fed = _clamp(kept, -1.0, 1.0)
+    # Round, and keep what is lost for the next step.
     wanted = levels + fed
     codes = (_clamp(wanted, -LEVELS, LEVELS) + ROUNDER) - ROUNDER
     error = wanted - codes
     tl.store(at, tl.where(levels != 0, 0.0, left) + (error + (kept - fed)) * step, exists)
-    header, rows = tl.load(entry + HEADER) + blocks, tl.load(entry + CODES) + blocks
+    header = tl.load(entry + HEADER) + blocks
+    rows = tl.load(entry + CODES) + blocks
     _pack(shifts, top, message, header, header < tl.load(entry + CODES), BITS)
     _pack(codes, tl.where(is_finite, scale_bits, 0x7FC0), message, rows, exists, BITS)
     return error, levels, scale
@@ -171,13 +197,16 @@ def _add_squared_norm(total, levels, scale):
 
 @_kernel
 def find_exponents(table, runs, flat, kind, exponents, ROWS: tl.constexpr):
-    """Raise each gradient's top, and its columns' exponents after it, by a tile of its rows.
+    """Find the largest exponent of each gradient (its top), and of each of its columns.
+
+    Each program reads one tile of a gradient, and updates ``exponents`` with an atomic maximum.
 
     This table has five numbers for each gradient: its first tile, its origin, size and columns, and
     the place of its top in ``exponents``.
     """
     entry = entry_of(table, runs, tl.program_id(0), 5)
-    tile, columns = tl.program_id(0) - tl.load(entry), tl.load(entry + 3)
+    tile = tl.program_id(0) - tl.load(entry)
+    columns = tl.load(entry + 3)
     across = (columns + BLOCK - 1) // BLOCK
     column = tile % across * BLOCK + tl.arange(0, BLOCK)
     at = (tile // across * ROWS + tl.arange(0, ROWS)[:, None]) * columns + column[None, :]
@@ -212,7 +241,8 @@ def encode(
     top = tl.load(exponents, has_shifts, 0)
     column = _columns_of(entry, tl.load(entry + COLUMN), ROWS)
     shifts = tl.minimum(top - tl.load(exponents + 1 + column, has_shifts, 0), MAX_SHIFT)
-    values, used = _read(flat, kind, at, held), shifts * shifted
+    values = _read(flat, kind, at, held)
+    used = shifts * shifted
     error, levels, scale = _encode(values, used, top, residual, message, entry, shifted, BITS, ROWS)
     if count != 0:
         weights = _power(shifts - used)
@@ -256,7 +286,7 @@ def decode(
     BITS: tl.constexpr,
     ROWS: tl.constexpr,
 ):
-    """Write that mean to the runs."""
+    """Write the mean of messages that are ``stride`` bytes apart to the runs of ``flat``."""
     entry = entry_of(table, runs, tl.program_id(0), FIELDS)
     at, held = _in_flat(entry, ROWS)
     mean, _, _ = _mean(received, senders, stride, before, after, entry, shifted, BITS, ROWS)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._columns import BLOCK, Run
+from consensus_opt.quantized._columns import BLOCK, Run, ceil_div
 from consensus_opt.quantized._self_check import codec_for
 
 BUCKET_VALUES = 25 << 18
@@ -37,12 +37,17 @@ class Gradient(NamedTuple):
     def of(cls, name: str, like: Tensor) -> Gradient:
         """Describe a gradient that lies in its bucket with the shape and strides of ``like``.
 
-        In a narrow matrix a block spans many rows, which may differ in size as columns do. As
-        one row it has a scale for each value, but twice the bytes.
+        In a narrow matrix one block spans many rows, whose magnitudes may differ as much as those
+        of columns. So a small one is treated as a single row. That gives each value a scale of its
+        own, and doubles the bytes.
         """
-        reals, size = 1 + like.is_complex(), like.numel()
-        lengths = [(like.stride(dim), n) for dim, n in enumerate(like.shape) if n > 1]
-        columns = size // max(lengths)[1] if len(lengths) > 1 else 0
+        reals = 2 if like.is_complex() else 1
+        size = like.numel()
+        axes = [(like.stride(dim), n) for dim, n in enumerate(like.shape) if n > 1]
+        columns = 0
+        if len(axes) > 1:
+            _, rows = max(axes)  # the axis with the largest stride
+            columns = size // rows
         is_row = like.dim() > 1 and like.shape[-1] == size
         if is_row or (columns < BLOCK // 2 and size <= _ONE_ROW):
             columns = size
@@ -50,7 +55,14 @@ class Gradient(NamedTuple):
 
 
 class Place(NamedTuple):
-    """A rank's place in the job; ``worker`` is None if the process holds all workers."""
+    """A rank's place in the job.
+
+    Attributes:
+        workers: The number of nodes.
+        worker: The index of this node; None if the process simulates all workers.
+        ranks: The number of ranks in a node.
+        rank: The index of this rank in its node.
+    """
 
     workers: int
     worker: int | None
@@ -59,7 +71,10 @@ class Place(NamedTuple):
 
 
 class Layout:
-    """The shards of a bucket. A shard has a slice per owner, and a slice has a run per gradient.
+    """How a bucket is divided between the ranks and the nodes.
+
+    Each rank of a node sends one *shard*. With more than two nodes, a shard has one *slice* for
+    each node, which averages that slice as its *owner*. A slice has one *run* of each gradient.
 
     Attributes:
         codecs: A codec for the shard of each rank of a node.
@@ -85,12 +100,13 @@ class Layout:
             for rank in range(place.ranks)
         ]
         self.codecs = [codec_for(bits, [*chain(*each)], device, column_scales) for each in shards]
-        self.codec = self.of_slice = self.codecs[place.rank]
+        self.codec = self.codecs[place.rank]
         own = shards[place.rank]
         self.rows = [[run.blocks for run in runs] for runs in own]
         self.slices = [
-            sum(run.blocks + column_scales * run.header_rows for run in runs) for runs in own
+            sum(run.blocks + run.sent_header_rows(column_scales) for run in runs) for runs in own
         ]
+        self.of_slice = self.codec
         if owners > 1:
             self.of_slice = codec_for(bits, own[place.worker or 0], device, column_scales)
 
@@ -111,13 +127,15 @@ def _runs(
     offset = 0
     for name, size, columns in gradients:
         turn = zlib.crc32(name.encode())  # so that small gradients do not all go to one rank
-        shard = _part(range(-(-size // BLOCK)), rank + turn, ranks)
+        shard = _part(range(ceil_div(size, BLOCK)), rank + turn, ranks)
         blocks = _part(shard, owner + turn // ranks, owners)
-        start, stop = (min(size, block * BLOCK) for block in (blocks.start, blocks.stop))
+        start = min(size, blocks.start * BLOCK)
+        stop = min(size, blocks.stop * BLOCK)
         yield Run(offset + start, stop - start, min(columns, size), offset, size)
         offset += size
 
 
 def _part(blocks: range, number: int, count: int) -> range:
+    """Cut the blocks into ``count`` nearly equal parts, and return part ``number % count``."""
     number %= count
     return blocks[len(blocks) * number // count : len(blocks) * (number + 1) // count]

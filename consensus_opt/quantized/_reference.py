@@ -26,15 +26,19 @@ def quantize(values: Tensor, residual: Tensor, bits: int, most: int = 1) -> Tens
     It keeps at most ``most`` levels of the residual, and one of them is added to the values.
     """
     levels = 2 ** (bits - 1) - 1
-    blocks, dropped = values.view(-1, BLOCK), residual.view(-1, BLOCK)
+    blocks = values.view(-1, BLOCK)
+    dropped = residual.view(-1, BLOCK)
+    # A block's scale is rounded up to bf16.
     exact = blocks.abs().amax(1, keepdim=True) / torch.tensor([[float(levels)]])
     nearest = exact.bfloat16()
     above = nearest.nextafter(torch.full_like(nearest, torch.inf))
     scale = torch.where(nearest < exact, above, nearest).float()
+    # From here on, all numbers count in levels.
     kept = (dropped / scale).clamp(-most, most)
     fed = kept.clamp(-1, 1)
     wanted = blocks / scale + fed
     codes = wanted.round().clamp(-levels, levels)
+    # A zero is sent as zero, and keeps its residual.
     dropped.copy_(torch.where(blocks == 0, dropped, (wanted - codes + (kept - fed)) * scale))
     return torch.where(blocks == 0, 0.0, codes * scale).flatten()
 
@@ -51,7 +55,8 @@ class Reference:
         self._columns = columns
         self._most = 1 if columns is None else KEPT_LEVELS
         self._padding = -size % BLOCK
-        *self._residuals, self._of_mean = torch.zeros(nodes + 1, size + self._padding)
+        self._residuals = [torch.zeros(size + self._padding) for _ in range(nodes)]
+        self._of_mean = torch.zeros(size + self._padding)
 
     @classmethod
     def of(cls, like: Tensor, nodes: int, bits: int = 4) -> Reference:
@@ -62,15 +67,18 @@ class Reference:
     def mean(self, gradients: Sequence[Tensor]) -> Tensor:
         """Return what all ranks hold, given each node's own mean gradient."""
         own = pad(torch.stack([each.flatten() for each in gradients]), (0, self._padding))
-        sent = [self._send(g, e, g) for g, e in zip(own, self._residuals, strict=True)]
+        sent = []
+        for gradient, residual in zip(own, self._residuals, strict=True):
+            sent.append(self._send(gradient, residual, sizes=gradient))
         mean = sum(sent[1:], sent[0]) * (1 / len(sent))
         if len(sent) > 2:  # the owner of each slice sends its mean on
             mean = self._send(mean, self._of_mean, own.abs().amax(0))
         return mean[: gradients[0].numel()].view_as(gradients[0])
 
     def _send(self, values: Tensor, residual: Tensor, sizes: Tensor) -> Tensor:
-        """Quantize with the column scales that suit ``sizes``."""
+        """Quantize ``values``, with column scales that follow from the magnitudes in ``sizes``."""
         factors = column_factors(sizes, self._columns) if self._columns else 1
-        sent = quantize(values * factors, residual.mul_(factors), self._bits, self._most)
+        residual.mul_(factors)
+        sent = quantize(values * factors, residual, self._bits, self._most)
         residual.div_(factors)
         return sent / factors

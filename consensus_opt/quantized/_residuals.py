@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,7 +14,10 @@ from consensus_opt.transports.tensors import is_capturing
 
 
 class _Buffer:
-    """The residuals of one bucket; ``rows`` has, for each slice, the blocks of each gradient."""
+    """The residuals of one bucket, in the order of its message.
+
+    ``rows[s][g]`` is the number of blocks that the gradient ``names[g]`` has in slice ``s``.
+    """
 
     def __init__(self, names: list[str], rows: list[list[int]], values: Tensor) -> None:
         self.names = names
@@ -22,6 +25,7 @@ class _Buffer:
         self.values = values
 
     def by_name(self) -> dict[str, Sequence[Tensor]]:
+        """Return the residuals of each gradient, as one view for each slice."""
         runs = torch.split(self.values, [count for each in self.rows for count in each])
         return {name: runs[i :: len(self.names)] for i, name in enumerate(self.names)}
 
@@ -67,3 +71,10 @@ class Residuals:
             text = json.dumps([each.names, each.rows, held])
             saved.append([text, each.values.to("cpu", copy=True)])
         return saved
+
+
+class ErrorFeedback(NamedTuple):
+    """The residuals of the two quantizations in an exchange."""
+
+    sent: Residuals  # of the shard that this rank sends
+    means: Residuals  # of the mean that it sends back, with more than two nodes

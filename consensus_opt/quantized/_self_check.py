@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache
 from itertools import product
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,13 +19,25 @@ from consensus_opt.transports.compressors._cpu import is_built
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
 
+
+class _Format(NamedTuple):
+    bits: int
+    column_scales: bool
+
+
+class _Results(NamedTuple):
+    """What a codec has computed in the self-check."""
+
+    exact: dict[str, Tensor]  # these have to be bitwise identical
+    sums: Tensor  # these depend on the order of the additions
+
+
 _RUNS = (
     Run(19 * BLOCK + 3, 7),
     Run(8 * BLOCK + 5, 10 * BLOCK + 9, columns=70, origin=7 * BLOCK, size=12 * BLOCK),
     Run(0, 7 * BLOCK, columns=6 * BLOCK, origin=0, size=7 * BLOCK),
 )
-_FORMATS = (4, True), (4, False), (8, False)
-"""The bits, and whether there are column scales."""
+_FORMATS = _Format(4, True), _Format(4, False), _Format(8, False)
 
 
 def codec_for(
@@ -32,7 +45,9 @@ def codec_for(
 ) -> Codec:
     """Return the fastest codec that works on this device; only its first call waits for a GPU."""
     kind = _fused_for(device)
-    return (kind if kind and has_kernels(device) else Codec)(bits, runs, device, column_scales)
+    if kind is None or not has_kernels(device):
+        kind = Codec
+    return kind(bits, runs, device, column_scales)
 
 
 def _fused_for(device: torch.device) -> type[Codec] | None:
@@ -51,41 +66,46 @@ def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
     kind = _fused_for(device) or FusedCodec
     for (bits, shifted), dtype in product(_FORMATS, ADDRESSABLE):
-        fused, fused_sums = _results(kind(bits, _RUNS, device, shifted), dtype, device)
-        plain, plain_sums = _results(Codec(bits, _RUNS, device, shifted), dtype, device)
-        for name, expected in plain.items():
-            if not torch.equal(fused[name].view(torch.uint8), expected.view(torch.uint8)):
+        fused = _results(kind(bits, _RUNS, device, shifted), dtype, device)
+        plain = _results(Codec(bits, _RUNS, device, shifted), dtype, device)
+        for name, expected in plain.exact.items():
+            if not torch.equal(fused.exact[name].view(torch.uint8), expected.view(torch.uint8)):
                 return name
-        if not torch.allclose(fused_sums, plain_sums, rtol=1e-4):
+        if not torch.allclose(fused.sums, plain.sums, rtol=1e-4):
             return "quantization error"
     return ""
 
 
-def _results(
-    codec: Codec, dtype: torch.dtype, device: torch.device
-) -> tuple[dict[str, Tensor], Tensor]:
-    """Encode three gradients, average them and decode. Return what is exact, and the sums."""
+def _results(codec: Codec, dtype: torch.dtype, device: torch.device) -> _Results:
+    """Encode three gradients, average them, and decode their mean."""
     random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
     residual = noise(random, device, codec.blocks, BLOCK).mul_(0.1)
     sums = residual.new_zeros(2, dtype=torch.float64)
     messages = residual.new_zeros(4, codec.rows + 1, row_bytes(codec.bits), dtype=torch.uint8)
-    received, mean = messages[:3, 1:], messages[3, 1:]
+    received = messages[:3, 1:]
+    mean = messages[3, 1:]
     for sender, message in enumerate(received):
         flat = _gradient(random, dtype, device)
         codec.encode(flat, residual, message, sums if sender else None)
-    codec.average(received, owners := residual.clone(), mean)
+    of_mean = residual.clone()
+    codec.average(received, of_mean, mean)
     codec.decode(received, flat)
     flat.nan_to_num_(0.5, torch.inf, -torch.inf)  # the payload of a NaN is not defined
-    return {"message": messages, "residual": torch.cat([residual, owners]), "gradient": flat}, sums
+    exact = {"message": messages, "residual": torch.cat([residual, of_mean]), "gradient": flat}
+    return _Results(exact, sums)
 
 
 def _gradient(random: np.random.RandomState, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return unaligned values with each kind of block."""
+    """Return a gradient at an unaligned address, with zeros, inf, NaN, and huge and tiny values."""
     flat = noise(random, device, 20 * BLOCK + 1).to(dtype)[1:]
-    blocks, limits = flat.view(-1, BLOCK), torch.finfo(dtype)
-    blocks[0, ::5] = blocks[1] = 0
-    blocks[2, 0], blocks[3, 1] = torch.inf, torch.nan
-    blocks[4, 2], blocks[5, 3] = limits.max, limits.min
+    blocks = flat.view(-1, BLOCK)
+    limits = torch.finfo(dtype)
+    blocks[0, ::5] = 0
+    blocks[1] = 0
+    blocks[2, 0] = torch.inf
+    blocks[3, 1] = torch.nan
+    blocks[4, 2] = limits.max
+    blocks[5, 3] = limits.min
     blocks[6] *= limits.tiny
     flat[7 * BLOCK :: 7] *= 2.0**-5
     return flat

@@ -10,14 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then
 
-Result = TypeVar("Result")
+
+class _Output(NamedTuple):
+    """What a stage hands to the next one."""
+
+    result: Any
+    event: Any  # on a GPU it marks the end of the stage's kernels; otherwise None
 
 
 class Stages:
@@ -30,7 +35,9 @@ class Stages:
         self.first = across.duplicate() if across.takes_threads else across
         has_means = across.takes_threads and across.size > 2
         self.second = across.duplicate() if has_means else self.first
-        self._sender, self._receiver, self._decoder = _Stage(), _Stage(), _Stage()
+        self._sender = _Stage()
+        self._receiver = _Stage()
+        self._decoder = _Stage()
 
     def start(
         self,
@@ -42,15 +49,15 @@ class Stages:
         ready = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
         sender = self._sender
         if self.first.waits_on_device and device.type == "cuda":
-            _, done = sender.run(lambda: receive(send()).wait(), device, ready)
-            return Then(Done(), lambda: _wait_for(done, device))
+            output = sender.run(lambda: receive(send()).wait(), device, ready)
+            return Then(Done(), lambda: _wait_for(output.event, device))
         if not self.first.takes_threads:
             pending = send()
             return Then(Done(), lambda: receive(pending).wait())
         sent = sender.thread.submit(sender.run, send, device, ready)
         received = self._receiver.follow(sent, receive, device)
         decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
-        return Then(Done(), lambda: _wait_for(decoded.result()[1], device))
+        return Then(Done(), lambda: _wait_for(decoded.result().event, device))
 
     def abandon(self) -> None:
         """Close both transports after a failure, so that the ranks that wait in them fail too."""
@@ -66,33 +73,29 @@ class _Stage:
         self._streams: dict[torch.device, Any] = {}
 
     def follow(
-        self,
-        before: Future[tuple[Pending, Any]],
-        work: Callable[[Pending], Result],
-        device: torch.device,
-    ) -> Future[tuple[Result, Any]]:
-        """Run in this thread, on what the stage before has returned."""
+        self, before: Future[_Output], work: Callable[[Pending], object], device: torch.device
+    ) -> Future[_Output]:
+        """Run ``work`` in this stage's thread, on the result of the stage before."""
 
-        def run() -> tuple[Result, Any]:
-            pending, event = before.result()
-            return self.run(lambda: work(pending), device, event)
+        def run() -> _Output:
+            output = before.result()
+            return self.run(lambda: work(output.result), device, output.event)
 
         return self.thread.submit(run)
 
     @torch.no_grad()
-    def run(
-        self, work: Callable[[], Result], device: torch.device, after: Any
-    ) -> tuple[Result, Any]:
-        """Return the result, and on a GPU an event at its end; it begins ``after`` an event."""
+    def run(self, work: Callable[[], object], device: torch.device, after: Any) -> _Output:
+        """Run ``work`` now; on a GPU its kernels go to the side stream, ``after`` an event."""
         if device.type != "cuda":
-            return work(), None
+            return _Output(work(), None)
         torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
         if device not in self._streams:
             self._streams[device] = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
         stream = self._streams[device]
         stream.wait_event(after)
         with torch.cuda.stream(stream):
-            return work(), stream.record_event()
+            result = work()
+            return _Output(result, stream.record_event())
 
 
 def _wait_for(event: Any, device: torch.device) -> None:

@@ -71,7 +71,8 @@ class GradientSteps(Keeper):
 
         Stacked workers need no hook, because ``step()`` averages their gradients.
         """
-        engine, transport = self.context.engine, self.context.transport
+        engine = self.context.engine
+        transport = self.context.transport
         if self.exchange.ranks == 1 or transport.batch:
             return
         for device in {p.device for p in engine.parameters() if p.is_cuda}:
