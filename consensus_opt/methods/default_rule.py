@@ -57,7 +57,10 @@ class DefaultRule(Rule):
         return rounded(self.tolerance * multiple * peak * (now / peak) ** tuning.TARGET_DECAY)
 
     def decide(self, reading: Reading, state: SteeringState) -> SteeringState:
-        """Return the state in which the next step waits for ``ceil(level - 1)`` bits instead."""
+        """Let the next step block for one message of ``ceil(level - 1)`` bits per parameter.
+
+        Over a graph it blocks for as many exchanges of one bit, as under the other rules.
+        """
         repeated = super().decide(reading, state)
         if not repeated.exchanges or reading.is_gossip:
             return repeated

@@ -219,12 +219,14 @@ class Method:
         self._check_column_scales()
 
     def __setstate__(self, state: dict[str, object]) -> None:
-        """A method that was pickled before there were column scales keeps its numbers."""
-        vars(self).update({"column_scales": False} if state.get("gradient_bits") == 4 else {})
+        """Unpickle; a method from a release without column scales goes on without them."""
+        if state.get("gradient_bits") == 4:
+            vars(self)["column_scales"] = False  # a newer state overrides this
         vars(self).update(state)
 
     def _check_column_scales(self) -> None:
-        given, bits = self.column_scales, self.gradient_bits
+        given = self.column_scales
+        bits = self.gradient_bits
         if given not in (None, True, False):
             raise TypeError(
                 f"column_scales is {given!r}; it must be True or False; write "

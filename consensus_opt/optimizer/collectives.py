@@ -22,7 +22,7 @@ from consensus_opt.rounds.streaming.parts import is_awaited
 
 _JOIN_MODES = ("continue", "stop")
 _OPEN = threading.local()
-"""Whether this thread is in a ``block`` of ``join()``."""
+"""Its attribute ``block`` tells whether this thread is inside of ``join()``."""
 
 
 class Collectives(Connection):
@@ -106,7 +106,8 @@ class Collectives(Connection):
     def consensus_distance(self) -> float:
         """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
         self.connect()
-        return math.hypot(*self._keeper.workers.atomically(self.mean_model.distances).values())
+        distances = self._keeper.workers.atomically(self.mean_model.distances)
+        return math.hypot(*distances.values())
 
     def consensus_distances(self) -> dict[str, float]:
         """Return Xi of each parameter by its name, exactly; a collective call.
@@ -181,7 +182,8 @@ class Collectives(Connection):
         if not (is_due(keeper.context, keeper.state) or is_awaited(keeper.context, keeper.state)):
             return
         with keeper.context.guard.hold():
-            ended = list(keeper.checks.before_call(Call.ASK).ended)
+            agreed = keeper.checks.before_call(Call.ASK)
+        ended = list(agreed.ended)
         if ended:
             raise EndOfDataError(
                 f"ranks {ended} have run out of data before step {keeper.state.clock + 1}, and "

@@ -15,7 +15,7 @@ from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.transport import Transport
 
 _HAS_ROUNDS: Any = WeakIdKeyDictionary()
-"""Has the inner optimizers whose latest method lets the workers differ."""
+"""Its keys are the inner optimizers whose latest method lets the workers differ."""
 
 
 class Connection(Wrapper):
@@ -88,13 +88,15 @@ class Connection(Wrapper):
         if context.transport.size == 1 or not isinstance(self._inner, Optimizer):
             return
         if context.method.keeps_workers_identical:
-            self._keeper.are_identical = not _HAS_ROUNDS.pop(self._inner, False)
+            had_rounds = _HAS_ROUNDS.pop(self._inner, False)
+            self._keeper.are_identical = not had_rounds
         else:
             remove_hooks_across_workers(context.engine.parameters())
             _HAS_ROUNDS[self._inner] = True
 
     def _find_transport(self) -> Transport:
-        if own := self._keeper.workers.find_transport(self._timeout, self._replica_size):
+        own = self._keeper.workers.find_transport(self._timeout, self._replica_size)
+        if own is not None:
             return own
         keeps_ddp = self._keeper.context.method.keeps_workers_identical
         model = None if keeps_ddp else next(iter(self._keeper.context.inventory.models), None)

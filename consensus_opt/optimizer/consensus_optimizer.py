@@ -133,7 +133,8 @@ class ConsensusOptimizer(Collectives):
             Loads(self, model)  # an engine with master weights follows loads itself
         if context.ranks_per_node > 1 and not context.is_elastic:
             self._keeper.checks.start([])  # so the node can tell whether all its ranks have loaded
-        if (carried := state_dicts.take_carried(optimizer)) is not None:
+        carried = state_dicts.take_carried(optimizer)
+        if carried is not None:
             self._keeper.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._keeper)
             warn_of_lost_state(self._keeper.context, carried["worker"])
@@ -295,7 +296,8 @@ class ConsensusOptimizer(Collectives):
         if self._keeper.context.join == "stop":
             self._stop_with_others()
         self._overwritten.values.clear()
-        vars(self)["_last"] = step = self._scaled or Step(self._inner.step)
+        step = self._scaled or Step(self._inner.step)
+        vars(self)["_last"] = step
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
         self._keeper.before_update(step)
@@ -357,7 +359,8 @@ class ConsensusOptimizer(Collectives):
             state_dicts.restore_indices(state_dict)
             self._inner.load_state_dict(state_dicts.in_own_order(state_dict, self._keeper))
             carried = state_dicts.take_carried(self._inner)
-        if own := own or carried:
+        own = own or carried
+        if own:
             self._keeper.load(state_dicts.unpacked(own, carried, self._keeper))
             if self.clock:
                 self._overwritten.restore()

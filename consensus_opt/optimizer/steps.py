@@ -44,7 +44,8 @@ def steps(
     if by_time is not False:
         example = "by_time=True, or seconds"
         seconds = None if by_time is True else positive(by_time, "by_time", example)
-        if getattr(timing := keeper.context.method.timing, "period", 4) < 4:
+        timing = keeper.context.method.timing
+        if getattr(timing, "period", 4) < 4:
             raise ValueError(
                 "by_time lets slow workers skip steps between rounds, and the method has "
                 f"{timing}; the period must be at least 4; write local_sgd(period=16) or diloco()"
@@ -67,7 +68,10 @@ class _ByTime:
     def __init__(
         self, keeper: Keeper, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
     ) -> None:
-        self._keeper, self._seconds, self._stop, self._every = keeper, seconds, stop, every
+        self._keeper = keeper
+        self._seconds = seconds
+        self._stop = stop
+        self._every = every
         # For each scheduler: steps in which the loop has advanced it, minus those in which not.
         self._schedulers = {each: 0 for each in stateful if _epoch(each) is not None}
         self._durations: deque[float] = deque(maxlen=15)
@@ -91,7 +95,8 @@ class _ByTime:
             timer.given = None
 
     def _timed_step(self, clock: int) -> Iterator[int]:
-        before, begun = self._keeper.state, time.perf_counter()
+        before = self._keeper.state
+        begun = time.perf_counter()
         epochs = {each: _epoch(each) for each in self._schedulers}
         yield clock
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
@@ -110,10 +115,13 @@ class _ByTime:
 
     def _plan(self, clock: int) -> None:
         """Choose the steps to skip before the next round, spread evenly over the skippable ones."""
-        context, period = self._keeper.context, self._keeper.state.period
-        method, every = context.method, self._every
+        context = self._keeper.context
+        period = self._keeper.state.period
+        method = context.method
+        every = self._every
         due = method.timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
-        self._end = end = min(due, self._stop)
+        end = min(due, self._stop)
+        self._end = end
         common = {clock, period.last_round + method.delay - 1, end - 1 - method.overlap, end - 1}
         free = [s for s in range(clock, end) if s not in common and 0 < s % every < every - 1]
         count = min(round((end - clock) * (1 - self._share(end - clock))), len(free) - 1)
@@ -122,9 +130,9 @@ class _ByTime:
     def _share(self, steps: int) -> float:
         """Return the share of a period's steps that fits; the same on all ranks of a worker."""
         context = self._keeper.context
-        step_times, share = context.timer.of_workers, 1.0
+        step_times = context.timer.of_workers
+        share = 1.0
         if steps > 0 and (own := step_times.get(context.transport.rank)):
             share = (self._seconds / steps if self._seconds else min(step_times.values())) / own
-        return float(
-            gather_numbers(context.shards, [share if share < _NO_SKIP_SHARE else 1.0]).min()
-        )
+        shares = gather_numbers(context.shards, [share if share < _NO_SKIP_SHARE else 1.0])
+        return float(shares.min())

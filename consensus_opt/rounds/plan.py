@@ -87,7 +87,8 @@ def is_due(context: Context, state: State) -> bool:
 
 def steps_without_round(context: Context, state: State) -> int:
     """Return how many steps follow that send nothing; an overlapped round starts a step early."""
-    return _next_round(context, state) - state.clock - 1 - context.method.overlap
+    steps = _next_round(context, state) - state.clock - 1
+    return steps - 1 if context.method.overlap else steps
 
 
 def _next_round(context: Context, state: State) -> int:

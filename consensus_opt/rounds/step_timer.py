@@ -49,7 +49,8 @@ class StepTimer:
         self._started: _Start | None = None
         self._intervals: deque[_Interval] = deque()
         self._waits: deque[_Interval] = deque()
-        self._seconds = self._waited = 0.0
+        self._seconds = 0.0
+        self._waited = 0.0
 
     @property
     def seconds(self) -> float:
@@ -64,8 +65,10 @@ class StepTimer:
         """End that interval, if there is one."""
         if self._started is None:
             return
-        (begun, first, device), self._started = self._started, None
-        ended, steps = _now(device), max(1, clock - first)
+        begun, first, device = self._started
+        self._started = None
+        ended = _now(device)
+        steps = max(1, clock - first)
         if device.type != "cuda":
             self._seconds = (ended - begun) / steps
             return
@@ -94,7 +97,8 @@ class StepTimer:
     def take_device_wait(self) -> float:
         """Return the seconds of those waits that have ended since the last call."""
         self._read_waits()
-        seconds, self._waited = self._waited, 0.0
+        seconds = self._waited
+        self._waited = 0.0
         return seconds
 
     def _read_waits(self) -> None:

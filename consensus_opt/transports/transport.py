@@ -158,7 +158,11 @@ class Transport(ABC):
         return _Running(pending, self._running)
 
     def keep_for_replays(self, *used: object) -> None:
-        """Keep the memory of an operation in a CUDA graph; raise if it needs the host."""
+        """Keep these objects alive, because the replays of a CUDA graph will use their memory.
+
+        Raises:
+            RuntimeError: If this transport sends from the host, which a graph cannot capture.
+        """
         if not self.waits_on_device:
             raise RuntimeError(
                 f"a CUDA graph is captured, and {self!r} sends gradients from the host, which no "

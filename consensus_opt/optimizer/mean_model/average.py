@@ -75,7 +75,11 @@ class MeanModel:
             self.put_in_place(buffers, self._evaluation)
 
     def _has_nothing_to_average(self) -> bool:
-        """Identical workers leave a schedule-free ``eval()`` local, as it is without a wrapper."""
+        """Tell whether ``eval()`` only has to switch the mode of a schedule-free optimizer.
+
+        That holds for identical workers without running statistics. The call then needs no other
+        rank, just as without the wrapper.
+        """
         layers = (module for model in self.models for module in model.modules())
         has_statistics = (getattr(layer, "track_running_stats", False) for layer in layers)
         return self._has_modes and self._keeper.are_identical and not any(has_statistics)
@@ -195,7 +199,8 @@ class MeanModel:
     def _measure(self) -> dict[int, float]:
         context = self._keeper.context
         with context.guard.hold():
-            measured = means.distances(context, self._parameters(self._frozen()))
+            parameters = self._parameters(self._frozen())
+            measured = means.distances(context, parameters)
         return dict.fromkeys(map(id, distinct(self._trained())), 0.0) | measured
 
     def _restore(self, modes: Modes, in_training: Snapshot, at_first: Snapshot) -> None:
@@ -254,7 +259,8 @@ class MeanModel:
                 snapshot.add(parameters)
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
-            unequal = without_nan(context, self._differing(found, ranks), ranks)
+            unequal = self._differing(found, ranks)
+            unequal = without_nan(context, unequal, ranks)
             if self._keeper.state.clock:
                 warn_of_learning(context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
@@ -269,7 +275,8 @@ class MeanModel:
     def _average_again(self) -> None:
         context = self._keeper.context
         with context.guard.hold():
-            if unequal := self._differing(self._trained(), context.transport.levels()):
+            unequal = self._differing(self._trained(), context.transport.levels())
+            if unequal:
                 self._mean(unequal, [context.transport])
                 context.refresh()
 

@@ -28,13 +28,19 @@ def differing(
     tensors: Sequence[Tensor], levels: Sequence[Transport], shards: Transport | None = None
 ) -> list[Tensor]:
     """Return the tensors that are not bitwise identical on these ranks, in any of the shards."""
-    if not tensors or not (levels := [level for level in levels if level.size > 1]):
+    levels = [level for level in levels if level.size > 1]
+    if not tensors or not levels:
         return []
     sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
-    low = high = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+    # A tensor is identical on all ranks if its lowest checksum equals its highest.
+    low = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+    high = low
     for level in levels:
-        low, high = level.gather(low).amin(0), level.gather(high).amax(0)
-    differ = low != high if shards is None else shards.gather((low != high).long()).any(0)
+        low = level.gather(low).amin(0)
+        high = level.gather(high).amax(0)
+    differ = low != high
+    if shards is not None:
+        differ = shards.gather(differ.long()).any(0)
     return distinct(compress(tensors, differ.tolist()))
 
 

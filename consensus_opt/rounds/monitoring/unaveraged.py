@@ -49,7 +49,8 @@ def _is_handled(module: nn.Module, name: str) -> bool:
 
 def check(context: Context, before: Named) -> Named:
     """Look for unaveraged tensors that have changed; return the ``norms`` for the next check."""
-    if not (now := norms(context)):
+    now = norms(context)
+    if not now:
         return now
     device = next(iter(now.values())).device
     buffers = other_buffers(context)

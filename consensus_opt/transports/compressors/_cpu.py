@@ -22,7 +22,7 @@ def is_built(source: Path) -> bool:
 
 
 def is_array(tensor: Tensor, dtype: torch.dtype, *shape: int) -> bool:
-    """Tell whether a tensor's address leads to exactly such a C array."""
+    """Tell whether C can use a tensor as an array: contiguous, on the CPU, and of this layout."""
     is_in_memory = type(tensor) is Tensor and tensor.is_cpu and tensor.is_contiguous()
     return is_in_memory and (tensor.dtype, tensor.shape) == (dtype, shape)
 

@@ -24,7 +24,8 @@ SOURCE = Path(__file__).with_suffix(".c")
 def _encode(
     values: Tensor, lengths: Tensor, gain: float, out: Tensor, is_dense: Tensor | None = None
 ) -> None:
-    blocks, lengths = values.shape[-2], lengths.contiguous()
+    blocks = values.shape[-2]
+    lengths = lengths.contiguous()
     bits = out.shape[-2] // blocks
     has_flags = is_dense is None or is_array(is_dense, torch.bool, blocks)
     if has_flags and is_array(lengths, torch.float32, blocks) and _fit(values, bits, out):
@@ -36,7 +37,8 @@ def _encode(
 
 def _decode(message: Tensor, bits: int = 1) -> Tensor:
     *batch, rows, _ = message.shape
-    blocks, message = rows // bits, message.contiguous()
+    blocks = rows // bits
+    message = message.contiguous()
     if not is_array(message, torch.uint8, *batch, bits * blocks, BLOCK_BYTES):
         return decode(message, bits)
     values = message.new_empty(*batch, blocks, BLOCK, dtype=torch.float32)
@@ -50,12 +52,14 @@ def _advance(
     bits = own.shape[-2] // reference.shape[-2]
     if not (_fit(reference, bits, own) and _fit(reference, bits, theirs)):
         return advance(reference, own, theirs, is_pair, factor)
-    change, factor = torch.empty_like(reference), float(factor)
+    change = torch.empty_like(reference)
+    factor = float(factor)
     call(SOURCE, "advance", reference, own, theirs, is_pair, factor, change, len(change), bits)
     return change
 
 
 def _fit(values: Tensor, bits: int, message: Tensor) -> bool:
+    """Tell whether both are C arrays, and the message has ``bits`` rows for each block."""
     is_message = is_array(message, torch.uint8, bits * len(values), BLOCK_BYTES)
     return is_message and bits > 0 and is_array(values, torch.float32, len(values), BLOCK)
 
@@ -63,5 +67,6 @@ def _fit(values: Tensor, bits: int, message: Tensor) -> bool:
 class CpuOperations(Operations):
     """Calls ``_cpu_signs.c`` where it can. The results equal the plain operations bitwise."""
 
-    _encode, _decode = staticmethod(_encode), staticmethod(_decode)
+    _encode = staticmethod(_encode)
+    _decode = staticmethod(_decode)
     _advance = staticmethod(_advance)

@@ -25,9 +25,13 @@ class MeanFactors(NamedTuple):
 
 
 def advance(reference: Tensor, own: Tensor, theirs: Tensor, is_pair: bool, factor: float) -> Tensor:
-    """Move r by their message, in a pair by the sum of both, and return theirs less our own."""
+    """Add ``factor`` times the received message to the reference; return ``theirs - own``, decoded.
+
+    In a pair of workers, ``theirs`` is the peer's message, so the sum of both messages is added.
+    """
     bits = own.shape[-2] // reference.shape[-2]
-    own, theirs = decode(own, bits), decode(theirs, bits)
+    own = decode(own, bits)
+    theirs = decode(theirs, bits)
     mean = torch.add(theirs, own) if is_pair else theirs
     change = torch.sub(theirs, own, out=own)
     reference.add_(mean.mul_(factor))
@@ -41,7 +45,10 @@ class Operations:
     axis for its senders before the rows. A ``gate`` that holds False leaves x as it is.
     """
 
-    _encode, _decode, _advance = staticmethod(encode), staticmethod(decode), staticmethod(advance)
+    # A subclass replaces these by the CPU kernels.
+    _encode = staticmethod(encode)
+    _decode = staticmethod(decode)
+    _advance = staticmethod(advance)
 
     def __init__(self, blocks: Blocks, part: Part) -> None:
         self.blocks = blocks
@@ -73,7 +80,8 @@ class Operations:
         """
         owned = self.blocks.lengths.view(-1, self.blocks.group).T[owner]
         for chunk in self._chunks:
-            sent, first = self._rows(chunk, chunk.bits), self._rows(chunk, 1)
+            sent = self._rows(chunk, chunk.bits)
+            first = self._rows(chunk, 1)
             lengths = owned[..., chunk.groups]
             mean = self._decode(received[..., sent, :], chunk.bits).mean(-3)
             clear_padding(mean.add_(state[..., chunk.groups, :]), lengths)
@@ -101,8 +109,10 @@ class Operations:
         """
         for chunk in self._chunks:
             by_owner = received[..., self._rows(chunk, chunk.bits), :]
-            own, theirs = message[..., chunk.sent, :], by_owner.transpose(-2, -3).flatten(-3, -2)
-            moved, is_pair = reference[..., chunk.at, :], self.blocks.group == 1
+            own = message[..., chunk.sent, :]
+            theirs = by_owner.transpose(-2, -3).flatten(-3, -2)
+            moved = reference[..., chunk.at, :]
+            is_pair = self.blocks.group == 1
             change = self._advance(moved, own, theirs, is_pair, factors.advance)
             self.blocks.add(chunk, change if gate is None else change * gate, factors.strength)
             del change  # the next chunk takes its memory, in the cache

@@ -31,7 +31,8 @@ _PARTS = Part(number=5, total=8, size=7), Part(bits=3)
 
 def operations_for(blocks: Blocks, part: Part) -> Operations:
     """Return the fused kernels if they can serve these parameters, or else the plain operations."""
-    if _has_library(device := blocks.x.device) and has_kernels(device):
+    device = blocks.x.device
+    if _has_library(device) and has_kernels(device):
         return CpuOperations(blocks, part)
     is_fused = blocks.is_addressable and _is_served(device)
     return (FusedOperations if is_fused else Operations)(blocks, part)
@@ -43,7 +44,8 @@ def sample_for(x: Buckets, runs: Runs, weights: Tensor) -> Sample:
 
 
 def _has_library(device: torch.device) -> bool:
-    return device.type == "cpu" != DEVICE_TYPE and is_built(SOURCE)
+    """Tell whether the C kernels serve this device, and not Triton's interpreter."""
+    return device.type == "cpu" and DEVICE_TYPE != "cpu" and is_built(SOURCE)
 
 
 def _is_served(device: torch.device) -> bool:
@@ -89,7 +91,8 @@ def check_kernels(
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
     is_cpu = _has_library(device)
-    kind, sample = (CpuOperations, Sample) if is_cpu else (FusedOperations, FusedSample)
+    kind = CpuOperations if is_cpu else FusedOperations
+    sample = Sample if is_cpu else FusedSample
     for group, part in product(_GROUPS, _PARTS):
         fused = _results(kind, sample, device, group, part)
         for name, expected in _results(Operations, Sample, device, group, part).items():
