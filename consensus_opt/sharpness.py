@@ -183,9 +183,12 @@ def plane(
 ) -> tuple[Tensor, Tensor]:
     """Return the loss over the plane through x_A that is parallel to that of the first 3 workers.
 
-    The grid has the shape (points, points), and a half-width of ``reach`` times the largest
-    distance of the three from x_A. Their rows and columns in it are returned too, from -1 to 1. It
-    takes the memory of three more models.
+    Its half-width is ``reach`` times the largest distance of the three from x_A. Memory: three
+    more models.
+
+    Returns:
+        The losses, shape (points, points), and where the three workers lie in the grid, shape
+        (3, 2), in units in which its sides go from -1 to 1; first the row, then the column.
     """
     with _Mean(optimizer, loss).in_place(buffers, normalize) as mean:
         if mean.workers < 3:

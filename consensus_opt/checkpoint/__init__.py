@@ -52,11 +52,16 @@ def save(
 ) -> Path:
     """Save all workers and the mean model in a new subfolder of ``folder``, and return its path.
 
-    It saves the unsharded ``model``, its ``optimizer``, and any further parameters of that
-    optimizer. ``extra`` is other state of this worker. It may hold only tensors, NumPy values and
-    plain types, or nothing is written and ``TypeError`` is raised. Every rank calls ``evaluate``
-    while its model holds the mean, which saves the transfer of a separate ``averaged()`` block.
-    An error in ``evaluate`` is raised only on the rank where it happens.
+    Args:
+        folder: The parent folder; each checkpoint gets a subfolder ``step-CLOCK``.
+        model: The module that is trained, which must not be sharded.
+        optimizer: Its optimizer. Parameters that it holds in addition to the model's are saved too.
+        extra: Other state of this worker: tensors, NumPy values and plain types.
+        evaluate: Every rank calls it while its model holds the mean, which saves the transfer of a
+            separate ``averaged()`` block. An error in it is raised only on its own rank.
+
+    Raises:
+        TypeError: If ``extra`` holds other objects; nothing is written then.
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
@@ -106,16 +111,22 @@ def _save(
 def load(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None = None
 ) -> Any:
-    """Load a checkpoint into ``model`` and ``optimizer``, and return this worker's ``extra``.
+    """Load the latest complete checkpoint, or that of a step; return this worker's ``extra``.
 
-    ``folder`` is the one passed to :func:`save`, or one checkpoint's folder, even if renamed.
-    Without a ``step``, it loads the latest checkpoint that all ranks see, and raises
-    ``FileNotFoundError`` if there is none. DDP and ``torch.compile`` may differ from the saving
-    run.
+    With the same number of workers, each gets its own state, and training continues bitwise
+    identically. With a different number, every worker starts from the mean model, and worker m
+    takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``. The clock
+    continues; the cycle of a time-varying topology and the state of the control are reset.
 
-    With a different number of workers, all start from the mean model, and worker m takes the
-    optimizer state and ``extra`` of saved worker ``m % saved_workers``. The controller and the
-    cycle of a topology then start again.
+    Args:
+        folder: The folder passed to :func:`save`, or one checkpoint's folder, even if renamed.
+        model: The module, built as for the run that saved; DDP and ``torch.compile`` may differ.
+        optimizer: Its optimizer.
+        step: The step of the checkpoint; by default the latest that all ranks see.
+
+    Raises:
+        FileNotFoundError: On every rank, if one of them sees no complete checkpoint.
+        RuntimeError: On every rank, if one could not read; chained to its own error on that rank.
     """
     _check(optimizer, "load")
     return optimizer.workers.atomically(partial(_load, folder, model, optimizer, step))
@@ -158,7 +169,11 @@ def latest(folder: str | Path) -> int | None:
 def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]:
     """Return the state dict of each worker's model, to serve them together; not collective.
 
-    ``folder`` and ``step`` are as for :func:`load`.
+    ``torch.func.stack_module_state`` makes one batched model of them. Their mean prediction is what
+    ``optimizer.ensemble`` returns in training. ``folder`` and ``step`` are as for :func:`load`.
+
+    Raises:
+        FileNotFoundError: If there is no complete checkpoint.
     """
     state = _find(folder, step, SoloTransport())
     workers = read(state / _COMPLETE)
@@ -166,7 +181,12 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
 
 
 def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
-    """Save the state dict of an unsharded mean model in one file, which rank 0 writes."""
+    """Save the state dict of the mean model in one file, which rank 0 writes.
+
+    Raises:
+        RuntimeError: On every rank, if rank 0 could not write.
+        ValueError: If replicas are sharded.
+    """
     _check(optimizer, "save_mean")
     optimizer.workers.save_to(Path(path), partial(_save_mean, model, optimizer))
 

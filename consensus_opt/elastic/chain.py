@@ -23,7 +23,9 @@ _PAUSE = 0.5
 class Chain:
     """This rank and its counterparts on all nodes; each calls one of the three methods.
 
-    The ``newcomers``, which need the bytes, have the highest ranks.
+    Args:
+        transport: Of the members.
+        newcomers: How many of them need the bytes; they have the highest ranks.
     """
 
     def __init__(self, transport: Transport, newcomers: int) -> None:

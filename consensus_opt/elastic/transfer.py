@@ -163,7 +163,12 @@ def _own_part(data: Tensor, entry: Entry, local: Transport) -> Tensor:
 
 
 class Receiver:
-    """One rank of a newcomer, during one handover; ``limit`` comes from :func:`most_bytes`."""
+    """One rank of a newcomer, during one handover.
+
+    Args:
+        local: Reaches the ranks of this node, whatever happens to other nodes.
+        limit: What :func:`most_bytes` has returned.
+    """
 
     def __init__(self, local: Transport, limit: int) -> None:
         self._local, self._limit = local, limit

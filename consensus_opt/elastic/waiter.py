@@ -23,7 +23,9 @@ class Interrupted(PeerError):
 class Waiter:
     """Runs calls in a daemon thread, for one caller at a time; the first failure closes it.
 
-    ``reason`` then says why. The thread ends as soon as its last call has returned.
+    Attributes:
+        reason: Why it was closed; empty while it is open.
+        thread: Ends after ``close``, as soon as its last call has returned.
     """
 
     def __init__(self) -> None:

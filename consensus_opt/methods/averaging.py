@@ -40,10 +40,12 @@ class AllReduce:
 
 @dataclass(frozen=True)
 class Gossip:
-    """A weighted mean over the neighbours in a topology: ``x_C = sum_j W[m, j] x_j``.
+    """A weighted mean over the neighbours in a graph: ``x_C = sum_j W[m, j] x_j``.
 
-    If ``accelerated``, the exchanges of a round are replaced by the polynomial of W, of the same
-    degree, that mixes fastest. That needs a fixed symmetric W.
+    Args:
+        topology: The graph and its weights.
+        accelerated: Replace the exchanges of a round by the polynomial of W, of the same degree,
+            that mixes fastest. It needs a fixed symmetric W.
     """
 
     topology: Topology
@@ -63,9 +65,13 @@ class Gossip:
     def matrices(
         self, size: int, first: int, exchanges: int = 1, nonnegative: bool = False
     ) -> Sequence[MixingMatrix]:
-        """Return the mixing matrices of a round among ``size`` workers, after ``first`` exchanges.
+        """Return the mixing matrices of a round.
 
-        Squared moments must not fall below 0, so they need ``nonnegative`` weights.
+        Args:
+            size: Number of workers.
+            first: Number of exchanges made so far: the phase of a time-varying topology.
+            exchanges: How many exchanges to make now.
+            nonnegative: Without negative weights, for squared moments, which must not fall below 0.
         """
         if self.accelerated and not nonnegative:
             return polynomial_exchanges(self.topology.mixing(size, first), exchanges)
@@ -87,9 +93,10 @@ class Gossip:
 
 
 class Weighted(AllReduce):
-    """A mean that weights workers ``by`` their "loss" or their "gradients" (``||g||^2``).
+    """A mean that weights workers by a statistic measured since the last round.
 
-    Both are measured since the last round.
+    Attributes:
+        by: What is measured: "loss", or "gradients", which stands for ``||g||^2``.
     """
 
     by: ClassVar[str]

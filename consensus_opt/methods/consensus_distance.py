@@ -30,9 +30,12 @@ _GOLDEN = 0x9E3779B97F4A7C15
 
 @dataclass(frozen=True)
 class Distance:
-    """A consensus distance that a sketch has measured, with its relative standard ``error``.
+    """A consensus distance that a sketch has measured.
 
-    ``extra`` has the workers' means of the values that were gathered with the sketch.
+    Attributes:
+        value: Xi, in units of the parameters.
+        error: Its standard error, relative.
+        extra: Means over the workers of the extra values gathered with the sketch.
     """
 
     value: float
@@ -58,7 +61,11 @@ def of_squares(squares: Matrix, extra: tuple[float, ...] = ()) -> Distance:
 
 @dataclass(frozen=True)
 class Sketch:
-    """Estimates Xi from a number of random projections, ``values``, which is a power of two."""
+    """Estimates Xi from K random projections of each worker.
+
+    Args:
+        values: K, a power of two, at most 2^26. A rank sends ``8 K`` bytes in an all-gather.
+    """
 
     values: int = 512
 

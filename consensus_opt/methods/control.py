@@ -40,11 +40,17 @@ class Target(Protocol):
 
 @dataclass(frozen=True)
 class GradientNorm:
-    """``rho * phi``, where ``phi^2 = (1/n) sum_i ||g_i||^2`` is a moving average with this decay.
+    """``rho * phi``, where ``phi^2 = (1/n) sum_i ||g_i||^2``, smoothed over the steps.
 
-    rho stands for ``1 / (2 sqrt(2) L)``. The gradients are those that ``step()`` sees, after any
-    clipping. Kong et al. tie the target to the gradients' norm, but we have not compared the form
-    of phi or the default of rho with their text.
+    rho stands for ``1 / (2 sqrt(2) L)`` and does not depend on the learning rate. The gradients are
+    the minibatch gradients that ``step()`` sees: after any clipping, and without weight decay. The
+    smoothing is an exponential moving average of phi^2, with bias correction.
+
+    Source: Kong et al., ICML 2021, who tie the target to the gradients' norm. We have not compared
+    the form of phi or the default of rho with their text.
+
+    Raises:
+        ValueError: If rho is negative, or the decay is outside [0, 1).
     """
 
     rho: float = 0.25
@@ -78,9 +84,12 @@ Measure = Callable[[Sketch], Forecast]
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a control decided: at least one exchange, the distance after them, and its target.
+    """What a control decided in a round.
 
-    The distance is None where nothing was measured, and the target outside of the controlled phase.
+    Attributes:
+        exchanges: Number of exchanges, at least 1.
+        distance: The distance after them; None where nothing was measured.
+        target: The distance aimed at; None outside of the controlled phase.
     """
 
     exchanges: int
@@ -123,11 +132,26 @@ class Fixed(Control):
 
 @dataclass(frozen=True)
 class KeepBelow(Control):
-    """The control of ``consensus_control()``, which explains its arguments; ``meter`` finds Xi.
+    """Exchange until the consensus distance is at most its target.
 
     A round makes the fewest exchanges, at least one, after which the distance will be at most the
-    target, with a margin of two standard errors. Predicting their number from sketches is ours, and
-    so are the margin and the cap. Outside ``during`` a round makes one exchange.
+    target, with a margin of two standard errors. If ``max_exchanges`` do not reach the target, the
+    round ends after them and training goes on. Outside ``during`` a round makes one exchange.
+
+    Source: Kong et al., "Consensus Control for Decentralized Deep Learning", ICML 2021 (the rule:
+    repeat exchanges until the distance is below the target). Predicting their number from sketches
+    is ours, and so are the margin and the cap.
+
+    Args:
+        target: Upper limit for Xi: a number, or a value such as ``GradientNorm(0.25)``.
+        during: The phase of training with control, as two fractions of ``total_steps``. By default
+            the first half, where the distance matters most.
+        max_exchanges: Maximum number of exchanges per round. Above 1,000,000 there is no limit,
+            and a round raises ``ValueError`` if the target cannot be reached.
+        meter: How Xi is measured.
+
+    Raises:
+        ValueError: If ``during`` is not an interval within [0, 1].
     """
 
     target: float | Target

@@ -31,7 +31,12 @@ class Force:
     Attributes:
         pull: alpha, in (0, 1].
         push: lambda, in units of the parameters; the radius settles at lambda / alpha.
-        radius: Replaces ``push`` by a radius that is a multiple of the drift, as in ``dppf()``.
+        radius: Replaces ``push``: the radius as a multiple of the drift, which is how far the steps
+            between two rounds move a worker from the mean. So it adapts to the model, the
+            optimizer and the learning rate.
+
+    Raises:
+        ValueError: If the pull leaves [0, 1] or never pulls, or the push is negative at any time.
     """
 
     pull: Schedule = Constant(1.0)

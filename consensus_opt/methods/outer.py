@@ -16,10 +16,13 @@ OuterOptimizer: TypeAlias = Callable[[list[Any]], torch.optim.Optimizer]
 
 @dataclass(frozen=True)
 class Outer:
-    """The outer optimizer of a method, which ``optimizer`` makes from a list of tensors.
+    """The outer optimizer of a method.
 
-    If it ``follows_lr``, its gradient is divided by the inner learning rate and its own rate is
-    multiplied by it, as in SlowMo.
+    Attributes:
+        optimizer: Makes it from a list of tensors, for example ``partial(torch.optim.SGD, lr=0.7,
+            momentum=0.9, nesterov=True)``.
+        follows_lr: Whether the pseudo-gradient is divided by the inner learning rate, and the outer
+            rate multiplied by it, as in SlowMo.
     """
 
     optimizer: OuterOptimizer

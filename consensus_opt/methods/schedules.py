@@ -89,7 +89,13 @@ class Annealed(CosineUp):
 class LrPower:
     """``minimum + (1 - minimum) (lr / reference)^power``, at most 1; 1 up to step ``start``.
 
-    It is the pull of ``dsgd_ac()``.
+    The pull of DSGD-AC: as the learning rate falls, workers are left further apart.
+
+    Source: Wang & Johansson, arXiv 2602.02899.
+
+    Raises:
+        TypeError: If an argument is not a number.
+        ValueError: If ``reference`` or ``power`` is not positive, or ``minimum`` is outside [0, 1].
     """
 
     reference: float

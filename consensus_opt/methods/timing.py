@@ -14,7 +14,11 @@ from consensus_opt.errors import integer_field, positive
 
 
 class Timing(Protocol):
-    """When rounds happen; ``uses_lr`` tells whether that depends on the learning rate."""
+    """When rounds happen.
+
+    Attributes:
+        uses_lr: Whether ``next_round`` depends on the learning rate.
+    """
 
     uses_lr: bool = False
 

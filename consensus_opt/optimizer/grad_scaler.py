@@ -25,8 +25,11 @@ class ScaledStep(Step):
 
     GradScaler always calls ``step()`` of an optimizer that says ``_step_supports_amp_scaling``, and
     passes its loss scale and whether gradients overflowed. Gradients are unscaled here, before the
-    user's step hooks see them, unless the inner optimizer does so itself (fused ones do). ``scale``
-    is the loss scale that is still in the gradients, or None.
+    user's step hooks see them, unless the inner optimizer does so itself (fused ones do).
+
+    Attributes:
+        found_inf: Not 0 after an overflow.
+        scale: The loss scale that is still in the gradients, or None.
     """
 
     def __init__(self, wrapper: Any, inner: Any) -> None:

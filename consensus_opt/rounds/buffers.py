@@ -54,10 +54,13 @@ class BufferStore:
         cast: torch.dtype | None = None,
         multiple: int = 1,
     ) -> Flat:
-        """Return scratch space that all calls with this name share, with one view for each group.
+        """Return scratch space that all calls with this name share.
 
-        A view has the batch shape and the size of the group's tensors together, padded to a
-        ``multiple``. Its dtype is ``cast``, by default that of the group.
+        Args:
+            name: The key of the scratch space.
+            groups: Each gets one view, as large as its tensors together, with their batch shape.
+            cast: The dtype of the space; by default that of each group.
+            multiple: Each buffer is padded to a multiple of so many elements.
         """
         sizes: dict[tuple[torch.device, torch.dtype], list[int]] = {}
         for group in groups:

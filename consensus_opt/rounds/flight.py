@@ -33,9 +33,17 @@ _ALIGNMENT = 8
 
 
 class Flight:
-    """One round from the state ``start``: ``launch``, ``wait`` for its messages, then ``applying``.
+    """One round: ``launch``, ``wait`` for its messages, then ``applying``.
 
-    ``gives_average`` tells whether each worker ends exactly at the average.
+    Args:
+        context: The context of this worker.
+        start: The state from which the round begins.
+        plan: The decisions of the round.
+        write_back: Holds the values to send, and applies the result.
+
+    Attributes:
+        gives_average: Whether each worker ends exactly at the average.
+        bytes_sent: Payload of this round, once it is applied.
     """
 
     def __init__(self, context: Context, start: State, plan: Plan, write_back: WriteBack) -> None:
@@ -79,7 +87,9 @@ class Flight:
     def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
         """Start the parameters' buckets, then those of the extensions' ``sends``.
 
-        Those are averaged in place, and block. A ``check`` runs in the background with the round.
+        Args:
+            sends: Tensors that are averaged in place with the parameters, in the foreground.
+            check: The check between ranks, if it runs in the background with the round.
         """
         transport = self.context.transport
         buckets = self._buckets()

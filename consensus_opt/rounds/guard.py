@@ -31,7 +31,12 @@ class Guard:
 
     @contextmanager
     def hold(self) -> Iterator[None]:
-        """Hold around a collective call, without autocast; messages in flight complete first."""
+        """Hold around a collective call, without autocast; messages in flight complete first.
+
+        Raises:
+            RuntimeError: If another collective call is running.
+            PeerError: After an interrupted call.
+        """
         if self._busy:
             raise RuntimeError(
                 f"the optimizer was called while rank {self._rank} is in step(), averaged(), "

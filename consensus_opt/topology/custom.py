@@ -32,10 +32,16 @@ class _FixedSize(Topology):
 
 @dataclass(frozen=True, init=False)
 class FromGraph(Undirected, _FixedSize):
-    """A connected undirected graph over the ranks 0..n-1, with Metropolis-Hastings weights.
+    """A connected undirected graph of your own, with Metropolis-Hastings weights.
 
-    ``edges`` are pairs of ranks; an empty list means a single worker. Edge attributes, self-loops
-    and parallel edges are ignored.
+    Edge attributes are not read (``FromMatrix`` takes weights); self-loops and parallel edges are
+    ignored. An empty edge list means a single worker.
+
+    Attributes:
+        edges: Sorted pairs of ranks i < j.
+
+    Raises:
+        ValueError: If the graph is directed or disconnected, or its nodes are not exactly 0..n-1.
     """
 
     edges: tuple[tuple[int, int], ...]
@@ -72,8 +78,13 @@ class FromGraph(Undirected, _FixedSize):
 class FromMatrix(_FixedSize):
     """A mixing matrix of your own, symmetric or not, as an array or as nested lists.
 
-    The ``weights`` must be non-negative, with at most 8,192 rows, and each row and column must sum
-    to 1. A matrix that never reaches consensus, such as a permutation, raises ``ValueError``.
+    Attributes:
+        weights: W as a tuple of rows.
+
+    Raises:
+        ValueError: Unless W is square and non-negative, has at most 8,192 rows, and its rows and
+            columns sum to 1 within 1e-9. Also if W never reaches consensus, because it is
+            disconnected or a permutation.
     """
 
     weights: tuple[tuple[float, ...], ...]

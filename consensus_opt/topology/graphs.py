@@ -38,7 +38,12 @@ class Topology(ABC):
         return 1
 
     def mixing(self, n: int, phase: int = 0) -> MixingMatrix:
-        """Return the matrix of the exchange numbered ``phase``, from 0 on; it is cached."""
+        """Return the matrix of the exchange numbered ``phase`` (0, 1, ...), from a bounded cache.
+
+        Raises:
+            TypeError: If n is not an integer.
+            ValueError: If the topology does not support n workers.
+        """
         self.validate(n)
         return _mixing(self, n, phase % self.cycle(n))
 
@@ -117,7 +122,11 @@ class Star(Undirected):
 
 @dataclass(frozen=True)
 class Torus(Undirected):
-    """A grid that wraps around, with this many ``rows``; by default the most square one."""
+    """A grid that wraps around: up to four neighbours. A torus of one row is a ring.
+
+    Args:
+        rows: Number of rows, which divides the number of workers; by default the most square grid.
+    """
 
     rows: int | None = None
 

@@ -24,8 +24,14 @@ _NAMED: dict[str, Topology] = {
 def topology(spec: str | nx.Graph | Topology) -> Topology:
     """Return the topology that ``spec`` means.
 
-    It is a topology, an undirected networkx graph over ranks 0..n-1, or a name: "complete", "ring",
-    "star", "torus", "torus:4" (rows), "exponential", "one_peer_exponential", "base2", "base3", ...
+    Args:
+        spec: A topology; an undirected networkx graph over ranks 0..n-1; or a name: "complete",
+            "ring", "star", "torus", "torus:4" (rows), "exponential", "one_peer_exponential",
+            "base2" (k = 1), "base3", ...
+
+    Raises:
+        ValueError: If the name is not known, or the graph is refused by ``FromGraph``.
+        TypeError: If ``spec`` is something else.
     """
     if isinstance(spec, Topology):
         return spec

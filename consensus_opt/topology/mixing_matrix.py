@@ -29,8 +29,12 @@ def check_limit(size: int, limit: int, name: str, advice: str) -> None:
 class MixingMatrix:
     """One exchange: x_m <- sum_j W[m, j] x_j. Row m weighs what worker m keeps and receives.
 
-    ``weights`` is W, read-only and in float64. Its rows and columns sum to 1, so the mean is kept.
-    The named topologies build it on first access, for at most 32,768 workers (8 GiB).
+    Attributes:
+        weights: W, (n, n) float64, read-only. Rows and columns sum to 1, so the mean is kept. The
+            named topologies build it on first access, for at most 32,768 workers (8 GiB).
+
+    Raises:
+        ValueError: If a row or column of W does not sum to 1, as where W is not square.
     """
 
     weights: Matrix

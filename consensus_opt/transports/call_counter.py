@@ -42,6 +42,9 @@ class CallCounter:
         """Enter the next call, and tell whether all ranks ask in it.
 
         If so, they have to meet in a collective call, or one could move on before all have looked.
+
+        Raises:
+            PeerError: If a rank does not enter the call within the timeout.
         """
         self.enter(asks=True)
         timeout = getattr(self._node, "timeout", TIMEOUT)

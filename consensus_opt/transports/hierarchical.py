@@ -20,8 +20,18 @@ from consensus_opt.transports.transport import Pending, Then, Transport
 class HierarchicalTransport(Transport):
     """Workers are groups of ranks that hold the same parameters; a collective call.
 
-    ``inside`` is a transport over the ranks of this node, and ``across`` one over the ranks with
-    the same local rank on all nodes. Give DistributedDataParallel the node's process group.
+    ::
+
+        inside, across = TorchTransport(node_group), TorchTransport(counterparts_group)
+        model = DistributedDataParallel(model, process_group=node_group)
+        ConsensusOptimizer(optimizer, dppf(), transport=HierarchicalTransport(inside, across))
+
+    Args:
+        inside: Over the ranks of this node.
+        across: Over the ranks with the same local rank on all nodes.
+
+    Raises:
+        ValueError: If the two do not form a grid.
     """
 
     def __init__(self, inside: Transport, across: Transport) -> None:

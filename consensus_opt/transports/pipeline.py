@@ -48,10 +48,16 @@ class Preamble(Protocol):
 
 
 class Pipeline:
-    """Keeps a ``window`` of buckets in flight, and calls ``on_complete`` after the last one.
+    """Keeps a window of buckets in flight.
 
-    Each bucket's transfer is a generator. It starts an operation, yields it, and resumes when the
-    operation is complete. ``waited`` counts the seconds that callers have blocked in ``wait``.
+    Args:
+        transfers: For each bucket a generator. It starts an operation, yields it, and resumes when
+            the operation is complete.
+        window: Number of buckets in flight at the same time.
+        on_complete: Called once, after the last bucket.
+
+    Attributes:
+        waited: Seconds that callers have blocked in ``wait``.
     """
 
     def __init__(
@@ -91,9 +97,13 @@ class Pipeline:
         other backends a thread waits for each message. If the transport allows neither, only the
         first buckets are in flight until :meth:`wait`.
 
-        ``used`` are the side stream's tensors, whose owner may be freed meanwhile. A ``preamble``
-        runs in the thread, so it needs a transport that has one. If it ``avoids_nccl``, the thread
-        sends point-to-point messages through host memory even beside NCCL.
+        Args:
+            transport: Carries the buckets.
+            device: The device of the buckets.
+            used: Tensors that the side stream uses, and whose owner may be freed meanwhile.
+            preamble: Runs in the thread; it needs a transport for which there is one.
+            avoids_nccl: Whether the thread sends them through host memory even beside NCCL. They
+                have to be point-to-point messages.
         """
         # An evaluation may drain in inference mode, and what is made then is written later.
         transport.drain = torch.inference_mode(False)(self.wait)
@@ -242,9 +252,13 @@ def mixed(
 ) -> Iterator[Pending]:
     """Average one bucket between the workers, each rank of a worker one shard of it.
 
-    ``target`` gets the result, and may be ``values``. Without ``matrices``, one for each exchange,
-    it is the mean over all workers. This worker's ``weight`` has the shape ``batch``, and is 1 on
-    average.
+    Args:
+        transport: Reaches the other workers.
+        values: The values of the bucket.
+        target: Gets the result; it may be ``values``.
+        matrices: One for each exchange; None for the mean over all workers.
+        compression: The compressor of this bucket.
+        weight: This worker's weight, shape ``batch``, 1 on average; None for equal weights.
     """
     if weight is not None:
         values = target.copy_(weighted(values, weight))

@@ -17,8 +17,9 @@ _ERRORS = (RuntimeError, PeerError, RankMismatchError, NotFiniteError)
 def raise_on_all_ranks(transport: Transport, what: str) -> Iterator[None]:
     """Run the block, then wait for all ranks; the block must not use this transport.
 
-    If it fails on one rank, all raise a ``RuntimeError`` that names that rank and its error. The
-    package's own errors keep their class.
+    Raises:
+        RuntimeError: On every rank, if the block failed on one. It names that rank and its error,
+            and is chained to the error there. The package's own errors keep their class.
     """
     with ExitStack() as stack:
         for level in reversed(transport.levels()):

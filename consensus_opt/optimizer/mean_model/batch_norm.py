@@ -27,9 +27,14 @@ from consensus_opt.transports.transport import Transport
 class Recompute:
     """BatchNorm statistics of the mean model, from one pass over data on all workers.
 
-    ``batches`` are this worker's inputs, or tuples that start with them, as from its training
-    loader. The inputs are first moved to ``device``, if that is given. The statistics are averaged
-    over all batches of all workers, whose numbers may differ.
+    Each worker runs its own batches through the model in training mode, without gradients; the
+    statistics are then averaged over all batches of all workers, so that every worker has the same,
+    also where numbers of batches differ. ``torch.optim.swa_utils.update_bn`` does the pass.
+
+    Args:
+        batches: This worker's batches, for example its training loader: inputs, or tuples that
+            start with the inputs.
+        device: Where inputs are sent before the model takes them; None leaves them where they are.
     """
 
     batches: Iterable[Any]
@@ -38,7 +43,9 @@ class Recompute:
     def run(self, model: nn.Module, transport: Transport) -> None:
         """Replace the statistics; other buffers, modes and momenta stay as they are.
 
-        If one rank fails, or none has a batch, all ranks raise and keep their statistics.
+        Raises:
+            RuntimeError: On every rank, if one of them failed; with the statistics as before.
+            ValueError: On every rank, if there was no batch on any.
         """
         model = getattr(model, "_orig_mod", model)  # of torch.compile
         model = model.module if isinstance(model, DistributedDataParallel) else model

@@ -24,7 +24,11 @@ _WARNING = (
 
 
 class OwnSaves:
-    """Follows the calls of ``state_dict()`` of an optimizer and of its model."""
+    """Follows the calls of ``state_dict()`` of an optimizer and of its model.
+
+    Attributes:
+        are_workers_equal: Whether the last step has ended in an exact average.
+    """
 
     def __init__(self) -> None:
         self.are_workers_equal = True

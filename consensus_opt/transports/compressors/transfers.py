@@ -206,8 +206,11 @@ class ShardedMean(Transfer):
 class _ShardsOfNode:
     """One aligned buffer with each rank's shards of some flat tensors, for a single all-gather.
 
-    Each rank's gate follows its shards. ``own`` has a copy of this rank's shard of the first
-    tensor, and space for the others. If a worker is one rank, it has the tensors themselves.
+    Each rank's gate follows its shards.
+
+    Attributes:
+        own: This rank's shards: a copy of the first tensor's, and space for the others. If a worker
+            is one rank, the tensors themselves.
     """
 
     def __init__(self, transport: Transport, tensors: Sequence[Tensor]) -> None:
