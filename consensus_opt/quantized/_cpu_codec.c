@@ -6,14 +6,44 @@ enum { FP32, BF16, FP16 };
 
 /* The Run of _columns.py, and where its header and its blocks lie in a message and a residual. */
 typedef struct {
-    int64_t start, length, columns, origin, size, width, header_rows, header, row, block;
+    int64_t start;
+    int64_t length;
+    int64_t columns;
+    int64_t origin;
+    int64_t size;
+    int64_t width;
+    int64_t header_rows;
+    int64_t header;
+    int64_t row;
+    int64_t block;
 } Run;
+
 /* A row of scratch space has `pitch` values, which hold any run's columns and a block more. */
-typedef struct { int64_t bits, column_scales, kept_levels, pitch, count; Run runs[]; } Layout;
+typedef struct {
+    int64_t bits;
+    int64_t column_scales;
+    int64_t kept_levels;
+    int64_t pitch;
+    int64_t count;
+    Run runs[];
+} Layout;
+
 /* A block that is ready to be encoded. Its scale is NaN unless all values are finite. */
-typedef struct { const float *values, *factors; float scale; int flushes; } Block;
+typedef struct {
+    const float *values;
+    const float *factors;
+    float scale;
+    int flushes;
+} Block;
+
 /* Some messages, `stride` bytes apart, and the mean_factors() of their number. */
-typedef struct { const uint8_t *first; int64_t count, stride; float before, after; } Received;
+typedef struct {
+    const uint8_t *first;
+    int64_t count;
+    int64_t stride;
+    float before;
+    float after;
+} Received;
 
 #define EACH_RUN for (const Run *run = layout->runs; run < layout->runs + layout->count; run++)
 /* Visit the blocks of `length` values, with the column at which each begins. */
@@ -39,7 +69,8 @@ INLINE uint16_t to_fp16(float value) {
     return value == value ? half : 0x7E00;
 }
 
-/* Return a block in fp32, of which `left` values exist; in `copy` unless `flat` has it so. */
+/* Return the block at `at` in fp32, padded with zeros if fewer than BLOCK values are `left`.
+   It points into `flat` if that holds a whole block in fp32, and otherwise to `copy`. */
 INLINE const float *load(const void *flat, int kind, int64_t at, int64_t left, float *copy) {
     const uint16_t *half = (const uint16_t *)flat + at;
     int count = MIN(left, BLOCK);
@@ -51,7 +82,7 @@ INLINE const float *load(const void *flat, int kind, int64_t at, int64_t left, f
     return copy;
 }
 
-/* This never faults, so the block may lie beyond the end. */
+/* Prefetch a block. That never faults, so the block may lie beyond the end of `flat`. */
 INLINE void prefetch(const void *flat, int kind, int64_t at) {
     EACH(i, 4) __builtin_prefetch((void *)((uintptr_t)flat + (at + 16 * i) * (kind ? 2 : 4)), 0, 1);
 }
@@ -84,9 +115,13 @@ INLINE int find_exponents(const void *flat, int kind, const Run *run, int32_t *r
         const float *values = load(flat, kind, run->origin + at, run->size - at, copy);
         EACH(i, BLOCK) found[column + i] = MAX(found[column + i], magnitude(values[i]));
     }
+    /* A block may reach past the last column. Fold those values back onto the first columns. */
     for (int i = BLOCK - 1; i >= 0; i--) found[i] = MAX(found[i], found[run->columns + i]);
     int top = 0;
-    EACH(j, run->columns) found[j] = MIN(found[j] >> 23, MAX_EXPONENT), top = MAX(top, found[j]);
+    EACH(j, run->columns) {
+        found[j] = MIN(found[j] >> 23, MAX_EXPONENT);
+        top = MAX(top, found[j]);
+    }
     return top;
 }
 
@@ -113,11 +148,14 @@ INLINE void read_factors(const Run *run, int has_header, const uint8_t *header, 
     }
 }
 
+/* Find a block's scale, and whether its subnormal numbers have to be flushed to zero. */
 INLINE Block scaled(const Layout *layout, const float *values, const float *factors) {
-    int32_t largest = 0, least = INT32_MAX;
+    int32_t largest = 0;
+    int32_t least = INT32_MAX;
     EACH(i, BLOCK) {
         int32_t size = magnitude(values[i] * inverse(factors[i]));
-        largest = MAX(largest, size), least = MIN(least, size);
+        largest = MAX(largest, size);
+        least = MIN(least, size);
     }
     int32_t bits = magnitude(from_bits(largest) / (layout->bits == 4 ? 7 : 127));
     bits = MAX(bits, magnitude(layout->column_scales ? 0x1p-101f : 0x1p-116f));
@@ -133,18 +171,22 @@ INLINE float in_steps(float value, float step, int flushes) {
     return if_(!flushes | (MIN(magnitude(value), magnitude(quotient)) >= 1 << 23), quotient);
 }
 
-/* `flushes` is a constant, so most blocks get a loop with half as many operations. */
+/* Compute a block's codes and rounding errors, and update its residual. Callers pass `flushes` as
+   a constant, so that most blocks get a loop with half as many operations. */
 INLINE void quantize(
     const Layout *layout, Block block, int flushes, float *restrict residual,
     int32_t *restrict codes, float *restrict errors
 ) {
-    float levels = (1 << (layout->bits - 1)) - 1, most = layout->kept_levels;
+    float levels = (1 << (layout->bits - 1)) - 1;
+    float most = layout->kept_levels;
     float one = MIN(most, 1); /* GCC would compare with a constant in a branch */
     EACH(i, BLOCK) {
-        float step = block.scale * block.factors[i], own = in_steps(block.values[i], step, flushes);
+        float step = block.scale * block.factors[i];
+        float own = in_steps(block.values[i], step, flushes);
         int is_sent = !flushes | (own != 0);
         float kept = if_(is_sent, clamp(in_steps(residual[i], step, flushes), most));
-        float fed = clamp(kept, one), wanted = own + fed;
+        float fed = clamp(kept, one);
+        float wanted = own + fed;
         float rounded = clamp(wanted, levels) + 0x1.8p23f; /* its lowest bits are the code */
         codes[i] = bits_of(rounded);
         errors[i] = wanted - (rounded - 0x1.8p23f);
@@ -158,10 +200,20 @@ INLINE void encode_block(
     double *sums
 ) {
     int32_t codes[BLOCK];
-    float errors[BLOCK], scale = block.scale, lost = 0, all = 0;
-    if (isnan(scale)) EACH(i, BLOCK) codes[i] = 0, residual[i] += 0; /* which turns -0 into 0 */
-    else if (block.flushes) quantize(layout, block, 1, residual, codes, errors);
-    else quantize(layout, block, 0, residual, codes, errors);
+    float errors[BLOCK];
+    float scale = block.scale;
+    float lost = 0;
+    float all = 0;
+    if (isnan(scale)) {
+        EACH(i, BLOCK) {
+            codes[i] = 0;
+            residual[i] += 0; /* which turns -0 into 0 */
+        }
+    } else if (block.flushes) {
+        quantize(layout, block, 1, residual, codes, errors);
+    } else {
+        quantize(layout, block, 0, residual, codes, errors);
+    }
     pack(codes, bits_of(scale) >> 16, layout->bits, row);
     if (!sums || isnan(scale)) return;
 #pragma omp simd reduction(+ : lost, all)
@@ -169,9 +221,11 @@ INLINE void encode_block(
         float weight = block.factors[i] * inverse(measured[i]);
         float own = fabsf(in_steps(block.values[i], scale * block.factors[i], 1)) * weight;
         float error = MIN(fabsf(errors[i]) * weight, own);
-        lost += error * error, all += own * own;
+        lost += error * error;
+        all += own * own;
     }
-    sums[0] += (double)lost * scale * scale, sums[1] += (double)all * scale * scale;
+    sums[0] += (double)lost * scale * scale;
+    sums[1] += (double)all * scale * scale;
 }
 
 /* Write or add the values of a row. Eight codes of 4 bits make a word, and a vector. */
@@ -198,19 +252,25 @@ INLINE void decode_block(
 ) {
     decode_row(from.first + row, layout->bits, factors, from.before, 0, mean);
     EACH(_, from.count - 1) {
-        row += from.stride, factors += layout->pitch;
+        row += from.stride;
+        factors += layout->pitch;
         decode_row(from.first + row, layout->bits, factors, from.before, 1, mean);
     }
     if (from.after != 1) EACH(i, BLOCK) mean[i] *= from.after;
 }
 
-/* The runs of a gradient follow each other, so it is still in the cache after its exponents. */
+/* Encode all runs. Those of a gradient follow each other, so the gradient is still in the cache
+   from the search for its exponents. */
 KERNEL encode(
     const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
     uint8_t *message, double *sums
 ) {
-    int64_t pitch = layout->pitch, known = -1, top = 0;
-    float *factors = scratch, *measured = scratch + pitch, copies[2][BLOCK];
+    int64_t pitch = layout->pitch;
+    int64_t known = -1;
+    int64_t top = 0;
+    float *factors = scratch;
+    float *measured = scratch + pitch;
+    float copies[2][BLOCK];
     int32_t *exponents = (int32_t *)(scratch + 2 * pitch);
     EACH_RUN {
         uint8_t *header = message + run->header * HEADER_BYTES;
@@ -222,9 +282,12 @@ KERNEL encode(
         }
         read_factors(run, layout->column_scales, header, factors);
         if (sums) read_factors(run, 1, header, measured);
-        Block block = {0}, next = {0}; /* a scale is slow to arrive, so it is begun a block ahead */
+        /* Computing a scale has a long latency, so the loop starts it one block ahead. */
+        Block block = {0};
+        Block next = {0};
         EACH_BLOCK(run->length + BLOCK, run->width) {
-            int64_t left = run->length - at, last = at - BLOCK;
+            int64_t left = run->length - at;
+            int64_t last = at - BLOCK;
             float *copy = copies[at / BLOCK % 2];
             prefetch(flat, kind, run->start + run->size + at); /* for the next exponents */
             if (left > 0) {
@@ -244,15 +307,18 @@ KERNEL average(
     float before, float after, float *residual, uint8_t *message
 ) {
     Received from = {received, senders, stride, before, after};
-    float *factors = scratch + senders * layout->pitch, mean[BLOCK];
+    float *factors = scratch + senders * layout->pitch;
+    float mean[BLOCK];
     int32_t *exponents = (int32_t *)(factors + layout->pitch);
     EACH_RUN {
-        int64_t count = layout->column_scales * run->header_rows * BLOCK, top = 0;
+        int64_t count = layout->column_scales * run->header_rows * BLOCK;
+        int64_t top = 0;
         EACH(sender, senders) {
             const uint8_t *header = received + sender * stride + run->header * HEADER_BYTES;
             read_factors(run, count > 0, header, scratch + sender * layout->pitch);
             EACH(j, count) {
-                int theirs = word_at(header + BLOCK / 2), exponent = theirs - shift_at(header, j);
+                int theirs = word_at(header + BLOCK / 2);
+                int exponent = theirs - shift_at(header, j);
                 exponents[j] = sender ? MAX(exponents[j], exponent) : exponent;
                 top = MAX(top, theirs);
             }

@@ -3,9 +3,11 @@
 
 enum { BLOCK = 256, BLOCK_BYTES = 34, LANES = 8 };
 
-/* The two sums add in the order in which torch does on x86-64, so that they round alike. */
+/* Sum a block with so many vectors of partial sums. That is the order in which torch adds on
+   x86-64, so both round alike. */
 INLINE float sum_in(const float *values, int vectors) {
-    float sums[4 * LANES] = {0}, total = 0;
+    float sums[4 * LANES] = {0};
+    float total = 0;
     EACH(j, BLOCK / LANES / vectors) EACH(i, vectors * LANES) sums[i] += *values++;
     EACH(j, vectors - 1) EACH(i, LANES) sums[i] += sums[(j + 1) * LANES + i];
     EACH(i, LANES) total += sums[i];
@@ -16,7 +18,8 @@ INLINE float sum_in(const float *values, int vectors) {
 INLINE void decode_row(const uint8_t *row, int adds, float sign, float *restrict values) {
     static const int32_t masks[] = {1, 2, 4, 8, 16, 32, 64, 128};
     int code = word_at(row + BLOCK / 8);
-    float set = from_bf16(code & -2) * sign, unset = set * ((code & 1) - 1);
+    float set = from_bf16(code & -2) * sign;
+    float unset = set * ((code & 1) - 1);
     EACH(j, BLOCK / 8) {
         int32_t byte = row[j];
 #pragma omp simd
@@ -29,17 +32,26 @@ INLINE void decode_row(const uint8_t *row, int adds, float sign, float *restrict
 
 INLINE void decode_block(const uint8_t *row, int64_t blocks, int bits, float *values) {
     decode_row(row, 0, 1, values);
-    EACH(_, bits - 1) decode_row(row += blocks * BLOCK_BYTES, 1, 1, values);
+    EACH(_, bits - 1) {
+        row += blocks * BLOCK_BYTES;
+        decode_row(row, 1, 1, values);
+    }
 }
 
 INLINE void encode_row(const float *values, float length, float gain, int is_dense, uint8_t *row) {
-    float sizes[BLOCK], squares[BLOCK], signed_squares[BLOCK];
+    float sizes[BLOCK];
+    float squares[BLOCK];
+    float signed_squares[BLOCK];
     int32_t others = 0;
     EACH(i, BLOCK) {
-        sizes[i] = fabsf(values[i]), others += values[i] != 0;
-        squares[i] = values[i] * values[i], signed_squares[i] = sizes[i] * values[i];
+        sizes[i] = fabsf(values[i]);
+        others += values[i] != 0;
+        squares[i] = values[i] * values[i];
+        signed_squares[i] = sizes[i] * values[i];
     }
-    float total = sum_in(sizes, 4), norm = sqrtf(sum_in(squares, 1)), mean = total / MAX(length, 1);
+    float total = sum_in(sizes, 4);
+    float norm = sqrtf(sum_in(squares, 1));
+    float mean = total / MAX(length, 1);
     float typical = MIN(MIN(norm * norm / total, total), 1e36f); /* 0 / 0 is not less */
     int is_negative = sum_in(signed_squares, 4) < 0;
     int is_one_sided = (others < length && !is_dense) || mean <= 0.3f * typical || typical == 1e36f;
@@ -70,15 +82,19 @@ KERNEL encode(
 }
 
 KERNEL decode(const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits) {
-    for (; count--; message += bits * blocks * BLOCK_BYTES, values += blocks * BLOCK)
+    EACH(_, count) {
         EACH(b, blocks) decode_block(message + b * BLOCK_BYTES, blocks, bits, values + b * BLOCK);
+        message += bits * blocks * BLOCK_BYTES;
+        values += blocks * BLOCK;
+    }
 }
 
 KERNEL advance(
     float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
     float factor, float *restrict change, int64_t blocks, int64_t bits
 ) {
-    float ours[BLOCK], mean[BLOCK];
+    float ours[BLOCK];
+    float mean[BLOCK];
     for (int64_t b = 0; b < blocks; b++, reference += BLOCK, change += BLOCK) {
         decode_block(own + b * BLOCK_BYTES, blocks, bits, ours);
         decode_block(theirs + b * BLOCK_BYTES, blocks, bits, mean);
