@@ -15,11 +15,8 @@ from torch import nn
 
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring.run_log import ADVICE
 
-ADVICE = (
-    "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
-    "train() afterwards"
-)
 _WARNING = (
     "state_dict() has returned one worker's own model, and the mean model has not been formed; "
     + ADVICE
@@ -27,7 +24,11 @@ _WARNING = (
 
 
 class OwnSaves:
-    """Follows the calls of ``state_dict()`` of an optimizer and of its model."""
+    """Follows the calls of ``state_dict()`` of an optimizer and of its model.
+
+    Attributes:
+        are_workers_equal: Whether the last step has ended in an exact average.
+    """
 
     def __init__(self) -> None:
         self.are_workers_equal = True
