@@ -1,8 +1,11 @@
-"""``quantized_gradients()`` under DeepSpeed: the last backward pass of a step hides the exchange.
+"""``quantized_gradients()`` under DeepSpeed: the exchange overlaps a step's last backward pass.
 
 Under ZeRO a bucket starts when the node has reduced it, and the mean replaces the shard in place.
 To save memory few buckets are in flight, so a rank may wait inside the pass. All ranks follow one
 plan of whole parameters, so that this cannot deadlock with the collectives inside a node.
+
+ZeRO ends its reduction with an *epilogue*, which reduces the remaining gradients and collects this
+rank's shard in ``averaged_gradients``. The exchange is completed right after that epilogue.
 """
 
 from __future__ import annotations
@@ -11,15 +14,16 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_node
-from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.integrations.deepspeed._config import check_exchange
+from consensus_opt.integrations.deepspeed._slices import Slice, find_slices
 from consensus_opt.patching import WeakHook, require
 from consensus_opt.quantized._buckets import HookedAverager, start_bucket
 from consensus_opt.quantized._exchange import Exchange
@@ -29,17 +33,20 @@ from consensus_opt.transports import Transport
 
 _IN_FLIGHT = 4
 """Each bucket in flight costs memory. This many can overlap encoding, sending and decoding."""
+_BUCKETS_PER_GRADIENT = 2
+"""How many buckets one gradient may start. After a large reduction, more would stall the pass."""
+
+# If ZeRO's optimizer lacks one of these attributes, the exchange blocks instead of overlapping.
 _EPILOGUE = "independent_gradient_partition_epilogue"
 _PARTITIONS = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
 _BELOW_STAGE_3 = (
     "params_already_reduced get_param_id get_param_gradient_attribute all_grad_tensors "
     "reduction_stream reduce_gradients reduce_independent_p_g_buckets_and_remove_grads"
 )
-"""The names of ZeRO's optimizer without which the exchange blocks."""
 
 
 class _ModelAverager(HookedAverager):
-    """Takes the place of the engine's all-reduce without ZeRO, also inside a worker."""
+    """Replaces the all-reduce of an engine without ZeRO, both inside and between the workers."""
 
     def __init__(self, engine: Any, exchange: Exchange, transport: Transport) -> None:
         super().__init__(engine.module.parameters(), exchange, transport)
@@ -47,13 +54,14 @@ class _ModelAverager(HookedAverager):
 
     def _arrive(self, parameter: Any) -> None:
         if _is_last_pass(self._engine):
-            after_node(partial(super()._arrive, parameter))  # the script's hooks may change it yet
+            # Wait for the script's own hooks, which may still change the gradient.
+            after_node(partial(super()._arrive, parameter))
 
     def _end_pass(self) -> None:
-        """Leave it to the engine, which also averages after a pass that reaches no parameter."""
+        """Do nothing: the engine calls ``all_reduce``, even if the pass reached no parameter."""
 
     def all_reduce(self, *_: Any, **__: Any) -> None:
-        """Complete the exchange. As in DeepSpeed's own, a missing gradient becomes zero."""
+        """Complete the exchange. As in DeepSpeed's all-reduce, a missing gradient becomes zero."""
         for parameter in self._parameters.values():
             if parameter.requires_grad and parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
@@ -65,42 +73,78 @@ class _ModelAverager(HookedAverager):
                 each.detach().mul_(self._exchange.ranks)
 
 
+class _InFlight(NamedTuple):
+    """A bucket that is being averaged, and the slices that its mean will replace."""
+
+    bucket: Bucket
+    gradients: list[Tensor]
+
+
 class ShardAverager(HookedAverager):
-    """Averages ZeRO's shard. The first step blocks, and shows where each parameter's slice lies."""
+    """Averages this rank's ZeRO shard of the gradients with the same shard of the other workers.
+
+    The exchange of the first step blocks, because only ZeRO's epilogue shows where the slice of
+    each parameter lies. Later steps overlap it with the backward pass, unless a parameter has
+    received two gradients in one pass.
+    """
 
     def __init__(self, engine: Any, exchange: Exchange, transport: Transport) -> None:
-        self._engine, self._stage = engine, engine.zero_optimization_stage()
-        self._zero = zero = engine.optimizer
+        zero = engine.optimizer
+        self._engine = engine
+        self._zero = zero
+        self._stage = engine.zero_optimization_stage()
         groups = zero.fp16_groups if self._stage == 3 else zero.bit16_groups
-        self._groups = {p: i for i, group in enumerate(groups) for p in group}
-        super().__init__(self._groups, exchange, transport)
-        self._whole = {name: _whole(p) for name, p in self._parameters.items()}
-        self._most = bucket_size(self._groups, self._stage, zero.dp_process_group.size())
-        self._slices: dict[str, tuple[int, int, int, slice]] = {}
-        self._in_flight: deque[Callable[[], None]] = deque()
-        self._overlaps = self._is_averaged = False
+        self._group_of = {p: i for i, group in enumerate(groups) for p in group}
+        super().__init__(self._group_of, exchange, transport)
+
+        self._unsharded = {name: _unsharded(p) for name, p in self._parameters.items()}
+        self._bucket_size = bucket_size(self._group_of, self._stage, zero.dp_process_group.size())
+        self._slices: dict[str, Slice] = {}
+        self._in_flight: deque[_InFlight] = deque()
+        self._unreduced: deque[str] = deque()  # what _reduce_next() has yet to hand to ZeRO
+        self._is_averaged = False
         self._make_plan()
-        names = [_EPILOGUE, *(_PARTITIONS if self._stage == 3 else _BELOW_STAGE_3).split()]
-        missing = [name for name in names if not hasattr(zero, name)]
+
+        missing = self._missing_attributes()
         self._may_overlap = not missing
-        self._feeds = self._stage == 1 and not zero.overlap_comm and not missing
-        if self._feeds:
-            zero.reduce_gradients = partial(lambda feed, **_: feed(), WeakHook(self._feed_rest))
+        self._overlaps = False
+        # Stage 1 reduces only after the pass, and turning its overlap_comm on would break
+        # no_sync(). So this class hands it the gradients during the pass.
+        self._drives_reduction = self._stage == 1 and not zero.overlap_comm and not missing
+        if self._drives_reduction:
+            _replace_reduction(zero, WeakHook(self._reduce_rest))
         if _EPILOGUE not in missing:
-            steps = getattr(zero, _EPILOGUE), WeakHook(self._after_epilogue)
-            setattr(zero, _EPILOGUE, lambda: [step() for step in steps])
-        size, total = engine.zero_reduce_bucket_size(), sum(map(torch.numel, self._whole.values()))
-        if dist.get_rank() == 0 and (missing or size > max(self._most, total / 4)):
-            LOG.warning(
-                "The backward pass cannot hide the exchange of gradients, because %s.",
-                f"this DeepSpeed lacks {missing[0]}; update consensus-opt"
-                if missing
-                else f'"reduce_bucket_size" is {size:,} for {total:,} parameters; leave it out',
-            )
+            _call_after_epilogue(zero, WeakHook(self._after_epilogue))
+        self._warn_if_blocking(missing)
+
+    def _missing_attributes(self) -> list[str]:
+        """Return the attributes that overlapping needs, and that this release of ZeRO lacks."""
+        of_stage = _PARTITIONS if self._stage == 3 else _BELOW_STAGE_3
+        needed = [_EPILOGUE, *of_stage.split()]
+        return [name for name in needed if not hasattr(self._zero, name)]
+
+    def _warn_if_blocking(self, missing: list[str]) -> None:
+        size = self._engine.zero_reduce_bucket_size()
+        total = sum(each.numel() for each in self._unsharded.values())
+        if dist.get_rank() != 0:
+            return
+        if missing:
+            reason = f"this DeepSpeed lacks {missing[0]}; update consensus-opt"
+        elif size > max(self._bucket_size, total / 4):
+            reason = f'"reduce_bucket_size" is {size:,} for {total:,} parameters; leave it out'
+        else:
+            return
+        LOG.warning("The backward pass cannot hide the exchange of gradients, because %s.", reason)
 
     def _make_plan(self) -> None:
-        whole = {name: self._whole[name] for name in self._order if self._whole[name].numel()}
-        self._plan, self._unfed = list(fill(whole, 8 * self._most, self._most)), deque(self._order)
+        """Divide all parameters into buckets, including those of which this rank holds nothing."""
+        ordered = {name: self._unsharded[name] for name in self._order}
+        nonempty = {name: each for name, each in ordered.items() if each.numel()}
+        buckets = fill(nonempty, most_bytes=8 * self._bucket_size, most_values=self._bucket_size)
+        self._plan = list(buckets)
+        self._unreduced = deque(self._order)
+
+    # ------------------------------------------------------------------ during the backward pass
 
     def _arrive(self, parameter: Any) -> None:
         self._mark(is_averaged=False)
@@ -109,73 +153,107 @@ class ShardAverager(HookedAverager):
             after_node(partial(self._advance, self._names[id(parameter)]))
 
     def _advance(self, name: str) -> None:
+        """Record a gradient after all of its hooks have run, and send the buckets that are ready."""
         if name in self._arrived and self._overlaps:
             raise RuntimeError(
                 "a parameter gets a second gradient in this backward pass, unlike in the first "
                 "step, and quantized_gradients() may have sent it already; if activation "
                 "checkpoints share it, write checkpoint(..., use_reentrant=False)"
             )
-        self._repeated |= {name} & self._arrived.keys()
-        self._arrived.setdefault(name, len(self._arrived))
-        if not self._feeds:
+        if name in self._arrived:
+            self._repeated.add(name)
+        else:
+            self._arrived[name] = len(self._arrived)
+        if not self._drives_reduction:
             self._send_reduced()
-        while self._feeds and self._overlaps and self._unfed and self._unfed[0] in self._arrived:
-            self._feed()
+        elif self._overlaps:
+            while self._unreduced and self._unreduced[0] in self._arrived:
+                self._reduce_next()
 
-    def _feed(self) -> None:
-        """Let stage 1 reduce inside the pass; its ``overlap_comm`` would break ``no_sync()``."""
-        zero, parameter = self._zero, self._parameters[self._unfed.popleft()]
-        if zero.get_param_gradient_attribute(parameter) is not None:
-            zero.reduce_independent_p_g_buckets_and_remove_grads(parameter, self._groups[parameter])
+    def _reduce_next(self) -> None:
+        """Hand the next gradient to stage 1, which reduces it in the node; collective there."""
+        name = self._unreduced.popleft()
+        parameter = self._parameters[name]
+        if self._zero.get_param_gradient_attribute(parameter) is not None:
+            group = self._group_of[parameter]
+            self._zero.reduce_independent_p_g_buckets_and_remove_grads(parameter, group)
             self._send_reduced()
 
-    def _feed_rest(self) -> None:
-        while self._unfed:
-            self._feed()
-        getattr(self._zero, _EPILOGUE)()
+    def _reduce_rest(self) -> None:
+        """Reduce the gradients that are left after the pass; this replaces ``reduce_gradients``."""
+        while self._unreduced:
+            self._reduce_next()
+        epilogue = getattr(self._zero, _EPILOGUE)
+        epilogue()
 
     def _send_reduced(self) -> None:
-        for _ in range(2):  # after one large reduction, more at once would stall the pass
+        """Start the next buckets of the plan, if the node has reduced all of their gradients."""
+        for _ in range(_BUCKETS_PER_GRADIENT):
             if self._overlaps and self._plan and all(map(self._is_reduced, self._plan[0])):
                 with self._on_stream(joins=False):
-                    self._send_next(self._before_epilogue)
+                    self._send_next(self._slice_before_epilogue)
 
     def _is_reduced(self, name: str) -> bool:
-        zero, parameter = self._zero, self._parameters[name]
+        zero = self._zero
+        parameter = self._parameters[name]
         if self._stage == 3:
             return name in self._arrived and parameter.grad is None
         return bool(zero.params_already_reduced[zero.get_param_id(parameter)])
 
-    def _before_epilogue(self, name: str) -> Tensor:
-        """Return a reduced slice, in the memory in which ZeRO's epilogue will leave it."""
-        zero, parameter, (i, _, k, held) = self._zero, self._parameters[name], self._slices[name]
-        if hasattr(zero.averaged_gradients.get(i), "flat_partition"):  # it accumulates in fp32
-            return self._slice(name)
+    # ------------------------------------------------------------------ slices and buckets
+
+    def _slice_before_epilogue(self, name: str) -> Tensor:
+        """Return a reduced slice, in the memory in which ZeRO's epilogue will leave it.
+
+        Below stage 3, this adds the gradient to those of the step's earlier passes, if any.
+        """
+        zero = self._zero
+        parameter = self._parameters[name]
+        own = self._slices[name]
+        accumulates_in_fp32 = hasattr(zero.averaged_gradients.get(own.group), "flat_partition")
+        if accumulates_in_fp32:
+            return self._slice_in_shard(name)
         if self._stage == 3:
             gradient: Tensor = getattr(zero, _PARTITIONS)[parameter.ds_id]
         else:
-            gradient = newest = zero.get_param_gradient_attribute(parameter)
-            if earlier := zero.all_grad_tensors.get(i):
-                gradient = earlier[k].add_(newest)
-                newest.zero_()  # the epilogue adds it again
-        return gradient.view(-1)[held]
+            gradient = zero.get_param_gradient_attribute(parameter)
+            earlier = zero.all_grad_tensors.get(own.group)
+            if earlier:
+                accumulated = earlier[own.unpadded_position]
+                accumulated.add_(gradient)
+                gradient.zero_()  # the epilogue adds it again
+                gradient = accumulated
+        return gradient.view(-1)[own.start : own.start + own.size]
 
-    def _slice(self, name: str) -> Tensor:
-        i, j, _, held = self._slices[name]
-        group: list[Tensor] = self._zero.averaged_gradients[i]
-        if self._stage == 3 and not self._parameters[name].requires_grad:  # as on other nodes
-            group[j] = group[j].to(self._zero.gradient_accumulation_dtype)
-        return group[j].view(-1)[: held.stop - held.start]
+    def _slice_in_shard(self, name: str) -> Tensor:
+        """Return a slice as a view of ZeRO's ``averaged_gradients``."""
+        own = self._slices[name]
+        gradients: list[Tensor] = self._zero.averaged_gradients[own.group]
+        if self._stage == 3 and not self._parameters[name].requires_grad:
+            # The slice needs the same dtype as on the nodes where the parameter is not frozen.
+            dtype = self._zero.gradient_accumulation_dtype
+            gradients[own.position] = gradients[own.position].to(dtype)
+        return gradients[own.position].view(-1)[: own.size]
 
     @torch.no_grad()
-    def _send_next(self, find: Callable[[str], Tensor]) -> None:
-        own = {"{} {}".format(*self._slices[n]): n for n in self._plan.pop(0) if n in self._slices}
-        if own:
-            if len(self._in_flight) == _IN_FLIGHT:
-                self._in_flight.popleft()()
-            held = {key: find(name) for key, name in own.items()}
-            bucket = start_bucket(self._exchange, held, {k: self._whole[own[k]].shape for k in own})
-            self._in_flight.append(partial(bucket.finish, list(held.values())))
+    def _send_next(self, slice_of: Callable[[str], Tensor]) -> None:
+        """Start to average this rank's slices of the next bucket, if it holds any."""
+        planned = self._plan.pop(0)
+        names = {self._slices[name].key: name for name in planned if name in self._slices}
+        if not names:
+            return
+        if len(self._in_flight) == _IN_FLIGHT:
+            self._finish_oldest_bucket()
+        gradients = {key: slice_of(name) for key, name in names.items()}
+        shapes = {key: self._unsharded[name].shape for key, name in names.items()}
+        bucket = start_bucket(self._exchange, gradients, shapes)
+        self._in_flight.append(_InFlight(bucket, list(gradients.values())))
+
+    def _finish_oldest_bucket(self) -> None:
+        oldest = self._in_flight.popleft()
+        oldest.bucket.finish(oldest.gradients)
+
+    # ------------------------------------------------------------------ after the backward pass
 
     def _after_epilogue(self) -> None:
         self._mark(is_averaged=False)
@@ -183,55 +261,65 @@ class ShardAverager(HookedAverager):
             self._finish()
 
     def before_update(self) -> None:
-        """Average unless a backward pass has, which cannot know that it is a step's last one."""
-        with self._on_stream():  # there stage 3 looks for an overflow, also in the script's writes
+        """Average the shard now, unless the last backward pass has done so.
+
+        A pass cannot always know that it is the last one of its step.
+        """
+        # Stage 3 looks for an overflow on its own stream. Even if nothing is left to average,
+        # that stream has to wait for what the script has written to the gradients.
+        with self._on_stream():
             if not self._is_averaged:
                 self._finish()
         self._is_averaged = False
 
     def _finish(self) -> None:
-        self._slices = self._slices or dict(self._find_slices())
+        """Send the remaining buckets, and wait until the shard holds the mean; collective."""
+        if not self._slices:
+            found = find_slices(self._zero, self._stage)
+            self._slices = {self._names[id(parameter)]: own for parameter, own in found}
         with self._on_stream():
             while self._plan:
-                self._send_next(self._slice)
-            self._overlaps = self._may_overlap = not self._agree() and self._may_overlap
+                self._send_next(self._slice_in_shard)
+            repeated = self._agree()  # collective over all ranks of the job
+            if repeated:  # an overlapped bucket could be sent before the second gradient arrives
+                self._may_overlap = False
+            self._overlaps = self._may_overlap
             while self._in_flight:
-                self._in_flight.popleft()()
+                self._finish_oldest_bucket()
         self._mark(is_averaged=True)
         self._make_plan()
 
     @torch.no_grad()
     def _mark(self, is_averaged: bool) -> None:
-        """Make the mean a sum if the script asks for one, and a mean again for a further pass."""
-        if is_averaged != self._is_averaged and not getattr(self._zero, "gradient_average", True):
-            for each in map(self._slice, self._slices):
-                (each.mul_ if is_averaged else each.div_)(self._exchange.ranks)
-        self._is_averaged = is_averaged
+        """Record whether the shard is averaged, and rescale it if the script asks for a sum.
 
-    def _find_slices(self) -> Iterator[tuple[str, tuple[int, int, int, slice]]]:
-        """Yield each slice's group, its index there with and without padding, and its values."""
-        zero, rank = self._zero, self._zero.dp_process_group.rank()
-        for i, group in zero.averaged_gradients.items():
-            parts = (j for j, part in enumerate(group) if not hasattr(part, "_zero_padding"))
-            held = zero.fp16_groups[i] if self._stage == 3 else zero.params_in_partition[i]
-            for k, (j, parameter) in enumerate(zip(parts, held, strict=False)):
-                start = zero.first_offset[i] if self._stage < 3 and k == 0 else 0
-                size = group[j].numel()
-                if self._stage == 3:  # it never clears its padding, where a NaN would stay
-                    size = min(size, parameter.ds_numel - rank * size)
-                if size > 0:
-                    yield self._names[id(parameter)], (i, j, k, slice(start, start + size))
+        The exchange returns a mean, which is then multiplied by the number of workers. If another
+        backward pass follows, that is undone, because the shard will be exchanged again.
+        """
+        wants_sum = not getattr(self._zero, "gradient_average", True)
+        if wants_sum and is_averaged != self._is_averaged:
+            for name in self._slices:
+                gradient = self._slice_in_shard(name)
+                if is_averaged:
+                    gradient.mul_(self._exchange.ranks)
+                else:
+                    gradient.div_(self._exchange.ranks)
+        self._is_averaged = is_averaged
 
     @contextmanager
     def _on_stream(self, joins: bool = True) -> Iterator[None]:
-        """Go on in the stream on which ZeRO reduces; the current one ``joins`` it at the end."""
+        """Run the block on ZeRO's reduction stream, after the work of the current stream.
+
+        If ``joins`` is true, the current stream then waits for the work of the block.
+        """
         name = "reduction_stream" if self._stage < 3 else "reduce_and_partition_stream"
         stream = getattr(self._zero, name, None)
         if stream is None or (self._stage < 3 and not self._zero.overlap_comm):
             yield
             return
         device = torch.get_device_module(stream.device)
-        stream.wait_stream(current := device.current_stream(stream.device))
+        current = device.current_stream(stream.device)
+        stream.wait_stream(current)
         with device.stream(stream):
             yield
         if joins:
@@ -239,10 +327,19 @@ class ShardAverager(HookedAverager):
 
 
 def prepare(engine: Any, exchange: Exchange, transport: Transport) -> ShardAverager | None:
-    """Raise ``ValueError`` for what cannot work; without ZeRO, take over all of the averaging."""
+    """Let the exchange average the gradients of an engine.
+
+    Returns:
+        Under ZeRO, the averager. The caller has to keep it alive, and to call ``before_update``.
+        Without ZeRO, None: the engine itself calls the exchange in place of its all-reduce.
+
+    Raises:
+        ValueError: If the engine has gradients that cannot be quantized.
+    """
     check_exchange(engine.config, engine.module)
     require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
-    if stage := engine.zero_optimization_stage():
+    stage = engine.zero_optimization_stage()
+    if stage:
         own = "reduce_and_partition_stream" if stage == 3 else "params_in_partition first_offset"
         require("deepspeed", engine.optimizer, f"averaged_gradients dp_process_group {own}")
         return ShardAverager(engine, exchange, transport)
@@ -252,19 +349,45 @@ def prepare(engine: Any, exchange: Exchange, transport: Transport) -> ShardAvera
 
 
 def bucket_size(parameters: Iterable[Any], stage: int, ranks: int) -> int:
-    """Count the values of whole parameters in a bucket. Those in flight hold a sixth of a shard."""
-    shard = sum(_whole(p).numel() for p in parameters if p.requires_grad) // ranks
-    return min(BUCKET_VALUES, bucket_values(shard // 2)) * (ranks if stage == 3 else 1)
+    """Return the size of a bucket in values of unsharded parameters, for a worker of ``ranks``.
+
+    The size is chosen so that the buckets in flight hold about a sixth of a rank's shard.
+    """
+    trained = sum(_unsharded(p).numel() for p in parameters if p.requires_grad)
+    shard = trained // ranks
+    per_rank = min(BUCKET_VALUES, bucket_values(shard // 2))
+    # Stage 3 divides each parameter among the ranks. Below it, one rank may hold a whole bucket.
+    return per_rank * ranks if stage == 3 else per_rank
 
 
-def _whole(parameter: Any) -> Tensor:
-    """Describe a parameter. With autocast, ZeRO has a bucket for each dtype in which it reduces."""
+def _unsharded(parameter: Any) -> Tensor:
+    """Return a meta tensor with a parameter's full shape, and the dtype in which ZeRO reduces it.
+
+    Under autocast ZeRO has a separate bucket for each such dtype, so the plan needs them too.
+    """
     shape = getattr(parameter, "ds_shape", parameter.shape)
-    return torch.empty(
-        shape, dtype=getattr(parameter, "comm_dtype", parameter.dtype), device="meta"
-    )
+    dtype = getattr(parameter, "comm_dtype", parameter.dtype)
+    return torch.empty(shape, dtype=dtype, device="meta")
+
+
+def _replace_reduction(zero: Any, replacement: Callable[[], None]) -> None:
+    def reduce_gradients(**_: Any) -> None:
+        replacement()
+
+    zero.reduce_gradients = reduce_gradients
+
+
+def _call_after_epilogue(zero: Any, callback: Callable[[], None]) -> None:
+    original = getattr(zero, _EPILOGUE)
+
+    def epilogue() -> None:
+        original()
+        callback()
+
+    setattr(zero, _EPILOGUE, epilogue)
 
 
 def _is_last_pass(engine: Any) -> bool:
+    """Tell whether the running backward pass ends gradient accumulation, and gets reduced."""
     reduces = engine.enable_backward_allreduce and not engine.inside_no_sync_ctxt
     return bool(reduces and engine.is_gradient_accumulation_boundary())
