@@ -11,7 +11,7 @@ do nothing without a ``"consensus"`` block in a DeepSpeed configuration:
 
 The import also adds finders to ``sys.meta_path``, for these hooks and for old module paths.
 
-``consensus-opt run`` adds these (``autopatch/_switch.py``), in the processes that it starts:
+``consensus-opt run`` adds these (``autopatch/_switch*.py``), in the processes that it starts:
 
 - ``Optimizer.__init__`` and torch's ``_update_default_pg`` import the package, as do the imports
   of DeepSpeed and Horovod. For that, ``sitecustomize`` runs this file by itself.
@@ -59,6 +59,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import wraps
 from operator import attrgetter
 from types import FrameType
 from typing import Any
@@ -112,6 +113,17 @@ def patched(target: Any, **attributes: Any) -> Iterator[None]:
     finally:
         for name, value in before.items():
             setattr(target, name, value)
+
+
+def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
+    """Permanently replace a function by one that calls ``around(original, *args, **kwargs)``."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return around(original, *args, **kwargs)
+
+    setattr(owner, name, wrapper)
 
 
 class WeakHook:

@@ -74,7 +74,7 @@ def make(
     timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     # With a device, torch would split the default communicator, in which all ranks take part.
-    with _fresh_store() as store, patched(dist.group.WORLD, bound_device_id=None):
+    with fresh_store() as store, patched(dist.group.WORLD, bound_device_id=None):
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
         name = f"{digest}/{number}"
         own = distributed_c10d.PrefixStore(name, store)
@@ -211,7 +211,7 @@ def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
 
 
 @contextmanager
-def _fresh_store() -> Iterator[Any]:
+def fresh_store() -> Iterator[Any]:
     """Let new groups rendezvous under a store prefix that is unique to this restart.
 
     torchrun keeps the store when it restarts ranks (``--max-restarts``). It still holds addresses

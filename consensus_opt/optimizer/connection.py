@@ -27,7 +27,9 @@ class Connection(Wrapper):
     _is_connected = False
     _shards = 1
     is_in_use = False
-    """Whether this process has connected any optimizer, to which ``consensus-opt run`` yields."""
+    """Whether the script has connected its own optimizer, to which ``consensus-opt run`` yields."""
+    _is_scripts_own = True
+    """False if ``consensus-opt run`` has created this optimizer, so a DDP still gets the hook."""
 
     @property
     def transport(self) -> Transport:
@@ -66,7 +68,9 @@ class Connection(Wrapper):
         keeper = self._keeper
         if transport is not None:
             keeper.connect(transport, shards)
-            self._is_connected = Connection.is_in_use = True
+            self._is_connected = True
+            if self._is_scripts_own:
+                Connection.is_in_use = True
             self._shards = keeper.context.shards.size
             transport.attach(self)
             keeper.hook_gradients(self, is_default)

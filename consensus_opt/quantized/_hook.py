@@ -144,6 +144,13 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
     return _CONNECTIONS[group, options]
 
 
+def connected_state(ddp: DDP, bits: int, replica_size: ReplicaSize) -> QuantizedState:
+    """Return a state for a DDP whose ``register_comm_hook`` is not called with it; collective."""
+    state = QuantizedState(bits=bits, replica_size=replica_size)
+    state._serve(ddp)
+    return state
+
+
 def compare_options(options: dict[int, str]) -> None:
     """Raise ``RankMismatchError`` if the options of a rank differ from those of most ranks."""
     texts = list(options.values())

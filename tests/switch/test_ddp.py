@@ -26,7 +26,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, local_sgd, quantized_gradients
-from consensus_opt.integrations.autopatch import _switch
+from consensus_opt.integrations.autopatch import _switch, _switch_job
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import flat, loss_of
@@ -193,7 +193,7 @@ def a_sub_group_is_left_alone(rank: int) -> None:
 def nodes_are_those_of_the_launcher_or_else_of_the_hosts(rank: int) -> None:
     def size(hosts: str, local_size: int = 1) -> Any:
         described = [f'["{AUTO}", "{host}", {local_size}]' for host in hosts]
-        return _switch.start(AUTO)._replica_size(described)
+        return _switch.start(AUTO).replica_size(described)
 
     assert [size("aaaa", 4), size("aaaa", 2), size("abab", 2)] == [1, "node", "node"]
     assert [size("aaaa"), size("aabb"), size("abab"), size("aaaabb")] == [1, 2, 1, 2]
@@ -299,12 +299,12 @@ def without_having_met(rank: int) -> None:
     """DeepSpeed's ranks may arrive at any time, so they get a line first, and the error later."""
     if rank == 0:
         with (
-            mock.patch.object(_switch.process_groups, "job_timeout", return_value=1.0),
-            mock.patch.object(_switch.time, "monotonic", side_effect=count(step=0.3)),
+            mock.patch.object(_switch_job.process_groups, "job_timeout", return_value=1.0),
+            mock.patch.object(_switch_job.time, "monotonic", side_effect=count(step=0.3)),
             saying(rank, "waits for rank 1, which is slow or did not start with"),
             pytest.raises(RuntimeError, match="rank 1 did not start"),
         ):
-            _switch.start(AUTO)._call_roll(have_met=False)
+            _switch.start(AUTO).agree_on_replica_size(have_met=False)
 
 
 def test_ranks_that_have_not_met_wait_for_the_timeout_and_say_for_whom() -> None:

@@ -12,7 +12,7 @@ import importlib
 import json
 import os
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -35,8 +35,14 @@ OPTIONS = {
     "telemetry": "Path | Sink | None",
 }
 """The keys beside the arguments of the recipe, with their types."""
-switch: Callable[..., Any] | None = None
-"""Under ``consensus-opt run``, this takes the calls of ``deepspeed.initialize``."""
+
+
+class EngineConfig(dict[str, Any]):
+    """A configuration from which the adapter has removed the block, after reading it.
+
+    Our wrapper of ``deepspeed.initialize`` passes it straight on to DeepSpeed. Otherwise
+    ``consensus-opt run`` would take it for a script's configuration, and add a block.
+    """
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,30 +11,59 @@ import functools
 import inspect
 import sys
 import warnings
+from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeAlias
 
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.patching import after_import
+
+Handler: TypeAlias = Callable[[dict[str, Any], Callable[[], Any]], Any]
+"""Creates an engine, given a call's arguments by name and a function that passes the call on."""
+
+
+class _Initialize:
+    """Routes each call of ``deepspeed.initialize``: to DeepSpeed, to the adapter or to a handler."""
+
+    def __init__(self) -> None:
+        self._handler: Handler | None = None
+
+    def handle_with(self, handler: Handler) -> None:
+        """Give the script's calls to a handler, with or without the block."""
+        self._handler = handler
+
+    def around(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        """Return the function that replaces DeepSpeed's."""
+
+        @functools.wraps(original)
+        def initialize(*args: Any, **kwargs: Any) -> Any:
+            config = kwargs.get("config")
+            if isinstance(config, block.EngineConfig):  # the adapter's own call
+                kwargs["config"] = dict(config)
+                return original(*args, **kwargs)
+            given = inspect.signature(original).bind(*args, **kwargs).arguments
+            plain = functools.partial(original, *args, **kwargs)
+            if _is_from_lightning(given.get("args")):
+                return plain()
+            if self._handler is not None:
+                return self._handler(given, plain)
+            if not block.is_given(given):
+                return plain()
+            from consensus_opt.integrations.deepspeed import start
+
+            return start(given)
+
+        return initialize
+
+
+INITIALIZE = _Initialize()
 
 
 def _wrap(deepspeed: Any) -> None:
     if not inspect.isfunction(getattr(deepspeed, "initialize", None)):  # another package's name
         return
     original = deepspeed.initialize
-
-    @functools.wraps(original)
-    def initialize(*args: Any, **kwargs: Any) -> Any:
-        given = inspect.signature(original).bind(*args, **kwargs).arguments
-        is_lightning = _is_from_lightning(given.get("args"))
-        if block.switch is not None and not is_lightning:
-            return block.switch(given, functools.partial(original, *args, **kwargs))
-        if is_lightning or not block.is_given(given):
-            return original(*args, **kwargs)
-        from consensus_opt.integrations.deepspeed import start
-
-        return start(given)
-
+    initialize = INITIALIZE.around(original)
     for module in list(sys.modules.values()):  # also after "from deepspeed import initialize"
         if type(module) is ModuleType and vars(module).get("initialize") is original:
             vars(module)["initialize"] = initialize

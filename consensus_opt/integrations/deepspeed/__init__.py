@@ -12,7 +12,6 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 from __future__ import annotations
 
 import importlib
-import re
 import warnings
 from collections.abc import Callable
 from typing import Any
@@ -23,6 +22,7 @@ from torch import nn
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import _config as configuration
+from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import _patches as patches
 from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
 from consensus_opt.integrations.deepspeed._checkpoints import mean_state_dict as mean_state_dict
@@ -30,10 +30,8 @@ from consensus_opt.integrations.deepspeed._gradients import bucket_size
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.optimizer.schedulers import scheduled_steps
-from consensus_opt.patching import importing, patched
 
 _ATTRIBUTE = "_consensus_opt"
-_INSTALL = "DS_BUILD_OPS=0 pip install --no-build-isolation"
 
 
 def __getattr__(name: str) -> Any:
@@ -73,9 +71,14 @@ def initialize(
     return start(dict(locals()), replica_links=True)
 
 
-def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, Any, Any, Any]:
-    """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here."""
-    _import()
+def start(
+    arguments: dict[str, Any], replica_links: bool = False, *, is_scripts_own: bool = True
+) -> tuple[Any, Any, Any, Any]:
+    """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here.
+
+    ``is_scripts_own`` is False if ``consensus-opt run`` has added the block.
+    """
+    library.import_deepspeed()
     config = block.read_config(arguments)
     if block.is_disabled(config):
         return _plain_engine(arguments, config)
@@ -87,7 +90,7 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
                 stacklevel=3,
             )
         return _plain_engine(arguments, config)
-    _check_version()
+    library.check_version()
     method, options = block.consensus(config)
     arguments = _checked(arguments, config)
     if method.keeps_workers_identical:
@@ -96,7 +99,9 @@ def start(arguments: dict[str, Any], replica_links: bool = False) -> tuple[Any, 
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
     dist.barrier()  # a rank that raises below would close groups to which others still connect
-    consensus = EngineOptimizer(engine, method, transport, shards, **options)
+    consensus = EngineOptimizer(
+        engine, method, transport, shards, is_scripts_own=is_scripts_own, **options
+    )
     if steps := scheduled_steps(engine.lr_scheduler, steps_every_batch=True):
         consensus.expect_steps(steps)
     setattr(engine, _ATTRIBUTE, consensus)
@@ -135,40 +140,19 @@ def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any
     return arguments | {"optimizer": optimizer, "model_parameters": parameters}
 
 
-def _check_quantized(arguments: dict[str, Any], config: dict[str, Any]) -> None:
-    """Raise what :func:`start` would for quantized gradients, before it creates an engine."""
-    _check_version()
-    configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
-    configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
-    configuration.check_quantized(config, arguments["model"])
-    configuration.check_exchange(config, arguments["model"])
-    configuration.engine_config(config, 1, None)
-
-
-def _init_distributed(arguments: dict[str, Any]) -> None:
-    deepspeed = _import()
-    deepspeed.init_distributed(
-        dist_backend=deepspeed.get_accelerator().communication_backend_name(),
-        **{k: v for k, v in arguments.items() if k in ("distributed_port", "dist_init_required")},
-    )
-
-
 def _worker_engine(
     arguments: dict[str, Any], config: dict[str, Any], method: Any, size: int | None
 ) -> Any:
     """Return an engine that trains on the ranks of this worker alone."""
     model = arguments["model"]
-    _init_distributed(arguments)
+    library.init_distributed(arguments)
     refuse_to_train_alone()
     world = dist.get_world_size()
     size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
     block.consensus(config, workers=world // size)  # raises if the topology does not fit
     config = configuration.engine_config(config, world // size, arguments["optimizer"])
-    zero = config.get("zero_optimization", {})
-    is_unset = block.at(zero, "reduce_bucket_size") in (None, "auto")
-    if method.keeps_workers_identical and size < world and is_unset and block.at(zero, "stage"):
-        values = bucket_size(model.parameters(), int(zero["stage"]), size)
-        config["zero_optimization"] = {**zero, "reduce_bucket_size": values}
+    if method.keeps_workers_identical and size < world:
+        _set_default_bucket_size(config, model, size)
     replica = Replica(size, on_host=configuration.offloads_optimizer(config))
     data_first = bool(config.get("use_data_before_expert_parallelism"))
     replica.place_experts(configuration.expert_sizes(model), data_first)
@@ -180,22 +164,19 @@ def _worker_engine(
     return engine
 
 
+def _set_default_bucket_size(config: dict[str, Any], model: nn.Module, ranks: int) -> None:
+    """Let ZeRO reduce buckets as small as the exchange's, so that these start during the pass."""
+    zero = config.get("zero_optimization", {})
+    is_unset = block.at(zero, "reduce_bucket_size") in (None, "auto")
+    if is_unset and block.at(zero, "stage"):
+        values = bucket_size(model.parameters(), int(zero["stage"]), ranks)
+        config["zero_optimization"] = {**zero, "reduce_bucket_size": values}
+
+
 def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[Any, Any, Any, Any]:
     """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
-    config = {key: value for key, value in config.items() if key != block.BLOCK}
-    with block.only_config(arguments), patched(block, switch=None):
-        return tuple(_import().initialize(**arguments | {"config": config}))
-
-
-def _check_version() -> None:
-    version = str(getattr(_import(), "__version__", ""))
-    if (found := re.match(r"0\.(\d+)\.", version)) and int(found[1]) < 19:
-        raise ImportError(
-            f"the {block.BLOCK!r} block needs DeepSpeed 0.19 or later, and {version} is installed; "
-            f"run {_INSTALL} 'deepspeed>=0.19'"
-        )
-
-
-def _import() -> Any:
-    with importing("deepspeed", f"{_INSTALL} 'consensus-opt[deepspeed]'"):
-        return importlib.import_module("deepspeed")
+    config = block.EngineConfig(config)
+    config.pop(block.BLOCK, None)
+    deepspeed = library.import_deepspeed()
+    with block.only_config(arguments):
+        return tuple(deepspeed.initialize(**arguments | {"config": config}))

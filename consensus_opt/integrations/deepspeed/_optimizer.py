@@ -37,8 +37,11 @@ class EngineOptimizer(ConsensusOptimizer):
         transport: Transport,
         shards: Transport | None = None,
         telemetry: Any = None,
+        *,
+        is_scripts_own: bool = True,
         **options: Any,
     ) -> None:
+        self._is_scripts_own = is_scripts_own
         wants_norm = method.uses_gradients
         if wants_norm and engine.zero_optimization():
             _check_norm(engine)

@@ -19,6 +19,7 @@ from consensus_opt.backends.horovod_gloo import BesideHorovod
 from consensus_opt.backends.horovod_join import join
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.integrations.horovod._engine import HorovodEngine
+from consensus_opt.integrations.horovod._options import is_quantized, refuse_gradient_options
 from consensus_opt.integrations.horovod._state import broadcast_parameters, broadcast_state, follow
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -149,12 +150,14 @@ class DistributedOptimizer(ConsensusOptimizer):
         transport: Literal["gloo", "horovod"] | Transport | None = None,
         **options: Any,
     ) -> None:
-        _refuse_gradient_options(compression, op, gradient_predivide_factor, method)
+        self._is_scripts_own = options.pop("is_scripts_own", True)  # only for consensus-opt run
+        refuse_gradient_options(compression, op, gradient_predivide_factor, method)
         engine = HorovodEngine(optimizer, named_parameters or ())
         if isinstance(transport, Transport):
             options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
         else:
-            transport = transport or ("gloo" if _is_quantized(method) else None)
+            default: Literal["gloo"] | None = "gloo" if is_quantized(method) else None
+            transport = transport or default
             transport = engine.first_transport(process_set, timeout, replica_size, transport)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
@@ -217,29 +220,3 @@ class DistributedOptimizer(ConsensusOptimizer):
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
         follow(self)
-
-
-def _is_quantized(method: Any) -> bool:
-    return isinstance(method, Method) and method.keeps_workers_identical
-
-
-def _refuse_gradient_options(
-    compression: Any, op: Any, predivide_factor: float, method: Any
-) -> None:
-    reason = "is for sending gradients, and here models are sent"
-    compress = "; to halve the bytes, pass compress='bf16' to the method"
-    if kind := getattr(method, "compress", None):
-        compress = f"; the method has compress={kind!r} already"
-    is_quantized = _is_quantized(method)
-    if is_quantized:
-        reason = "is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own"
-        compress = ", because the method compresses the gradients"
-    allowed = hvd.Compression.none, *[hvd.Compression.fp16] * is_quantized
-    scale = "; in place of hvd.Sum, multiply the loss by hvd.size()" if op == hvd.Sum else ""
-    for name, is_set, advice in (
-        ("compression", compression not in allowed, compress),
-        ("op", op != hvd.Average, scale),
-        ("gradient_predivide_factor", predivide_factor != 1.0 and not is_quantized, ""),
-    ):
-        if is_set:
-            raise ValueError(f"{name} {reason}; leave it out{advice}")

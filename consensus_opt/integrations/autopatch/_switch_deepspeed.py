@@ -1,0 +1,86 @@
+"""``consensus-opt run`` under DeepSpeed: ``deepspeed.initialize`` gets a ``"consensus"`` block.
+
+A configuration that has the block already keeps it. The adapter is imported only when the script
+creates an engine.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+
+from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.autopatch._switch_job import Job, say_on_rank_0
+from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
+
+_SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
+_SAVES_OWN = (
+    "The workers' models differ, and what the application evaluates or exports on rank 0 is worker "
+    "0's. DeepSpeed's checkpoints hold all workers, and consensus_opt.integrations.deepspeed."
+    "mean_state_dict(folder) returns their mean."
+)
+
+
+def install(job: Job) -> None:
+    """Handle the calls of ``deepspeed.initialize``, which importing the package has wrapped."""
+    INITIALIZE.handle_with(partial(_initialize, job))
+
+
+def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
+    """Create an engine; collective. ``plain`` passes the script's call on to DeepSpeed unchanged."""
+    from consensus_opt.integrations.deepspeed import start
+    from consensus_opt.integrations.deepspeed._library import init_distributed
+
+    config = block.read_config(arguments)
+    has_block = block.is_given(arguments)
+    if has_block and block.is_disabled(config):
+        job.report_unquantized('under DeepSpeed, because the block says "enabled": false')
+    trains = arguments.get("optimizer") is not None or block.at(config, "optimizer.type")
+    if not trains or block.is_disabled(config):
+        return start(arguments) if has_block else plain()
+
+    init_distributed(arguments)
+    replica_size = job.agree_on_replica_size(have_met=False)
+    if has_block:
+        return _start_with_scripts_block(arguments)
+    if dist.get_world_size() == 1:
+        return plain()
+    try:
+        _check_quantized(arguments, config)
+    except (ImportError, ValueError) as error:
+        job.report_unquantized(f"under DeepSpeed: {error}")
+        return plain()
+
+    config[block.BLOCK] = {"method": job.options.method(), "replica_size": replica_size}
+    job.is_handled = True
+    with block.only_config(arguments):
+        return start(arguments | {"config": config}, is_scripts_own=False)
+
+
+def _start_with_scripts_block(arguments: dict[str, Any]) -> Any:
+    """Create the engine. If its workers will differ, say which model the application exports."""
+    from consensus_opt.integrations.deepspeed import consensus_of, start
+
+    result = start(arguments)
+    engine = result[0]
+    if not consensus_of(engine).method.keeps_workers_identical:
+        is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
+        say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN)
+    return result
+
+
+def _check_quantized(arguments: dict[str, Any], config: dict[str, Any]) -> None:
+    """Raise what the adapter would raise for quantized gradients, without creating an engine."""
+    from consensus_opt.integrations.deepspeed import _config as configuration
+    from consensus_opt.integrations.deepspeed._library import check_version
+
+    check_version()
+    configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
+    configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
+    configuration.check_quantized(config, arguments["model"])
+    configuration.check_exchange(config, arguments["model"])
+    configuration.engine_config(config, workers=1, optimizer=None)  # raises for refused settings

@@ -1,0 +1,72 @@
+"""``consensus-opt run`` under Horovod: ``hvd.DistributedOptimizer`` returns our optimizer.
+
+The adapter imports Horovod, so it is imported only when the script creates an optimizer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from inspect import signature
+from typing import Any
+
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.errors import PeerError
+from consensus_opt.integrations.autopatch._switch_job import LACKS_COMMAND, Job
+from consensus_opt.patching import after_import, wrap
+from consensus_opt.quantized._steps import check_fixed_size
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
+
+
+def install(job: Job) -> None:
+    """Patch ``horovod.torch``, now or when it is imported."""
+    after_import("horovod.torch", partial(_patch, job))
+
+
+def _patch(job: Job, horovod: Any) -> None:
+    if hasattr(horovod, "DistributedOptimizer"):  # unless Horovod's compiled library is missing
+        wrap(horovod, "DistributedOptimizer", partial(_create_optimizer, job))
+        horovod.optimizer.DistributedOptimizer = horovod.DistributedOptimizer
+
+
+def _create_optimizer(job: Job, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
+    from consensus_opt.integrations import horovod as hvd
+    from consensus_opt.integrations.horovod._options import refuse_gradient_options
+
+    bound = signature(original).bind(*args, **kwargs)
+    bound.apply_defaults()
+    arguments = bound.arguments
+    method = job.options.method()
+    if arguments["process_set"].process_set_id != 0:
+        job.has_unreported_subgroup = True
+        return original(*args, **kwargs)
+    if hvd.size() == 1:
+        return original(*args, **kwargs)
+    try:
+        check_fixed_size()
+        refuse_gradient_options(arguments["compression"], arguments["op"], 1.0, method)
+    except ValueError as error:
+        job.report_unquantized(f"under Horovod: {error}")
+        return original(*args, **kwargs)
+
+    replica_size = _agree_on_replica_size(job)
+    job.is_handled = True
+    optimizer = hvd.DistributedOptimizer(
+        **arguments, method=method, replica_size=replica_size, broadcast=False, is_scripts_own=False
+    )
+    # The script's checkpoints hold the same state as without the command.
+    optimizer.register_state_dict_post_hook(lambda *_: optimizer.inner.state_dict())
+    return optimizer
+
+
+def _agree_on_replica_size(job: Job) -> ReplicaSize:
+    """Compare the ranks through Horovod, because such a job has no store of torch; collective."""
+    from consensus_opt.backends.horovod import HorovodTransport
+
+    try:
+        transport = HorovodTransport()
+        descriptions = gather_texts(transport, job.describe_rank())
+    except PeerError as error:
+        raise PeerError(f"the ranks that Horovod has listed as missing {LACKS_COMMAND}") from error
+    return job.replica_size(descriptions)

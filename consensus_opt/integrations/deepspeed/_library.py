@@ -1,0 +1,39 @@
+"""Imports DeepSpeed, checks its version, and initializes its process group."""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from consensus_opt.integrations.autopatch.block import BLOCK
+from consensus_opt.patching import importing
+
+_INSTALL = "DS_BUILD_OPS=0 pip install --no-build-isolation"
+
+
+def import_deepspeed() -> Any:
+    """Return the module, or raise an ``ImportError`` that says how to install it."""
+    with importing("deepspeed", f"{_INSTALL} 'consensus-opt[deepspeed]'"):
+        return importlib.import_module("deepspeed")
+
+
+def check_version() -> None:
+    """Raise ``ImportError`` if the installed DeepSpeed is too old for the adapter."""
+    version = str(getattr(import_deepspeed(), "__version__", ""))
+    minor = re.match(r"0\.(\d+)\.", version)
+    if minor and int(minor[1]) < 19:
+        raise ImportError(
+            f"the {BLOCK!r} block needs DeepSpeed 0.19 or later, and {version} is installed; "
+            f"run {_INSTALL} 'deepspeed>=0.19'"
+        )
+
+
+def init_distributed(arguments: Mapping[str, Any]) -> None:
+    """Connect the ranks as ``deepspeed.initialize`` would with these arguments; collective."""
+    deepspeed = import_deepspeed()
+    backend = deepspeed.get_accelerator().communication_backend_name()
+    names = ("distributed_port", "dist_init_required")
+    options = {name: arguments[name] for name in names if name in arguments}
+    deepspeed.init_distributed(dist_backend=backend, **options)
