@@ -23,7 +23,8 @@ class EndOfDataError(RuntimeError):
 class RankMismatchError(RuntimeError):
     """Ranks have different parameters, methods or clocks, or are in different calls.
 
-    ``ranks`` has the workers that differ from the majority, as far as they are known.
+    Attributes:
+        ranks: The workers that differ from the majority, as far as they are known.
     """
 
     def __init__(self, *args: object, ranks: tuple[int, ...] = ()) -> None:
@@ -34,7 +35,9 @@ class RankMismatchError(RuntimeError):
 class PeerError(RuntimeError):
     """A peer died, or did not answer within the timeout.
 
-    ``ranks`` has those that are known not to answer, numbered within the transport's group.
+    Attributes:
+        ranks: The ranks that did not answer, as far as they are known. They count within the
+            transport's group; the message has the ranks of the job.
     """
 
     def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
@@ -43,7 +46,11 @@ class PeerError(RuntimeError):
 
 
 class NotFiniteError(RuntimeError):
-    """The workers in ``ranks`` have NaN or infinity; no other worker has applied their values."""
+    """A worker's parameters hold NaN or infinity; no other worker has applied them.
+
+    Attributes:
+        ranks: The workers whose parameters are not finite.
+    """
 
     def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
         super().__init__(message)

@@ -68,10 +68,12 @@ def _address(tensor: Tensor) -> tuple[int, int]:
 
 
 class BackendTransport(PointToPoint):
-    """A transport whose backend has an all-reduce; ``bucket_bytes`` is the size of a message.
+    """A transport whose backend has an all-reduce.
 
-    The default ``timeout`` is 600 seconds, or that of torch's default process group if it is
-    longer.
+    Args:
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
+            the timeout of torch's default process group if that is longer.
+        bucket_bytes: Size of a message.
     """
 
     starts_in_thread = True
@@ -117,7 +119,9 @@ class BackendTransport(PointToPoint):
 
         def store() -> None:
             out.copy_(scaled)
-            if scaled.is_cuda:  # a side stream may wait, while the one that allocated it goes on
+            if (
+                scaled.is_cuda
+            ):  # this may run on a side stream, so its memory must not be reused yet
                 scaled.record_stream(torch.cuda.current_stream(scaled.device))
 
         return Then(self.start_sum(scaled), store)

@@ -12,7 +12,6 @@ from functools import wraps
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
@@ -20,6 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends import process_groups
+from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.backends.replica_size import ReplicaSize, divide, ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -29,7 +29,7 @@ Model = TypeVar("Model", bound=nn.Module)
 
 _RANKS: WeakKeyDictionary[DDP, list[int] | None] = WeakKeyDictionary()
 """For each DDP, the ranks over which our hook averages. Several optimizers may share a DDP."""
-SPARE_STEPS: WeakKeyDictionary[DDP, int] = WeakKeyDictionary()
+_SPARE_STEPS: WeakKeyDictionary[DDP, int] = WeakKeyDictionary()
 """For each DDP in its ``join()``, the steps that other ranks can still take without a round."""
 JOIN_ADVICE = (
     "in join() of DistributedDataParallel a rank without data takes part in no round, and at the "
@@ -47,10 +47,15 @@ class WorkersOfDDP(HierarchicalTransport):
 
 
 def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
-    """Let the DDP in ``model`` keep gradients and buffers local, on all ranks; return the model.
+    """Keep gradients and buffers local, on all ranks; return the same model.
 
-    The ranks of ``group`` are one worker, and keep averaging among themselves. The DDP must have no
-    other communication hook.
+    Args:
+        model: A module that is or contains DistributedDataParallel.
+        group: Ranks that are one worker, and keep averaging gradients among themselves.
+
+    Raises:
+        TypeError: If the model has no DistributedDataParallel.
+        RuntimeError: If it has another communication hook already; DDP accepts only one.
     """
     found = find(model)
     if not found:
@@ -66,9 +71,10 @@ def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Mod
 def between_workers(
     model: nn.Module | None, size: ReplicaSize, timeout: float | None
 ) -> HierarchicalTransport | None:
-    """Let DDP average gradients only inside each worker of ``size`` ranks; collective.
+    """Let DDP average gradients only inside each worker; collective.
 
-    Return the transport between the workers, or None where each rank is one.
+    Returns:
+        The transport between workers of ``size`` ranks; None where each rank is one.
     """
     found = {} if model is None else find(model)
     by_node = divide(TorchTransport(None, timeout), size, local_rank()) if size == "node" else None
@@ -97,7 +103,16 @@ def limit_to_worker(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> No
 
 def has_other_workers(ddp: DDP) -> bool:
     """Tell whether our communication hook limits a DDP to fewer ranks than the job has."""
-    return ddp in _RANKS and len(_RANKS[ddp] or [0]) < dist.get_world_size()
+    if ddp not in _RANKS:
+        return False
+    ranks = _RANKS[ddp]
+    worker_size = len(ranks) if ranks else 1
+    return worker_size < dist.get_world_size()
+
+
+def set_spare_steps(ddp: DDP, steps: int) -> None:
+    """Record for how many steps this rank may be out of data before it would miss a round."""
+    _SPARE_STEPS[ddp] = steps
 
 
 def job_timeout(model: nn.Module | None) -> float:
@@ -192,11 +207,12 @@ class _HookState:
 @wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
 def _average_in_worker(state: _HookState, bucket: Any) -> Any:
     """A pickled DDP names this function, so it has to keep its name and its module."""
-    is_in_join = (ddp := state.ddp()) is not None and ddp._join_config.enable
-    is_out_of_data = is_in_join and torch._C._current_graph_task_id() < 0  # no backward pass runs
+    ddp = state.ddp()
+    is_in_join = ddp is not None and ddp._join_config.enable
+    is_out_of_data = is_in_join and not is_in_backward()
     if is_out_of_data and has_other_workers(ddp) and bucket.index() == 0:
-        SPARE_STEPS[ddp] = SPARE_STEPS.get(ddp, 0) - 1
-        if SPARE_STEPS[ddp] < 0:  # the others would wait for this rank in their round
+        _SPARE_STEPS[ddp] = _SPARE_STEPS.get(ddp, 0) - 1
+        if _SPARE_STEPS[ddp] < 0:  # the others would wait for this rank in their round
             raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
     return noop_hook(None, bucket) if state.group is None else allreduce_hook(state.group, bucket)
 

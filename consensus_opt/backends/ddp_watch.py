@@ -64,8 +64,11 @@ _REGISTRATIONS = _Registrations()
 class DDPWatch:
     """Limits each DDP around an optimizer's parameters to the ranks of one worker.
 
-    ``group`` has these ranks, and is None for a single one. If ``on_found`` is given, it is called
-    with each DDP and its number instead.
+    Args:
+        group: The ranks of this worker; None if it is one rank.
+        parameters: Returns the optimizer's parameters.
+        models: The optimizer's models.
+        on_found: If given, it is called with each DDP and its number, and no DDP is limited.
     """
 
     def __init__(
@@ -97,7 +100,11 @@ class DDPWatch:
                 self._expect(module, module, module.register_forward_pre_hook)
 
     def _held(self) -> list[Tensor]:
-        return [*self._parameters(), *(p for model in self._models[:1] for p in model.parameters())]
+        """Return the parameters of the optimizer, followed by those of its first model."""
+        held = list(self._parameters())
+        if self._models:
+            held += self._models[0].parameters()
+        return held
 
     def _own(self) -> set[int]:
         return _ids(self._held())
@@ -163,7 +170,9 @@ class DDPWatch:
     def after_step(self, spare_steps: Callable[[], int]) -> None:
         """Inside DDP's ``join()``, note how many steps may follow before the next round."""
         if self._has_warned:
-            ddp.SPARE_STEPS.update(dict.fromkeys(self.found, spare_steps()))
+            steps = spare_steps()
+            for each in self.found:
+                ddp.set_spare_steps(each, steps)
 
     def _end_search(self) -> None:
         for module in list(self._pending):  # the script has called forward() itself, or not yet

@@ -51,12 +51,28 @@ def find_transport(
 ) -> Transport:
     """Return a transport over the backend that runs in this process.
 
-    It takes the first of torch.distributed, Horovod and MPI that is initialised, and starts MPI if
-    an MPI launcher has started several processes. Without a launcher there is a single worker. The
-    arguments are those of :class:`~consensus_opt.ConsensusOptimizer`.
+    The first of these that holds decides:
+
+    1. torch.distributed is initialised: its default group.
+    2. Horovod is initialised: all its ranks, over a gloo group of our own if one connects.
+    3. MPI runs, and has several ranks: ``MPI.COMM_WORLD``.
+    4. A launcher of MPI programs (mpirun, mpiexec, srun) started several processes: MPI is started.
+    5. Another launcher started several processes: an error, because they are not connected.
+    6. A single worker.
+
+    If several of the first three hold, they must agree on rank and size. A backend that reports a
+    size of 1 is an error if a launcher started several processes. Of nested launchers the innermost
+    counts; it is an error if neither their variables nor a backend tell which one that is.
+
+    Args:
+        timeout: Seconds to wait for a peer; the job's own timeout if None.
+        model: The module; any DistributedDataParallel in it then averages gradients only
+            inside a worker.
+        replica_size: Number of ranks that are one worker, or "node"; 1 if not given.
 
     Raises:
         RuntimeError: If backends or launchers disagree, or several processes are not connected.
+        ImportError: If mpirun started this process, and mpi4py is missing.
     """
     backends = running_backends()
     running = [Candidate(name, *_TRANSPORTS[name], *ranks) for name, ranks in backends.items()]

@@ -52,7 +52,13 @@ class LivenessCheck:
     A rank whose call fails reports that to a store. Its waiting peers fail too, when it closes the
     process group or at their own timeout, and report as well. A rank that does not report is dead,
     stopped or busy elsewhere. A rank that found a mismatch between ranks reports its description.
-    The store serves nothing else, and lives in the process of the rank ``keeper``, if there is one.
+
+    Args:
+        store: Reachable by all ranks, and used for nothing else.
+        rank: This rank.
+        size: Number of ranks.
+        timeout: Seconds to wait for the other ranks' reports; at most 30 are used.
+        keeper: The rank whose process hosts the store, if any does.
 
     Attributes:
         reason: The mismatch that a rank has reported; empty if none has.

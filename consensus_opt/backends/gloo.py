@@ -23,8 +23,13 @@ _NO_TIMEOUT = timedelta(days=20)
 class GlooTransport(TorchTransport):
     """Stages tensors of a GPU in host memory; creating one is collective.
 
-    The first of ``job_ranks`` hosts the ``store``, which serves nothing else. ``rank`` is a place
-    in that list. This rank listens on ``host``, which is None if all ranks are on this node.
+    Args:
+        store: Hosted by the first rank, and used for nothing else.
+        rank: This rank's place in ``job_ranks``.
+        job_ranks: The ranks in the whole job.
+        timeout: Seconds to wait for a peer.
+        host: The address on which this rank listens; None if all ranks are on this node.
+        bucket_bytes: Size of a message.
     """
 
     backend = "gloo"

@@ -65,14 +65,22 @@ class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[mis
 
 
 class HorovodTransport(BackendTransport):
-    """Workers are the ranks of a Horovod process set; creating one is collective over the set.
+    """Workers are the ranks of a Horovod process set.
 
-    Rank 0 hosts a TCPStore, through which errors name a missing peer.
+    Creating one is a collective call over the ranks of the set. Rank 0 then hosts a TCPStore for
+    the liveness check after a failure. If a rank cannot reach that store, errors report a missing
+    peer without naming it.
 
     Args:
         process_set: The process set; all ranks if not given. ``rank`` and ``size`` count within it.
-        timeout: Seconds to wait for a peer; by default 600, or Horovod's timeouts if longer.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
+            Horovod's gloo timeout or stall times if the job has set longer ones.
         bucket_bytes: Size of a message; reduced so that an alltoall stays below 2 GiB.
+
+    Raises:
+        ValueError: If this rank is not in the set.
+        RuntimeError: If Horovod is not initialised.
+        PeerError: If the other ranks do not create theirs.
     """
 
     backend = "Horovod"

@@ -23,7 +23,10 @@ import torch.distributed as dist
 class LaunchInfo:
     """The rank of this process and the world size, according to a launcher.
 
-    ``variable`` has given the size, and ``mpi`` tells whether the launcher starts MPI programs.
+    Attributes:
+        launcher: The launcher's name, for messages.
+        variable: The environment variable that gave the size.
+        mpi: Whether the launcher starts MPI programs.
     """
 
     launcher: str
@@ -102,7 +105,10 @@ def place() -> LaunchInfo | None:
 
 
 def local_rank() -> int:
-    """Return this process's rank within its node, under any launcher; 0 without one."""
+    """Return this process's rank within its node, under any launcher; 0 without one.
+
+    It chooses the GPU: ``torch.cuda.set_device(local_rank())``.
+    """
     return int(_first(*(each.local_rank for each in _asked_about_node())) or 0)
 
 
@@ -174,8 +180,13 @@ def _is_set_inside(ranks: LaunchInfo, other: LaunchInfo) -> bool:
         return _is_torchrun() and _nodes_of_torchrun() == other.size
     # A script that spawns its own ranks gives each process of the other launcher an equal block.
     block, rest = divmod(ranks.size, other.size)
-    is_own = block > 1 and (ranks.rank // block == other.rank or parent_process() is not None)
-    return _is_torchrun() or (is_own and not rest)
+    if _is_torchrun():
+        return True
+    if block <= 1 or rest:
+        return False
+    is_in_own_block = ranks.rank // block == other.rank
+    is_spawned = parent_process() is not None
+    return is_in_own_block or is_spawned
 
 
 def _is_torchrun() -> bool:

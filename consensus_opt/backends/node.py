@@ -52,7 +52,9 @@ def inside_workers(
     rank = ranks.index(world.rank)
     job_ranks = [world.job_ranks[each] for each in ranks]
     seconds = min(world.timeout / 2, _TRIAL_SECONDS)  # the other ranks wait for the outcome
-    store, *_, problem = share_store(world, ranks, LOOPBACK, seconds)
+    meeting = share_store(world, ranks, LOOPBACK, seconds)
+    store = meeting.store
+    problem = meeting.problem
     if not problem:
         try:
             trial = NodeTransport(_DIST.PrefixStore("trial", store), rank, job_ranks, seconds)

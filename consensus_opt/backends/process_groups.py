@@ -65,8 +65,13 @@ def make(
     """Create a process group over these ranks, which include this one; collective over them.
 
     It inherits the GPU and the NCCL options of the group ``like``, by default those of the default
-    group. Since torch 2.15, NCCL connects at once, and guesses the GPU if it is not given. The
-    group is returned with a PrefixStore of its own.
+    group. Since torch 2.15, NCCL connects at once, and guesses the GPU if it is not given.
+
+    Returns:
+        The group, and a PrefixStore that is private to it.
+
+    Raises:
+        PeerError: If a rank does not arrive within ``timeout`` seconds.
     """
     require("torch", _TORCH, "_world.pg_map _process_group_name _abort_process_group")
     like = like or dist.group.WORLD

@@ -25,15 +25,21 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 
 def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEOUT) -> None:
-    """Initialise torch.distributed with this ``backend``, under any launcher.
+    """Initialise torch.distributed under any launcher; its ``env://`` supports only torchrun.
 
-    The ranks meet at ``MASTER_ADDR:MASTER_PORT``. If these are not set, under an MPI launcher with
-    mpi4py, rank 0 chooses an address. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
-    Optimizers inherit the ``timeout``, which is in seconds.
+    Rank and size come from the launcher's variables. The address is ``MASTER_ADDR:MASTER_PORT``;
+    under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set. Brackets
+    around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
+    Rank 0 listens only on that address, if it can tell which of its own the others will use.
+
+    Args:
+        backend: As for ``torch.distributed.init_process_group``.
+        timeout: Seconds to wait for other ranks, now and later: optimizers inherit it.
 
     Raises:
-        RuntimeError: If there is no launcher or no address, or launchers disagree.
-        PeerError: If the ranks do not meet in time.
+        RuntimeError: If no launcher started this process, launchers disagree, or the address is
+            missing.
+        PeerError: If the ranks do not meet in time. Names the address, the rank and the size.
     """
     timeout = seconds(timeout)
     if (launch := place()) is None:
@@ -72,11 +78,13 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
 def serve_meeting(launch: LaunchInfo, host: str, port: int, timeout: float) -> Any:
     """On rank 0, host the job's store on one address; torch shares the server while it exists.
 
-    Return None if torchrun or another rank hosts it, or if that is left to torch.
+    Returns:
+        The store; None if torchrun or another rank hosts it, or if that is left to torch.
     """
     if launch.rank or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         return None
-    if address := to_listen_on(host, launch.size in (1, local_size())):
+    address = to_listen_on(host, is_one_node=launch.size in (1, local_size()))
+    if address:
         with suppress(OSError):  # torch shares a store of this process, or says what is wrong
             return serve_store(address, port, timedelta(seconds=timeout), is_shared=True)
     return None

@@ -42,10 +42,14 @@ def serve_store(host: str, port: int, timeout: timedelta, is_shared: bool = Fals
 
 
 class Meeting(NamedTuple):
-    """What :func:`share_store` has found; ``host`` is the address of this rank.
+    """The result of :func:`share_store`.
 
-    ``store`` is None if this rank cannot reach it. ``problem`` says why some rank of the job has no
-    store. It is the same on all ranks, and empty if all have theirs.
+    Attributes:
+        store: The store, or None if this rank cannot reach it.
+        host: The address of this rank.
+        port: The port of the store, or 0 if it could not be hosted.
+        problem: Why some rank of the job has no store. It is the same on all ranks, and empty if
+            all have theirs.
     """
 
     store: Any
@@ -57,18 +61,22 @@ class Meeting(NamedTuple):
 def share_store(
     world: BackendTransport, ranks: Sequence[int], host: str, seconds: float
 ) -> Meeting:
-    """Connect to a store in the first of these ranks. They include this one, which is at ``host``.
+    """Host a store on the first of ``ranks``, and connect the others to it.
 
-    It is a collective call over ``world``, whose other ranks may connect to other stores.
+    This rank is one of ``ranks``, and has the address ``host``. The call is collective over
+    ``world``, whose other ranks may connect to other stores.
     """
-    store, wait = None, timedelta(seconds=seconds)
+    store = None
+    wait = timedelta(seconds=seconds)
     problem = "" if host else "finds no address of its own that leads to the other nodes"
     if host and world.rank == ranks[0]:
         try:
             store = serve_store(host, 0, wait)
         except (OSError, RuntimeError) as error:
             problem = f"cannot listen on {host}: {error}"
-    there, port = gather_texts(world, f"{host} {store.port if store else 0}")[ranks[0]].split(" ")
+    own_port = store.port if store else 0
+    addresses = gather_texts(world, f"{host} {own_port}")
+    there, port = addresses[ranks[0]].split(" ")
     if store is None and int(port):
         try:
             # A plain connection fails at once, where torch would retry and log each attempt.
@@ -76,22 +84,26 @@ def share_store(
             store = _DIST.TCPStore(there, int(port), timeout=wait)
         except (OSError, RuntimeError) as error:
             problem = f"cannot reach rank {world.job_ranks[ranks[0]]} at {there}: {error}"
-    return Meeting(store, host, int(port), all_problems(world, problem))
+    problems = all_problems(world, problem)
+    return Meeting(store, host, int(port), problems)
 
 
 def meet(world: BackendTransport, ranks: Sequence[int]) -> Meeting:
     """Call :func:`share_store` in a Horovod job, with the address by which these ranks meet."""
     name = os.environ.get("HOROVOD_HOSTNAME") or socket.gethostname()
-    places = [each.split(" ", 1) for each in gather_texts(world, f"{name} {machine()}")]
-    far = [places[rank][0] for rank in ranks if places[rank][1] != places[world.rank][1]]
-    host = _own_address(far[0], name) if far else LOOPBACK
+    places = gather_texts(world, f"{name} {machine()}")
+    names, machines = zip(*(each.split(" ", 1) for each in places), strict=True)
+    other_hosts = [names[rank] for rank in ranks if machines[rank] != machines[world.rank]]
+    host = _own_address(other_hosts[0], name) if other_hosts else LOOPBACK
     return share_store(world, ranks, host, CONNECT_SECONDS)
 
 
 def _own_address(*hosts: str) -> str:
     """Return the address of the job's interface, or else of the route to one of these hosts."""
-    found = (ip_address(each) for each in _addresses(hosts))
-    return next((str(each) for each in found if not (each.is_loopback or each.is_link_local)), "")
+    for address in map(ip_address, _addresses(hosts)):
+        if not (address.is_loopback or address.is_link_local):
+            return str(address)
+    return ""
 
 
 def _addresses(hosts: Sequence[str]) -> Iterator[str]:
@@ -99,7 +111,8 @@ def _addresses(hosts: Sequence[str]) -> Iterator[str]:
 
     interfaces = psutil.net_if_addrs()
     for variable in INTERFACE_VARIABLES:
-        for each in interfaces.get(os.getenv(variable, "").split(",")[0], ()):
+        name = os.getenv(variable, "").split(",")[0]
+        for each in interfaces.get(name, ()):
             if each.family in (socket.AF_INET, socket.AF_INET6):
                 yield each.address
     yield from filter(None, map(own_address_toward, hosts))

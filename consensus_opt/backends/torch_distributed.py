@@ -45,12 +45,23 @@ def _close_all() -> None:
 
 
 class TorchTransport(BackendTransport):
-    """Workers are the ranks of a torch.distributed process group; creating one is collective.
+    """Workers are the ranks of a torch.distributed process group.
+
+    Creating one is a collective call over the ranks of the group.
 
     Args:
-        group: The process group; all ranks if not given. Messages use a private copy of it.
-        timeout: Seconds to wait for a peer; by default that of ``group``, or the job's if longer.
+        group: The process group; the default group if not given.
+        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default the
+            timeout of ``group`` or of the default group, whichever is longer.
         bucket_bytes: Size of a message.
+
+    Attributes:
+        group: The process group that was given; messages use a private group over the same ranks.
+        started: Asynchronous operations that may be in flight.
+
+    Raises:
+        ValueError: If this rank is not in the group, or a number is not positive.
+        RuntimeError: If torch.distributed is not initialised.
     """
 
     def __init__(
@@ -105,11 +116,16 @@ class TorchTransport(BackendTransport):
         return super().start_exchange(flat, mixing, out)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        """On the host, call the group itself: torch's functions need a default group."""
+        """Start to send and receive point-to-point messages.
+
+        Messages in host memory use the methods of the group, because torch's functions need a
+        default process group, which jobs under Horovod and MPI lack.
+        """
         if any(not (data.is_cpu or self._needs_host(data)) for _, data in (*sends, *receives)):
             return self._post_on_device(sends, receives)
         host = HostStaging.of_messages(sends, receives, self._needs_host)
         started = Works(self, [])
+        # No local variable may refer to a Work: in a traceback, it would defeat abandon().
         for peer, target in receives:
             with self.naming(peer):
                 started.works.append((self._group.recv([host[target]], peer, 0), peer))
@@ -119,17 +135,27 @@ class TorchTransport(BackendTransport):
         return Then(started, host.copy_back)
 
     def _post_on_device(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        calls = [(dist.irecv, *each) for each in receives] + [(dist.isend, *each) for each in sends]
         with self.naming():
-            batch = [dist.P2POp(call, t, self.job_ranks[m], self._group) for call, m, t in calls]
-            return Works(self, [(work, None) for work in dist.batch_isend_irecv(batch)])
+            batch = [
+                dist.P2POp(call, tensor, self.job_ranks[peer], self._group)
+                for call, messages in ((dist.irecv, receives), (dist.isend, sends))
+                for peer, tensor in messages
+            ]
+            works = dist.batch_isend_irecv(batch)
+            return Works(self, [(work, None) for work in works])
 
     def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
-        """With NCCL, make one call. gloo runs only two collectives at once, so it gets messages."""
+        """Start an all-to-all, which is a single collective call with NCCL.
+
+        gloo runs only two collectives at once, so it sends point-to-point messages instead.
+        """
         if not sends[0].is_cuda or self._needs_host(sends[0]):
             return super().start_all_to_all(sends, receives)
-        inputs, outputs = list(sends), list(receives)
-        inputs[self.rank] = outputs[self.rank] = sends[0][:0]
+        nothing = sends[0][:0]  # what a rank sends to itself
+        inputs = list(sends)
+        inputs[self.rank] = nothing
+        outputs = list(receives)
+        outputs[self.rank] = nothing
         with self.naming():
             work = dist.all_to_all(outputs, inputs, group=self._group, async_op=True)
         return Works(self, [(work, None)])

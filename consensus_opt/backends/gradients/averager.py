@@ -41,11 +41,12 @@ class _Hook(NamedTuple):
 
 
 class Reduction(NamedTuple):
-    """What takes the place of the all-reduce, where gradients are averaged between the workers.
+    """Replaces the all-reduce of buckets if the gradients are also averaged between workers.
 
     Attributes:
         start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
-        bucket_values: Returns the most values in an overlapped bucket, given those of the model.
+        bucket_values: Returns the maximum size of an overlapped bucket, given the size of the
+            model. Both are numbers of values.
     """
 
     start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
@@ -71,7 +72,11 @@ class GradientAverager:
 
     The coordinator says when to average. Then all ranks make the same calls, whichever gradients
     they have: they all-reduce each predicted bucket in order, gather who has what, and all-reduce
-    the rest. They know the optimizer by its ``key``.
+    the rest.
+
+    Attributes:
+        key: Identifies the optimizer on all ranks of the worker.
+        transport: Carries the gradients.
     """
 
     key = ""
@@ -301,7 +306,9 @@ class GradientAverager:
         bucket.start([p.grad for p in bucket.parameters], partial(start, names))
 
     def _all_reduce(self, names: object, flat: Tensor, views: object) -> list[Pending]:
-        parts = torch.split(flat, max(1, self.transport.bucket_bytes // flat.itemsize))
+        """Start to average a bucket in full precision; it has the form of ``Reduction.start``."""
+        message_size = max(1, self.transport.bucket_bytes // flat.itemsize)
+        parts = torch.split(flat, message_size)
         return [self.transport.start_mean(part, part) for part in parts]
 
     def _fill(self, parameters: list[Tensor], most_values: float) -> list[PredictedBucket]:

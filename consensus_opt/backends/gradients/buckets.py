@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeAlias, TypeVar
+from dataclasses import dataclass, field
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -12,19 +13,40 @@ from consensus_opt.backends.gradients.edits import version
 from consensus_opt.transports import Pending
 
 Key = TypeVar("Key")
-Layout: TypeAlias = tuple[torch.dtype, torch.device, torch.Size]
 Reduce: TypeAlias = Callable[[Tensor, Sequence[Tensor]], list[Pending]]
-"""Starts to average a bucket in place. It gets the real values, and a view for each gradient."""
+"""Starts to average a bucket in place.
+
+It gets the flat buffer, with complex values viewed as real ones, and a view for each gradient.
+"""
+
+
+class Layout(NamedTuple):
+    """The properties of a parameter's gradient that decide its place in a bucket."""
+
+    dtype: torch.dtype
+    device: torch.device
+    shape: torch.Size
+
+
+class _Copied(NamedTuple):
+    """A gradient, and its version counter at the time when a bucket copied it."""
+
+    gradient: Tensor | None
+    version: int
 
 
 class Bucket:
-    """A copy of gradients with one dtype and device, which have the strides of ``like``."""
+    """A flat copy of gradients that have the same dtype and device.
+
+    The gradients have the shapes and strides of the tensors in ``like``. They stay untouched until
+    :meth:`finish`.
+    """
 
     @torch.inference_mode(False)
     def __init__(self, like: Sequence[Tensor]) -> None:
-        dtype, device, _ = _layout(like[0])
+        layout = _layout(like[0])
         sizes = [each.numel() for each in like]
-        self._flat = torch.empty(sum(sizes), dtype=dtype, device=device)
+        self._flat = torch.empty(sum(sizes), dtype=layout.dtype, device=layout.device)
         # With the strides that gradients have, one kernel copies them all.
         self._views = [
             part.as_strided(each.shape, torch.empty_like(each, device="meta").stride())
@@ -52,17 +74,20 @@ class Bucket:
 
 
 class PredictedBucket(Bucket):
-    """The bucket of some parameters. It may start on a guess, and tells whether that has held."""
+    """A bucket that may start before it is certain that its parameters' gradients are final.
+
+    Afterwards, :meth:`still_current` tells for which of them the copy was up to date.
+    """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         super().__init__(parameters)
         self.parameters = parameters
         self.nbytes = sum(p.nbytes for p in parameters)
         self._layouts = list(map(_layout, parameters))
-        self._read: list[tuple[Tensor | None, int]] = []
+        self._read: list[_Copied] = []
 
     def start(self, gradients: Sequence[Tensor | None], reduce: Reduce) -> None:
-        self._read = [(each, version(each)) for each in gradients]
+        self._read = [_Copied(each, version(each)) for each in gradients]
         super().start(gradients, reduce)
 
     def still_current(self) -> Iterator[Tensor]:
@@ -74,7 +99,10 @@ class PredictedBucket(Bucket):
 
     @torch.no_grad()
     def assign(self, sparse_dims: Mapping[Tensor, int]) -> None:
-        """Wait for the mean; give it to these parameters, with so many sparse dimensions."""
+        """Wait for the mean, and make it the gradient of each parameter in ``sparse_dims``.
+
+        That mapping gives the number of sparse dimensions of the gradient, or 0 for a dense one.
+        """
         dense = {p: p.grad for p in self.parameters if sparse_dims.get(p) == 0 and _has_dense(p)}
         self.finish([dense.get(p) for p in self.parameters])
         self._read = []
@@ -83,25 +111,43 @@ class PredictedBucket(Bucket):
                 p.grad = view.to_sparse(sparse_dims[p]) if sparse_dims[p] else view.clone()
 
 
+@dataclass
+class _OpenBucket(Generic[Key]):
+    """The tensors that :func:`fill` has put into a bucket so far."""
+
+    keys: list[Key] = field(default_factory=list)
+    size: int = 0
+
+
 def fill(
     tensors: Mapping[Key, Tensor], most_bytes: int, most_values: float = torch.inf
 ) -> Iterator[list[Key]]:
-    """Yield the keys of each bucket, in their order; a tensor above the limits stays whole."""
-    filling: dict[object, tuple[list[Key], int]] = {}
+    """Divide tensors into buckets in their order, and yield the keys of each bucket.
+
+    A bucket has one dtype and one device. A tensor above the limits gets a bucket of its own.
+    """
+    open_buckets: dict[object, _OpenBucket[Key]] = {}
     for key, tensor in tensors.items():
-        dtype, device, _ = _layout(tensor)
-        held, values = filling.pop((dtype, device), ([], 0))
-        if held and values + tensor.numel() > min(most_bytes // dtype.itemsize, most_values):
-            yield held
-            held, values = [], 0
-        held.append(key)
-        filling[dtype, device] = held, values + tensor.numel()
-    yield from (held for held, _ in filling.values())
+        layout = _layout(tensor)
+        kind = (layout.dtype, layout.device)
+        limit = min(most_bytes // layout.dtype.itemsize, most_values)
+        # Removing and reinserting it keeps the open buckets in the order of their last tensors.
+        bucket = open_buckets.pop(kind, None)
+        if bucket is None:
+            bucket = _OpenBucket()
+        elif bucket.size + tensor.numel() > limit:
+            yield bucket.keys
+            bucket = _OpenBucket()
+        bucket.keys.append(key)
+        bucket.size += tensor.numel()
+        open_buckets[kind] = bucket
+    for remaining in open_buckets.values():
+        yield remaining.keys
 
 
 def _layout(parameter: Tensor) -> Layout:
-    dtype = (parameter.is_leaf and getattr(parameter, "grad_dtype", None)) or parameter.dtype
-    return dtype, parameter.device, parameter.shape
+    grad_dtype = getattr(parameter, "grad_dtype", None) if parameter.is_leaf else None
+    return Layout(grad_dtype or parameter.dtype, parameter.device, parameter.shape)
 
 
 def _has_dense(parameter: Tensor) -> bool:

@@ -36,8 +36,13 @@ class Exits:
     """Announces this rank's exit, and detects those of others. Ranks are those of ``COMM_WORLD``.
 
     Two ranks start equally many operations with each other. One that exits sends its count, which
-    tells the other whether its own operations can still complete. ``timeout`` is the longest one of
-    all transports.
+    tells the other whether its own operations can still complete.
+
+    Args:
+        mpi: The module ``mpi4py.MPI``.
+
+    Attributes:
+        timeout: The longest of all transports, in seconds.
     """
 
     def __init__(self, mpi: Any) -> None:
@@ -94,6 +99,10 @@ class Exits:
     def _exited(self) -> list[int]:
         self._mpi.Request.Testsome(list(self._receives.values()))
         return [peer for peer, request in self._receives.items() if not request]
+
+    def extend_timeout(self, seconds: float) -> None:
+        """Raise the timeout to that of a new transport, if this is longer."""
+        self.timeout = max(self.timeout, seconds)
 
     def count(self, peers: Collection[int]) -> None:
         """Count one started operation with each of these ranks."""

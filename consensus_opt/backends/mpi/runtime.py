@@ -63,7 +63,10 @@ def check_running() -> None:
 
 
 def check_thread(needs_another: bool = False) -> None:
-    """Raise ``RuntimeError`` if MPI does not allow calls from this thread, or from another one."""
+    """Raise ``RuntimeError`` if MPI does not allow calls from this thread.
+
+    With ``needs_another``, MPI also has to allow calls from threads other than its main one.
+    """
     if MPI.Query_thread() < MPI.THREAD_SERIALIZED and (needs_another or not MPI.Is_thread_main()):
         level = "FUNNELED" if MPI.Query_thread() == MPI.THREAD_FUNNELED else "SINGLE"
         raise RuntimeError(

@@ -12,7 +12,6 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from functools import reduce
 from typing import Any, NoReturn
 
 import torch
@@ -25,7 +24,11 @@ from consensus_opt.transports import Pending
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
-_DATA, _SUM, _FAILED = 0, 1, 32767  # Tags. The last is unusual: it may be used on the user's comm.
+# The tags of messages.
+_DATA = 0
+_SUM = 1
+_FAILED = 32767  # an unusual one, because it may be used on the user's communicator
+
 _MAX_STATUS_BYTES = 1024
 _SPIN_SECONDS = 0.01
 _PAUSES = (2e-5, 1e-3)
@@ -35,7 +38,9 @@ _ABANDONED: list[object] = []
 
 
 class MPITransport(BackendTransport):
-    """Workers are the ranks of an MPI communicator; creating one is collective over it.
+    """Workers are the ranks of an MPI communicator.
+
+    Creating one is a collective call over the communicator.
 
     Args:
         comm: Any intra-communicator of mpi4py; ``MPI.COMM_WORLD`` if not given.
@@ -43,6 +48,12 @@ class MPITransport(BackendTransport):
         bucket_bytes: Size of a message.
         gpu_aware: Whether gossip may pass GPU memory to MPI; by default the library is queried.
             Otherwise, and in collectives, GPU tensors are staged in pinned host memory.
+
+    Raises:
+        TypeError: If ``comm`` is not an intra-communicator.
+        ValueError: If this rank is not in it.
+        RuntimeError: If MPI is not running, or does not allow calls from this thread.
+        PeerError: If the other ranks do not create theirs.
     """
 
     backend = "MPI"
@@ -66,7 +77,7 @@ class MPITransport(BackendTransport):
         check_thread()
         self.takes_threads = _is_thread_multiple()
         self.job_ranks = _ranks_in_world(comm)
-        EXITS.timeout = max(EXITS.timeout, self.timeout)
+        EXITS.extend_timeout(self.timeout)
         EXITS.listen()
         EXITS.count(self.job_ranks)
         duplicate, request = self._comm.Idup()
@@ -87,47 +98,66 @@ class MPITransport(BackendTransport):
         return twin
 
     def attach(self, optimizer: Any) -> None:
-        """Raise now if backward passes will call MPI from autograd's thread, and may not."""
+        """Raise now if MPI's thread level forbids the calls that backward passes will make.
+
+        On a GPU, autograd runs the hooks that average gradients in a thread of its own.
+        """
         in_worker = getattr(optimizer.transport, "requests", None)
         spans_job = optimizer.method.keeps_workers_identical and (self.size > 1 or in_worker)
         if spans_job or isinstance(in_worker, MPITransport):
             on_gpus = all(p.is_cuda for p in optimizer.workers.engine.parameters())
-            check_thread(on_gpus and torch.autograd.is_multithreading_enabled())
+            check_thread(needs_another=on_gpus and torch.autograd.is_multithreading_enabled())
 
     def start_sum(self, flat: Tensor) -> Pending:
-        """Avoid Open MPI's binomial tree wherever a faster algorithm adds in the same order.
+        """Start to sum a tensor over all ranks, in place.
 
-        It takes that tree for fewer than four ranks, and for any sum in place. The tree sends up
-        and then down, which takes at least twice as long on a slow link.
+        Open MPI uses a binomial tree for fewer than four ranks, and for any sum in place. The tree
+        sends up and then down, which takes at least twice as long on a slow link. So it is avoided
+        wherever a faster algorithm adds the values in the same order.
         """
         check_thread()
         host = HostStaging([flat], [flat], self._needs_host)
         EXITS.count(self.job_ranks)
         start = self._start_direct_sum if self.size < 4 else self._start_all_reduce
-        return Then(start(host[flat]), host.copy_back)
+        pending = start(host[flat])
+        return Then(pending, host.copy_back)
 
     def _start_direct_sum(self, values: Tensor) -> Pending:
         """Send the values to all peers; each rank adds them in the order of the ranks."""
-        peers, stack = [m for m in range(self.size) if m != self.rank], ExitStack()
-        terms = {m: stack.enter_context(self.scratch(values)) for m in peers} | {self.rank: values}
-        messages = self._start([(m, values) for m in peers], [(m, terms[m]) for m in peers], _SUM)
+        peers = [peer for peer in range(self.size) if peer != self.rank]
+        stack = ExitStack()
+        terms = {self.rank: values}
+        for peer in peers:
+            terms[peer] = stack.enter_context(self.scratch(values))
+        sends = [(peer, values) for peer in peers]
+        receives = [(peer, terms[peer]) for peer in peers]
+        messages = self._start(sends, receives, _SUM)
 
         def add() -> None:
             *others, last = (terms[m] for m in range(self.size))
             if others:
-                torch.add(reduce(Tensor.add_, others), last, out=values)
+                total = others[0]
+                for term in others[1:]:
+                    total.add_(term)
+                torch.add(total, last, out=values)
             stack.close()
 
         return Then(messages, add)
 
     def _start_all_reduce(self, values: Tensor) -> Pending:
-        """Sum out of place if the size is a power of two, where that keeps the order."""
+        """Start MPI's all-reduce, out of place if the number of ranks is a power of two.
+
+        Only then does the faster algorithm add the values in the same order as the tree.
+        """
         stack = ExitStack()
         source: Any = MPI.IN_PLACE
         if self.size.bit_count() == 1:
-            source = stack.enter_context(self.scratch(values)).copy_(values).numpy()
+            scratch = stack.enter_context(self.scratch(values))
+            scratch.copy_(values)
+            source = scratch.numpy()
         request = self._comm.Iallreduce(source, values.numpy())
-        return Then(_Messages(self, [request], [None], (source, values)), stack.close)
+        messages = _Messages(self, [request], peers=[None], buffers=[source, values])
+        return Then(messages, stack.close)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         check_thread()
@@ -136,8 +166,10 @@ class MPITransport(BackendTransport):
         for device in {t.device for _, t in (*sends, *receives) if not host[t].is_cpu}:
             torch.get_device_module(device).current_stream(device).synchronize()
         EXITS.count([self.job_ranks[peer] for peer, _ in (*sends, *receives)])
-        sends, receives = ([(peer, host[t]) for peer, t in each] for each in (sends, receives))
-        return Then(self._start(sends, receives, _DATA), host.copy_back)
+        staged_sends = [(peer, host[data]) for peer, data in sends]
+        staged_receives = [(peer, host[target]) for peer, target in receives]
+        messages = self._start(staged_sends, staged_receives, _DATA)
+        return Then(messages, host.copy_back)
 
     def _start(self, sends: Sequence[Message], receives: Sequence[Message], tag: int) -> Pending:
         """Post the sends first, so that a slow link carries both directions at once.
@@ -216,7 +248,7 @@ class MPITransport(BackendTransport):
 class _Messages:
     """Started operations, each with the peer that it waits for.
 
-    A request of mpi4py keeps its buffers alive, but that of a reduction needs ``buffers`` for it.
+    mpi4py keeps the buffers of a request alive, except for a reduction. ``buffers`` holds those.
     """
 
     def __init__(
@@ -236,7 +268,8 @@ class _Messages:
 
     def __del__(self) -> None:
         if any(self._requests):  # they have failed, or their optimizer was deleted
-            _ABANDONED.append((self._requests, self._buffers))
+            _ABANDONED.extend(self._requests)
+            _ABANDONED.append(self._buffers)
 
 
 class _LivenessCheck(LivenessCheck):
