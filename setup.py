@@ -25,15 +25,17 @@ class BuildLibraries(build_ext):
 
     def get_ext_filename(self, fullname):
         parts = fullname.split(".")
-        digest = hashlib.sha256(HEADER.read_bytes() + SOURCES[parts[-1]].read_bytes()).hexdigest()
+        source = SOURCES[parts[-1]]
+        digest = hashlib.sha256(HEADER.read_bytes() + source.read_bytes()).hexdigest()
         return f"{Path(*parts)}.{digest[:12]}.so"
 
 
 class WheelForAnyPython(bdist_wheel):
-    """The libraries use neither Python's API nor torch's."""
+    """Tags the wheel for any Python 3: the libraries use neither Python's API nor torch's."""
 
     def get_tag(self):
-        return "py3", "none", super().get_tag()[2]
+        _, _, platform = super().get_tag()
+        return "py3", "none", platform
 
 
 setup(

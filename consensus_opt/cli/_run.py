@@ -12,8 +12,9 @@ import click
 
 _SITE = str(Path(__file__).absolute().parents[1] / "integrations" / "autopatch" / "_site")
 _OPTIONS = "PYTHON_CONSENSUS_OPT"
-"""The deepspeed launcher gives other nodes only variables with certain beginnings, such as this."""
+"""The deepspeed launcher exports this to all nodes, because its name begins with PYTHON."""
 _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
+"""Matches a Python with a flag that makes it ignore ``PYTHONPATH`` or ``sitecustomize``."""
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -32,32 +33,42 @@ def run(bits: str, replica_size: int | None, command: tuple[str, ...]) -> None:
 
     consensus-opt run -- torchrun --nproc-per-node 8 train.py
     """
-    paths = filter(None, [os.environ.get("PYTHONPATH")])
-    others = [each for path in paths for each in path.split(os.pathsep) if each != _SITE]
-    variables = {
-        "PYTHONPATH": os.pathsep.join([_SITE, *others]),
-        _OPTIONS: f"bits={bits},replica-size={replica_size or 'auto'}",
-        "NCCL_LAUNCH_ORDER_IMPLICIT": os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1"),
-    }
+    variables = _variables(bits, replica_size)
     program, *arguments = command
     if _ISOLATED.match(" ".join([Path(program).name, *arguments])):
         click.echo("consensus-opt: Nothing is quantized under python -E, -I or -S.", err=True)
-    for ignored_by_python in signal.SIGPIPE, signal.SIGXFSZ:
-        signal.signal(ignored_by_python, signal.SIG_DFL)
+    # Python ignores these signals, and the command would inherit that.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     try:
-        if _is_open_mpi(program):
-            arguments[:0] = [word for name in variables for word in ("-x", name)]
+        if _needs_export_flags(program):
+            exports = [word for name in variables for word in ("-x", name)]
+            arguments = exports + arguments
         os.execvpe(program, [program, *arguments], os.environ | variables)
     except (OSError, ValueError) as error:
         click.echo(f"consensus-opt: cannot run {program!r}: {error}", err=True)
-        raise SystemExit(127 if isinstance(error, FileNotFoundError) else 126) from None
+        status = 127 if isinstance(error, FileNotFoundError) else 126  # as in a shell
+        raise SystemExit(status) from None
 
 
-def _is_open_mpi(program: str) -> bool:
-    """Tell whether this is Open MPI's launcher, which gives other nodes only what -x names."""
-    if (
-        Path(program).stem not in ("mpirun", "mpiexec")
-        or "OMPI_MCA_mca_base_env_list" in os.environ
-    ):
-        return False  # Open MPI refuses -x beside that list
-    return b"open-mpi.org" in subprocess.run([program, "--version"], capture_output=True).stdout
+def _variables(bits: str, replica_size: int | None) -> dict[str, str]:
+    """Return the environment variables that make each Python process run our ``sitecustomize``."""
+    paths = [_SITE]
+    inherited = os.environ.get("PYTHONPATH")
+    if inherited:
+        paths += [path for path in inherited.split(os.pathsep) if path != _SITE]
+    return {
+        "PYTHONPATH": os.pathsep.join(paths),
+        _OPTIONS: f"bits={bits},replica-size={replica_size or 'auto'}",
+        "NCCL_LAUNCH_ORDER_IMPLICIT": os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1"),
+    }
+
+
+def _needs_export_flags(program: str) -> bool:
+    """Tell whether this is Open MPI's launcher, which exports only the variables that -x names."""
+    if Path(program).stem not in ("mpirun", "mpiexec"):
+        return False
+    if "OMPI_MCA_mca_base_env_list" in os.environ:
+        return False  # Open MPI refuses -x together with that list
+    version = subprocess.run([program, "--version"], capture_output=True)
+    return b"open-mpi.org" in version.stdout

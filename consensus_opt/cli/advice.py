@@ -59,19 +59,23 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     code = "" if best is found[0] else _FP16.get(_library(cluster), "")
     notes = [f"{method}() is left out: {reason}." for method, reason in left_out.items()]
     has_streaming = any(option.tolerance for option in found)
-    optimizer_note = _for_optimizer(optimizer, kind) * has_streaming
+    optimizer_note = _for_optimizer(optimizer, kind) if has_streaming else ""
     if best.tolerance is not None:
         code = _code(cluster, best)
         loss = _loss(best, can_quantize="quantized_gradients" not in left_out)
-        notes += f"{optimizer_note} {loss}", _round_trip(cluster, step)
+        notes.append(f"{optimizer_note} {loss}")
+        notes.append(_round_trip(cluster, step))
         notes.append(_setup(cluster, best))
     elif best.name == QUANTIZED:
         code = _code(cluster, best)
         notes.append(_accuracy_first(found, best))
-        notes += f"{optimizer_note} {_identical(cluster)}".strip(), _setup(cluster, best)
+        notes.append(f"{optimizer_note} {_identical(cluster)}".strip())
+        notes.append(_setup(cluster, best))
     else:
-        notes += _accuracy_first(found, best), optimizer_note
-    notes += long_link(cluster, params, step), _source(cluster, params, step, found)
+        notes.append(_accuracy_first(found, best))
+        notes.append(optimizer_note)
+    notes.append(long_link(cluster, params, step))
+    notes.append(_source(cluster, params, step, found))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
@@ -126,7 +130,7 @@ def _identical(cluster: Cluster) -> str:
     if cluster.engine == "deepspeed":
         text += " MoE layers and sparse gradients are refused."
     can_offload = cluster.is_sharded or cluster.engine == "deepspeed"
-    offload = ", and if its optimizer is offloaded, with --offload" * can_offload
+    offload = ", and if its optimizer is offloaded, with --offload" if can_offload else ""
     return f"{text} If your job is elastic, ask again with --elastic{offload}."
 
 
@@ -141,8 +145,9 @@ def _for_optimizer(optimizer: str | None, kind: str) -> str:
 def _loss(best: Option, can_quantize: bool) -> str:
     if best.steps < 1.005:
         return "In our benchmarks this method reached the baseline's loss."
-    points = f", and {best.points:.1f} points below its accuracy" * (best.points >= 0.05)
-    safer = f" If you cannot risk that, use {QUANTIZED}." * (bool(points) and can_quantize)
+    loses_accuracy = best.points >= 0.05
+    points = f", and {best.points:.1f} points below its accuracy" if loses_accuracy else ""
+    safer = f" If you cannot risk that, use {QUANTIZED}." if loses_accuracy and can_quantize else ""
     return (
         f"In our benchmarks this method ended up to {best.gap:.3f} above the baseline's "
         f"loss{points}, which corresponds to about {best.steps - 1:.0%} more steps.{safer}"

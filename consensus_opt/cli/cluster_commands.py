@@ -54,8 +54,13 @@ class _Job(NamedTuple):
             )
 
     def on(self, cluster: Cluster) -> Cluster:
-        cluster = replace(cluster, is_sharded=self.sharded, is_elastic=self.elastic)
-        return replace(cluster, offloads=self.offload, on_cpus=self.cpu)
+        return replace(
+            cluster,
+            is_sharded=self.sharded,
+            is_elastic=self.elastic,
+            offloads=self.offload,
+            on_cpus=self.cpu,
+        )
 
 
 @click.command("plan")

@@ -80,7 +80,8 @@ def examine(timeout: float = 60.0) -> Iterator[Status]:
 
 def cpu_kernels(timeout: float = 60.0) -> Status:
     """Tell whether the codecs use their kernels on this CPU; they may also be turned "off"."""
-    name, plain = "cpu-kernels", "the codecs use plain operations"
+    name = "cpu-kernels"
+    plain = "the codecs use plain operations"
     if not (is_built(_cpu_codec.SOURCE) and is_built(_cpu_signs.SOURCE)):
         return Status(name, "missing", f"{plain}; {_BUILD_KERNELS}")
     works, details = run(_CHECK_KERNELS, timeout)

@@ -196,7 +196,8 @@ class Cluster:
         """Return the seconds of a step that all-reduces gradients of ``size`` bytes."""
         sending = self.all_reduce(size) + self.cycle
         if self.engine == "mpi":  # it blocks, in host memory
-            sending *= HALF_DUPLEX if self.flows == 1 else 1
+            if self.flows == 1:
+                sending *= HALF_DUPLEX
             return step + sending + 2 * size / HOST_COPY_SPEED
         if self.engine == "deepspeed":  # by default, it does not overlap
             return step + sending
@@ -244,8 +245,10 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
     """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node."""
     baseline = cluster.baseline_name
     # ZeRO also all-gathers the new parameters, which takes half as long as their all-reduce.
-    gathered = 2 * params * (cluster.is_sharded and cluster.engine == "deepspeed")
-    # A node of one rank has no buckets while it trains alone. On a GPU they cost next to nothing.
+    uses_zero = cluster.is_sharded and cluster.engine == "deepspeed"
+    gathered = 2 * params if uses_zero else 0
+    # If a node has one rank, ``step`` was measured without copying the gradients into buckets.
+    # These copies matter only on a CPU.
     copies = COPIED * params / CPU_SPEED if cluster.on_cpus and cluster.gpus == 1 else 0.0
     found = [Option(baseline, cluster.baseline(4 * params + gathered, step) + copies, 1)]
     if cluster.has_fp16:
@@ -253,7 +256,8 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
         found.append(Option(f"{baseline}, fp16 gradients", seconds, 1))
     found.append(Option(QUANTIZED, cluster.quantized(params, step) + copies, 1))
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
-        name = f"controlled_streaming({f'tolerance={tolerance:g}' * (tolerance != 1)})"
+        argument = "" if tolerance == 1 else f"tolerance={tolerance:g}"
+        name = f"controlled_streaming({argument})"
         seconds = cluster.step(params, step, price)
         found.append(Option(name, seconds, price.steps, tolerance, price.gap, price.points))
     return found

@@ -74,7 +74,8 @@ def show_doctor(timeout: str) -> int:
     """
     broken = False
     seconds = units.duration(timeout)
-    for backend in chain(doctor.examine(seconds), [doctor.cpu_kernels(seconds)]):
+    kernels = doctor.cpu_kernels(seconds)
+    for backend in chain(doctor.examine(seconds), [kernels]):
         click.echo(f"{backend.package:<11} {backend.state:<8} {backend.details}")
         broken |= backend.state == "broken"
     for lock in doctor.locks():

@@ -38,6 +38,7 @@ _COMMANDS = {
     "mpi": "mpirun --mca btl_tcp_if_include {0}",
 }
 _SIOCGIFADDR = 0x8915
+"""Linux's ioctl request for the IPv4 address of an interface."""
 
 
 def engine_of_launcher() -> str:
@@ -48,7 +49,11 @@ def engine_of_launcher() -> str:
 
 
 class Rendezvous:
-    """One rank's connection to the others; each stage has ``timeout`` seconds."""
+    """One rank's connection to the others; each stage has ``timeout`` seconds.
+
+    Attributes:
+        advice: What to try where the ranks do not connect.
+    """
 
     def __init__(self, here: LaunchInfo, engine: str, timeout: float) -> None:
         self._here = here
@@ -63,7 +68,8 @@ class Rendezvous:
             torch.cuda.set_device(local_rank() % gpus)
         if self._uses_torch and {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
             last = self._wait_for_ranks()
-            advice = self.advice = interface_advice(self._engine, last)
+            self.advice = interface_advice(self._engine, last)
+            advice = self.advice
         else:
             advice = f"Either a rank has not started, or the network is wrong.\n{self.advice}"
         with self.stage("connect to the other ranks", advice):
@@ -179,7 +185,8 @@ def interface_advice(engine: str, peer: str = "") -> str:
     The suggested one leads to rank 0 or to ``peer``: on rank 0's node, ``MASTER_ADDR`` often
     resolves to the loopback address.
     """
-    found, hosts = _addresses(), (os.environ.get("MASTER_ADDR"), peer)
+    found = _addresses()
+    hosts = (os.environ.get("MASTER_ADDR"), peer)
     listed = ", ".join(f"{name} ({address})" for address, name in found.items())
     chosen = ", ".join(f"{n}={os.environ[n]}" for n in INTERFACE_VARIABLES if n in os.environ)
     routes = (own_address_toward(host, socket.AF_INET) for host in hosts if host)

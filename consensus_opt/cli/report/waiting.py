@@ -32,10 +32,14 @@ _LOSS = "Compare the loss afterwards."
 
 
 class Straggler(NamedTuple):
-    """The worker that was most often the slowest, in the ``uneven`` rounds.
+    """The worker that was most often the slowest, in the rounds with uneven step times.
 
-    ``often`` is the share of all rounds that had uneven step times, and ``mostly`` the share of
-    those in which this worker was the slowest.
+    Attributes:
+        worker: Its number.
+        name: As the sentences call it.
+        uneven: Those rounds.
+        often: Their share of all rounds.
+        mostly: The share of them in which this worker was the slowest.
     """
 
     worker: int
