@@ -49,12 +49,27 @@ def extend(instance: Any, ours: type) -> None:
         instance.__class__ = type(theirs.__name__, (ours, theirs), {})
 
 
+def save_all_workers(accelerator: Accelerator, folder: Any) -> None:
+    """Call ``save_workers``, leaving out the tensors that the framework's checkpoint holds."""
+    # A subclass may override save_workers(folder), so that method cannot take another argument.
+    with patched(accelerator, _write_workers=worker_checkpoints.save_all):
+        accelerator.save_workers(folder)
+
+
 class Accelerator(accelerate.Accelerator):
     """An ``accelerate.Accelerator`` that wraps each prepared optimizer with a consensus method.
 
-    ``method`` and ``consensus`` are as for ``ConsensusTrainer``, and the other arguments are
-    Accelerate's. The length of a prepared scheduler goes to ``optimizer.expect_steps``. FSDP and
-    Megatron-LM raise ``ValueError``.
+    Args:
+        *args: Passed to ``accelerate.Accelerator``.
+        method: Any method, in any form that ``ConsensusTrainer`` takes. Omit it if the DeepSpeed
+            configuration has a ``"consensus"`` block.
+        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
+            The length of a prepared scheduler goes to ``optimizer.expect_steps``.
+        **kwargs: Passed to ``accelerate.Accelerator``.
+
+    Raises:
+        ValueError: If the configuration asks for FSDP or Megatron-LM.
+        TypeError: If there is no method.
     """
 
     method: Method | None
@@ -210,7 +225,7 @@ class Accelerator(accelerate.Accelerator):
             worker_checkpoints.begin_save(differing)
             with averaged([] if deepspeed_config(self) else differing):
                 folder = super().save_state(output_dir, *args, **kwargs)
-            self._save_all_workers(folder)
+            save_all_workers(self, folder)
         if differing:
             self.wait_for_everyone()
         return folder
@@ -231,11 +246,6 @@ class Accelerator(accelerate.Accelerator):
             with self._local_models("save_state()"):
                 transport = self.consensus_optimizers[0].connect()
                 self._write_workers(folder, transport, self._stateful())
-
-    def _save_all_workers(self, folder: Any) -> None:
-        """Save the workers without the tensors that the checkpoint holds."""
-        with patched(self, _write_workers=worker_checkpoints.save_all):
-            self.save_workers(folder)  # a subclass may override it
 
     def load_workers(self, folder: Any, **options: Any) -> bool:
         """Load this worker's file, and return whether there is one."""

@@ -74,7 +74,8 @@ class FullyShardedEngine(ReducingEngine):
         _AVERAGERS[self._model] = ShardAverager(self._model, sharded, exchange, transport)
 
     def before_update(self) -> None:
-        if (averager := _AVERAGERS.get(self._model)) is not None:
+        averager = _AVERAGERS.get(self._model)
+        if averager is not None:
             averager.before_update()
 
 
@@ -153,8 +154,12 @@ def _in_subgroups() -> Iterator[None]:
 def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> Path:
     """Save model, optimizer and method state with ``torch.distributed.checkpoint``; collective.
 
-    Each replica has a folder of its own, ``FOLDER/replica_R``, which is returned. Frozen tensors
-    that are identical on all replicas are only in the first folder.
+    Each replica has a folder of its own, ``FOLDER/replica_R``, because replicas differ between
+    rounds. Frozen tensors that are identical on all replicas are only in the first folder. To
+    export one model, save its state dict inside ``with optimizer.averaged():``.
+
+    Returns:
+        The folder of this replica.
     """
     optimizer.mean_model.check_absent("fsdp.save()")
     shards, others = optimizer.workers.shards, _begin(Call.SAVE, optimizer)
@@ -185,6 +190,9 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
 
     With the same mesh shape, training continues bitwise identically. Otherwise replica m loads
     saved replica ``m % saved_replicas``, resharded if the number of shards differs.
+
+    Raises:
+        FileNotFoundError: If the folder holds no checkpoint.
     """
     optimizer.mean_model.check_absent("fsdp.load()")
     _begin(Call.LOAD, optimizer)

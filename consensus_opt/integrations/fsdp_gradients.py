@@ -31,6 +31,7 @@ class ShardAverager(HookedAverager):
             if parameter.is_floating_point():
                 _check_device(parameter)
         super().__init__(parameters, exchange, transport)
+        self.replicas = transport.size
         for group in self._groups:
             if hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
                 group._all_reduce_hook = _Rescale(group, self)
@@ -39,7 +40,8 @@ class ShardAverager(HookedAverager):
         super()._make_plan()
         for group in self._groups:
             is_rescaled = isinstance(getattr(group, "_all_reduce_hook", None), _Rescale)
-            if (factor := _divide_factor(group)) is not None and not is_rescaled:
+            factor = _divide_factor(group)
+            if factor is not None and not is_rescaled:
                 raise ValueError(
                     f"FSDP's gradient divide factor is {factor}, and quantized_gradients() applies "
                     "it in FSDP's all-reduce hook, which has been replaced or is missing; call "
@@ -63,16 +65,18 @@ class _Rescale:
     """
 
     def __init__(self, group: Any, averager: ShardAverager) -> None:
+        # This is the script's hook, or the _Rescale of an earlier optimizer.
         earlier = group._all_reduce_hook
         self._scripts_hook: Any = getattr(earlier, "_scripts_hook", earlier)
-        self._group, self._averager = ref(group), ref(averager)
+        self._group = ref(group)
+        self._averager = ref(averager)
 
     def __call__(self, reduced: Tensor) -> None:
         if reduced.is_cuda:  # with a hook, FSDP moves on to another stream, and may free it there
             reduced.record_stream(torch.cuda.current_stream(reduced.device))
         averager = self._averager()
         if averager is not None and _divide_factor(self._group()) is not None:
-            reduced.mul_(averager._transport.size)
+            reduced.mul_(averager.replicas)
         if self._scripts_hook is not None:
             self._scripts_hook(reduced)
 

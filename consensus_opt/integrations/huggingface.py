@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
-from consensus_opt.integrations.accelerate import Accelerator, extend
+from consensus_opt.integrations.accelerate import Accelerator, extend, save_all_workers
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
 from consensus_opt.integrations.from_json._spellings import MethodLike
 from consensus_opt.integrations.replicas import averaged, end_training, metrics
@@ -112,7 +112,7 @@ class ConsensusTrainer(Trainer):
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
-        self.accelerator._save_all_workers(output_dir)
+        save_all_workers(self.accelerator, output_dir)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         with allowing_numpy():
@@ -220,12 +220,14 @@ class _StopTogether(JITCheckpointCallback):
                 return
             self._rounds = optimizer.rounds
         requested = torch.tensor(float(manager.is_checkpoint_requested), device=accelerator.device)
-        if not accelerator.reduce(requested, "sum"):
+        requests = accelerator.reduce(requested, "sum")
+        if not requests:
             return
         # Ranks that share a disk would race to remove the file that marks an incomplete checkpoint.
         manager.is_checkpoint_requested = args.should_save
         if args.should_save:
             super().on_step_end(args, state, control, **kwargs)
         else:
-            control.should_save, control.should_training_stop = False, True
+            control.should_save = False
+            control.should_training_stop = True
             self.trainer._save_checkpoint(self.trainer.model, trial=None)

@@ -37,8 +37,12 @@ _WORKERS = "consensus_workers"
 class ConsensusStrategy(DDPStrategy):
     """A ``DDPStrategy`` with a consensus method, whose ``timeout`` applies between workers too.
 
-    ``method`` and ``consensus`` are as for ``ConsensusTrainer``, and the other arguments are
-    Lightning's. Pass None as the method if the module wraps its optimizers itself.
+    Args:
+        method: Any method, in any form that ``ConsensusTrainer`` takes. Pass None if the module
+            wraps its optimizers itself.
+        consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
+            ``total_steps`` defaults to the Trainer's number of steps.
+        **kwargs: Passed to ``DDPStrategy``.
     """
 
     optimizers: Any
@@ -213,7 +217,9 @@ class ConsensusStrategy(DDPStrategy):
 
 def _check_hook(hook: Any) -> None:
     """Raise for a communication hook that may compute something other than the job's mean."""
-    name = f"{getattr(hook, '__module__', '')}.{getattr(hook, '__name__', type(hook).__name__)}"
+    origin = getattr(hook, "__module__", "")
+    function = getattr(hook, "__name__", type(hook).__name__)
+    name = f"{origin}.{function}"
     if not any(f"ddp_comm_hooks.{module}." in name for module in _AVERAGING_HOOKS):
         raise ValueError(
             f"ddp_comm_hook is {name}, and quantized_gradients() replaces it by a hook that takes "

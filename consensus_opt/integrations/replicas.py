@@ -38,7 +38,8 @@ class _FrameworkEngine(Engine):
 class Replicas:
     """The ranks of a job, divided into workers as the user's ``consensus=`` says; collective.
 
-    ``group`` is the process group of this worker, or None if each rank is a worker.
+    Attributes:
+        group: The process group of this worker; None if each rank is a worker.
     """
 
     def __init__(self, options: Mapping[str, Any], method: Method | None = None) -> None:

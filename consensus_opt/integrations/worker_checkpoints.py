@@ -66,12 +66,16 @@ def are_identical(parts: Iterable[object]) -> bool:
 
 
 def needing_mean(optimizers: Iterable[ConsensusOptimizer]) -> list[ConsensusOptimizer]:
-    """Return the optimizers whose ranks do not hold the model to evaluate and save.
+    """Return the optimizers that have to form the mean model before it is evaluated or saved.
 
-    For the others the framework does what it does under DDP. A schedule-free optimizer is always
-    among these, because it evaluates other weights than it trains.
+    These are the optimizers whose workers differ, and schedule-free optimizers, which evaluate
+    other weights than they train. For the others, the framework does what it does under DDP.
     """
-    return [o for o in optimizers if not o.workers.are_identical or hasattr(o.inner, "eval")]
+    return [
+        optimizer
+        for optimizer in optimizers
+        if not optimizer.workers.are_identical or hasattr(optimizer.inner, "eval")
+    ]
 
 
 def own_part(part: Stateful) -> Any:
@@ -88,7 +92,9 @@ def has_only_residuals(states: Sequence[dict[str, Any]]) -> bool:
 
 def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
     """Raise ``RankMismatchError`` on all ranks unless all of them are saving; collective."""
-    for optimizer in needing_mean(optimizers)[:1]:
+    differing = needing_mean(optimizers)
+    if differing:
+        optimizer = differing[0]
         optimizer.connect()
         optimizer.workers.handshake(Call.SAVE)
 
@@ -110,6 +116,7 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
         for key, part in parts.items()
     }
     own = own_file(transport, optimizers)
+    # Identical workers do not tell each other of errors, because rank 0 may be saving alone.
     writers = SoloTransport() if optimizers and not needing_mean(optimizers) else transport
     with raise_on_all_ranks(writers, f"write {folder}"):
         _write(folder, own, state)
@@ -145,7 +152,8 @@ def load(
         return False
     state = reader(file)
     optimizers = {key: part for key, part in parts.items() if isinstance(part, ConsensusOptimizer)}
-    if is_addition := has_only_residuals([state[key] for key in optimizers]):
+    is_addition = has_only_residuals([state[key] for key in optimizers])
+    if is_addition:  # the framework's checkpoint has the weights and the optimizer's state
         load_mean()
         if any(state[key][KEY]["clock"] != each.clock for key, each in optimizers.items()):
             return False  # rank 0 alone has saved over an earlier checkpoint
@@ -163,16 +171,18 @@ def own_state(
     model: nn.Module, optimizers: Iterable[ConsensusOptimizer], transport: Transport
 ) -> dict[str, Any]:
     """Return a model's state dict without tensors that all share; collective if workers differ."""
-    if not (optimizers := needing_mean(optimizers)):
+    differing = needing_mean(optimizers)
+    if not differing:
         state = model.state_dict()
         return {name: state[name] for name in _local_names(model)}
-    begin_save(optimizers)
+    begin_save(differing)
     keep = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
-    for optimizer in optimizers:
+    for optimizer in differing:
         held = (p for group in optimizer.param_groups for p in group["params"])
         keep += [p for p in held if p.requires_grad or p in optimizer.state]
     state = model.state_dict()
-    return model_state.omit(state, model_state.common(state, transport, keep))
+    common = model_state.common(state, transport, keep)
+    return model_state.omit(state, common)
 
 
 def _local_names(model: nn.Module) -> list[str]:

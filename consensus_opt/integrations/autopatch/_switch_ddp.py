@@ -68,7 +68,7 @@ class _Placeholder:
         return self._chosen.function(self._chosen.state, bucket)
 
     def _choose(self) -> _CommHook:
-        """Return ``quantized_hook`` unless the script has a method or a special hook; collective."""
+        """Return our hook, unless the script has its own method or a special hook; collective."""
         job = self._job
         job.is_handled = True
         state, function = self._requested

@@ -31,7 +31,7 @@ def install(job: Job) -> None:
 
 
 def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
-    """Create an engine; collective. ``plain`` passes the script's call on to DeepSpeed unchanged."""
+    """Create an engine; collective. ``plain`` passes the script's call to DeepSpeed unchanged."""
     from consensus_opt.integrations.deepspeed import start
     from consensus_opt.integrations.deepspeed._library import init_distributed
 

@@ -49,6 +49,9 @@ def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration that these arguments of ``initialize`` give, as a dict.
 
     It takes what DeepSpeed takes: a dict, the path of an Hjson file, or its text in base64.
+
+    Raises:
+        ValueError: If they give none or two, or the file cannot be read.
     """
     args = arguments.get("args")
     config = arguments.get("config")
@@ -133,6 +136,10 @@ def consensus(config: Mapping[str, Any], workers: int | None = None) -> tuple[Me
     """Return the method of the block, and the options for ConsensusOptimizer.
 
     A key with the value ``"auto"`` takes its default; ``"total_steps"`` takes the scheduler's.
+
+    Raises:
+        ValueError: If there is no block, a key is unknown or missing, a value is not allowed, or
+            the method does not fit the number of ``workers``.
     """
     block = tidied(config.get(BLOCK))
     if not isinstance(block, Mapping):

@@ -23,7 +23,7 @@ Handler: TypeAlias = Callable[[dict[str, Any], Callable[[], Any]], Any]
 
 
 class _Initialize:
-    """Routes each call of ``deepspeed.initialize``: to DeepSpeed, to the adapter or to a handler."""
+    """Routes each call of ``deepspeed.initialize`` to DeepSpeed, the adapter or a handler."""
 
     def __init__(self) -> None:
         self._handler: Handler | None = None

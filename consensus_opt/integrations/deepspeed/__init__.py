@@ -118,7 +118,13 @@ def start(
 
 
 def consensus_of(engine: Any) -> EngineOptimizer:
-    """Return the ConsensusOptimizer of an engine that was created with the block."""
+    """Return the ConsensusOptimizer of an engine that ``initialize`` created.
+
+    ``with consensus_of(engine).averaged():`` evaluates the mean model, at every ZeRO stage.
+
+    Raises:
+        TypeError: If the engine was created without the block.
+    """
     found = vars(engine).get(_ATTRIBUTE) if hasattr(engine, "__dict__") else None
     if not isinstance(found, EngineOptimizer):
         raise TypeError(

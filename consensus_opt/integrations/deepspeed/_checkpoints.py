@@ -263,7 +263,8 @@ def _weights(folder: Path) -> Any:
 def _consolidated(folder: Path) -> Any:
     from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 
-    unsharded, weights = folder / "mp_rank_00_model_states.pt", {}
+    weights: dict[str, Any] = {}
+    unsharded = folder / "mp_rank_00_model_states.pt"
     if unsharded.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
         weights = torch.load(unsharded, map_location="cpu", weights_only=False)["module"]
     if any(folder.glob("*zero_pp_rank_*_optim_states.pt")):

@@ -69,6 +69,9 @@ def engine_config(config: Mapping[str, Any], workers: int, optimizer: object) ->
     It has no ``"consensus"`` block, and ``"train_batch_size"`` is divided by the number of workers.
     ``"zero_allow_untested_optimizer"`` is set for the elementwise optimizers of torch.optim. The
     throughput timer does not synchronize the device, which would wait for the round in flight.
+
+    Raises:
+        ValueError: If something is configured that cannot work here; says why, and what to write.
     """
     _refuse(config)
     engine = {key: value for key, value in config.items() if key != BLOCK}
@@ -100,6 +103,10 @@ def replica_size(config: Mapping[str, Any], given: Any, world: int, experts: int
     The default is the ranks of a node with ZeRO on several nodes, and otherwise 1: a single node
     would else be a single worker. A worker has all experts, so its size is a multiple of
     ``experts``, the number of ranks over which they are spread.
+
+    Raises:
+        TypeError: If the size is neither an integer nor "node".
+        ValueError: If it does not divide the number of ranks.
     """
     local = next((int(os.environ[name]) for name in LOCAL_SIZES if name in os.environ), 1)
     sharded = int(at(config, "zero_optimization.stage") or 0) > 0
@@ -168,7 +175,10 @@ def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]
 
 
 def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
-    """Raise ``ValueError`` for what ``quantized_gradients()`` refuses, ahead of other advice."""
+    """Raise ``ValueError`` for offloading and MoE layers, which ``quantized_gradients()`` refuses.
+
+    Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
+    """
     zero = config.get("zero_optimization") or {}
     offloads = [
         key for key in _OFFLOADS if _is_on(zero.get(key)) or _has_defaults(key, zero.get(key))
@@ -194,7 +204,8 @@ def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
     is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))
     if any(table.sparse for table in tables):
-        given, instead = "sparse gradients", "make the embeddings with sparse=False"
+        given = "sparse gradients"
+        instead = "make the embeddings with sparse=False"
     elif stage and (has_muon or str(at(config, "optimizer.type")).lower() == "muon"):
         given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
         instead = 'write "stage": 0'
@@ -210,7 +221,7 @@ def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
 
 
 def _has_defaults(path: str, value: Any) -> bool:
-    """Tell whether an empty object turns a feature on."""
+    """Tell whether this is ``"zenflow": {}`` or ``"reflow": {}``, which turns the feature on."""
     return path.endswith("flow") and value == {}
 
 

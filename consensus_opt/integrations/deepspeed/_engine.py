@@ -25,6 +25,9 @@ class Masters:
     """The DeepSpeed engine as ConsensusOptimizer sees it: an optimizer over the master weights.
 
     Attributes:
+        engine: The DeepSpeed engine.
+        shards: The transport to the ranks with the other shards of this worker, if it has any.
+        applied: Whether the last step changed parameters.
         lr: Learning rate of the current or last update. It is read beforehand, because
             ``engine.step()`` also advances the scheduler.
         gradient_norm: Norm of that step's gradients before clipping, if the method needs it;
@@ -38,11 +41,13 @@ class Masters:
     """
 
     def __init__(self, engine: Any, wants_norm: bool = False, shards: Any = None) -> None:
-        self.engine, self.shards = engine, shards
+        self.engine = engine
+        self.shards = shards
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
         self.averager: _gradients.ShardAverager | None = None
-        self.applied = self.is_stale = False
+        self.applied = False
+        self.is_stale = False
         self._wants_norm = wants_norm
         self._step = engine.step
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it

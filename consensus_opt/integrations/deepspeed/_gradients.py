@@ -153,7 +153,7 @@ class ShardAverager(HookedAverager):
             after_node(partial(self._advance, self._names[id(parameter)]))
 
     def _advance(self, name: str) -> None:
-        """Record a gradient after all of its hooks have run, and send the buckets that are ready."""
+        """Record a gradient after all its hooks have run, and send the buckets that are ready."""
         if name in self._arrived and self._overlaps:
             raise RuntimeError(
                 "a parameter gets a second gradient in this backward pass, unlike in the first "

@@ -75,7 +75,8 @@ class EngineOptimizer(ConsensusOptimizer):
 
     def _model_in_masters(self, keep: bool) -> AbstractContextManager[Any]:
         """Return a context in which the masters hold what a script has loaded or written."""
-        engine, written = self._inner.engine, self._inner.written
+        engine = self._inner.engine
+        written = self._inner.written
         offloaded = getattr(engine.optimizer, "offloaded_states", ())
         if any(each.name.endswith("_params") for each in offloaded):
             raise RuntimeError(

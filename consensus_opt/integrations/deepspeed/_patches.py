@@ -95,7 +95,8 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
 
     @functools.wraps(destroy)
     def release() -> None:
-        optimizer.step, masters.averager = local_step, None
+        optimizer.step = local_step
+        masters.averager = None
         destroy()
 
     optimizer.step = MethodType(step, optimizer)  # torch's schedulers expect a bound method

@@ -86,7 +86,9 @@ class LoadedWeights(Loads):
 class WrittenWeights:
     """Finds direct writes, as through ``.data``: weights that are not the rounded masters.
 
-    A plain optimizer has no masters, so nothing is found there.
+    Args:
+        optimizer: The engine's optimizer; a plain one has no masters, and nothing is found.
+        masters: Returns the master weights of this rank.
     """
 
     def __init__(self, optimizer: Any, masters: Callable[[], list[Tensor]]) -> None:

@@ -54,8 +54,16 @@ RECIPES = {name: value for name, value in vars(recipes).items() if _is_recipe(va
 def method_from_json(settings: Mapping[str, Any]) -> Method:
     """Return the method that these settings describe, in the form of DeepSpeed's block.
 
-    An example is ``{"method": "dppf", "lam": {"type": "Constant", "value": 0.5}}``. ``"replace"``
-    holds fields of the :class:`Method`. A wrong key or value raises ``ValueError``.
+    ::
+
+        method_from_json({"method": "dppf", "lam": {"type": "Constant", "value": 0.5}})
+
+    ``Class(key=value)`` is written ``{"type": "Class", "key": value}``, and ``math.inf`` is
+    ``"inf"``. ``"replace"`` holds fields of the :class:`Method`, as for ``dataclasses.replace``.
+    Names may have capitals, and a key that begins with ``_``, ``#`` or ``//`` is a comment.
+
+    Raises:
+        ValueError: If a key is unknown or missing, or a value is not allowed; advises JSON.
     """
     return read(tidied(settings), {}, make)
 
@@ -73,8 +81,10 @@ def read(
 ) -> Result:
     """Return what ``build`` makes of the recipe and the typed values; "auto" leaves a key out.
 
-    ``options`` are further keys that the block may have, with their annotations. ``build`` checks
-    the values too, and is called again with other values, to find advice.
+    Args:
+        block: The settings.
+        options: Further keys that the block may have, with their annotations.
+        build: Checks the values too. It is called again with other values, to find advice.
     """
     recipe = _recipe(block)
     types = _types(recipe) | dict(options)

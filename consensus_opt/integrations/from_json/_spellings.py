@@ -34,16 +34,26 @@ def as_method(given: object) -> Method:
             f"method is {given!r}; it must be a Method, its name or a mapping; write "
             'method=quantized_gradients(), or method="quantized_gradients"'
         )
-    settings = tidied(_parsed(given) if isinstance(given, str) else given)
-    names = [settings.pop(key) for key in _NAMES if key in settings]
+    mapping = _parsed(given) if isinstance(given, str) else given
+    settings = tidied(mapping)
+
+    # The name is the value of a key such as "method", or else the only key.
+    names = [settings[key] for key in _NAMES if key in settings]
+    settings = {key: value for key, value in settings.items() if key not in _NAMES}
     has_only_mappings = all(isinstance(each, Mapping | None) for each in settings.values())
     if not names and len(settings) == 1 and has_only_mappings:
         name, arguments = settings.popitem()
-        names, settings = [name], arguments or {}
+        names = [name]
+        settings = arguments or {}
+    names = [str(name).rpartition(".")[2] for name in names]  # without the module's path
+
+    # The arguments stand beside the name, or below a key such as "init_args".
     for key in _ARGUMENTS:
-        settings |= settings.pop(key, None) or {}
-    names = [str(name).rpartition(".")[2] for name in names]
-    if settings and names in ([], ["Method"]) and settings.keys() <= Method.__annotations__.keys():
+        nested = settings.pop(key, None)
+        settings |= nested or {}
+
+    has_only_fields = settings.keys() <= Method.__annotations__.keys()
+    if settings and names in ([], ["Method"]) and has_only_fields:
         return Method(**typed(settings, "Fields"))
     if len(names) != 1:
         raise ValueError(

@@ -126,7 +126,11 @@ def snake_case(value: object) -> str:
 
 
 def tidied(value: Any) -> Any:
-    """Return a JSON value without comments, and with its keys in snake case, at every level."""
+    """Return a JSON value without comments, and with its keys in snake case, at every level.
+
+    Raises:
+        ValueError: If an object has one key in two spellings.
+    """
     if isinstance(value, list):
         return [tidied(each) for each in value]
     if not isinstance(value, Mapping):
@@ -152,7 +156,11 @@ def kind_of(annotation: str) -> str:
 
 
 def typed(value: Any, annotation: str) -> Any:
-    """Return a value as the type of its key: templates put numbers and switches in quotes."""
+    """Return a value as the type of its key: templates put numbers and switches in quotes.
+
+    Raises:
+        ValueError: If it cannot be of that type.
+    """
     if not isinstance(value, str | int | float | list | tuple | Mapping):  # None, or an object
         return value
     kind, text = kind_of(annotation), text_of(value)

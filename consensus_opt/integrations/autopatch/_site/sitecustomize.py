@@ -14,6 +14,7 @@ _HERE = os.path.dirname(os.path.abspath(__file__))
 
 
 def _start():
+    """Import the package and install its patches, or say that this Python lacks it."""
     try:
         switch = import_module("consensus_opt.integrations.autopatch._switch")
     except ImportError as error:
@@ -24,6 +25,7 @@ def _start():
 
 
 def _start_before(owner, name):
+    """Wrap a function of torch, so that the patches are installed before it runs."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
@@ -35,6 +37,7 @@ def _start_before(owner, name):
 
 
 def _run_next_sitecustomize():
+    """Remove this folder from the path, and import the ``sitecustomize`` that it hides, if any."""
     sys.path[:] = [path for path in sys.path if os.path.abspath(path) != _HERE]
     own = sys.modules.pop(__name__)
     try:
@@ -51,7 +54,9 @@ if _OPTIONS and sys.version_info >= (3, 10):
 
     _start = functools.cache(_start)
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # a launcher may not have passed it on
-    after_import = run_path(os.path.join(_HERE, "..", "..", "..", "patching.py"))["after_import"]
+    # Run that file by itself, because importing it from the package would import torch.
+    _patching = run_path(os.path.join(_HERE, "..", "..", "..", "patching.py"))
+    after_import = _patching["after_import"]
     after_import("torch.optim", lambda optim: _start_before(optim.Optimizer, "__init__"))
     after_import(
         "torch.distributed.distributed_c10d", lambda c10d: _start_before(c10d, "_update_default_pg")
