@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import defaultdict
 from pathlib import Path
 
 import networkx as nx
@@ -70,3 +71,68 @@ def test_each_layer_imports_only_from_those_below_it() -> None:
 def test_no_modules_import_each_other() -> None:
     graph = nx.DiGraph({module: imported_by(path) for module, path in SOURCES.items()})
     assert [group for group in nx.strongly_connected_components(graph) if len(group) > 1] == []
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__")
+
+
+def is_our_module(dotted: str) -> bool:
+    package, _, inside = dotted.partition(".")
+    return package == "consensus_opt" and (not inside or inside in SOURCES)
+
+
+def private_names_used_by(source: str) -> set[str]:
+    """The private module-level names of ours that code imports, or reaches through their module.
+
+    A private module, such as ``quantized._codec``, is no such name.
+    """
+    nodes = list(ast.walk(ast.parse(source)))
+    meanings = defaultdict(set)  # two functions may import different things under one name
+    meanings["consensus_opt"].add("consensus_opt")
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            for alias in node.names:
+                meanings[alias.asname or alias.name].add(prefix + alias.name)
+
+    used = set().union(*meanings.values())
+    for node in nodes:
+        if isinstance(node, ast.Attribute):
+            first, _, rest = ast.unparse(node).partition(".")
+            used |= {f"{meaning}.{rest}" for meaning in meanings[first]}
+
+    found = set()
+    for dotted in used:
+        module, _, name = dotted.rpartition(".")
+        if is_private(name) and is_our_module(module) and not is_our_module(dotted):
+            found.add(dotted)
+    return found
+
+
+def test_no_module_uses_a_private_name_of_another() -> None:
+    uses = [
+        f"{path.relative_to(PACKAGE)} uses {name}"
+        for path in PACKAGE.rglob("*.py")
+        for name in private_names_used_by(path.read_text())
+    ]
+    assert uses == []
+
+
+def test_a_private_name_is_found_however_it_is_imported() -> None:
+    for source in (
+        "from consensus_opt.errors import _secret as plain",
+        "from consensus_opt import errors; errors._secret()",
+        "import consensus_opt.errors; consensus_opt.errors._secret()",
+        "def late(): import consensus_opt.errors as other; other._secret.clear()",
+    ):
+        assert private_names_used_by(source) == {"consensus_opt.errors._secret"}, source
+
+
+def test_private_modules_and_the_private_names_of_other_libraries_are_allowed() -> None:
+    for source in (
+        "from consensus_opt.quantized import _codec; _codec.BLOCK",
+        "from consensus_opt import __version__",
+        "import torch; torch._foreach_copy_",
+    ):
+        assert private_names_used_by(source) == set(), source
