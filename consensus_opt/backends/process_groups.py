@@ -65,8 +65,13 @@ def make(
     """Create a process group over these ranks, which include this one; collective over them.
 
     It inherits the GPU and the NCCL options of the group ``like``, by default those of the default
-    group. Since torch 2.15, NCCL connects at once, and guesses the GPU if it is not given. The
-    group is returned with a PrefixStore of its own.
+    group. Since torch 2.15, NCCL connects at once, and guesses the GPU if it is not given.
+
+    Returns:
+        The group, and a PrefixStore that is private to it.
+
+    Raises:
+        PeerError: If a rank does not arrive within ``timeout`` seconds.
     """
     require("torch", _TORCH, "_world.pg_map _process_group_name _abort_process_group")
     like = like or dist.group.WORLD
@@ -74,7 +79,7 @@ def make(
     timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     # With a device, torch would split the default communicator, in which all ranks take part.
-    with _fresh_store() as store, patched(dist.group.WORLD, bound_device_id=None):
+    with fresh_store() as store, patched(dist.group.WORLD, bound_device_id=None):
         number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
         name = f"{digest}/{number}"
         own = distributed_c10d.PrefixStore(name, store)
@@ -211,7 +216,7 @@ def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
 
 
 @contextmanager
-def _fresh_store() -> Iterator[Any]:
+def fresh_store() -> Iterator[Any]:
     """Let new groups rendezvous under a store prefix that is unique to this restart.
 
     torchrun keeps the store when it restarts ranks (``--max-restarts``). It still holds addresses

@@ -12,7 +12,7 @@ import importlib
 import json
 import os
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -35,14 +35,23 @@ OPTIONS = {
     "telemetry": "Path | Sink | None",
 }
 """The keys beside the arguments of the recipe, with their types."""
-switch: Callable[..., Any] | None = None
-"""Under ``consensus-opt run``, this takes the calls of ``deepspeed.initialize``."""
+
+
+class EngineConfig(dict[str, Any]):
+    """A configuration from which the adapter has removed the block, after reading it.
+
+    Our wrapper of ``deepspeed.initialize`` passes it straight on to DeepSpeed. Otherwise
+    ``consensus-opt run`` would take it for a script's configuration, and add a block.
+    """
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration that these arguments of ``initialize`` give, as a dict.
 
     It takes what DeepSpeed takes: a dict, the path of an Hjson file, or its text in base64.
+
+    Raises:
+        ValueError: If they give none or two, or the file cannot be read.
     """
     args = arguments.get("args")
     config = arguments.get("config")
@@ -127,6 +136,10 @@ def consensus(config: Mapping[str, Any], workers: int | None = None) -> tuple[Me
     """Return the method of the block, and the options for ConsensusOptimizer.
 
     A key with the value ``"auto"`` takes its default; ``"total_steps"`` takes the scheduler's.
+
+    Raises:
+        ValueError: If there is no block, a key is unknown or missing, a value is not allowed, or
+            the method does not fit the number of ``workers``.
     """
     block = tidied(config.get(BLOCK))
     if not isinstance(block, Mapping):

@@ -37,8 +37,11 @@ class EngineOptimizer(ConsensusOptimizer):
         transport: Transport,
         shards: Transport | None = None,
         telemetry: Any = None,
+        *,
+        is_scripts_own: bool = True,
         **options: Any,
     ) -> None:
+        self._is_scripts_own = is_scripts_own
         wants_norm = method.uses_gradients
         if wants_norm and engine.zero_optimization():
             _check_norm(engine)
@@ -72,7 +75,8 @@ class EngineOptimizer(ConsensusOptimizer):
 
     def _model_in_masters(self, keep: bool) -> AbstractContextManager[Any]:
         """Return a context in which the masters hold what a script has loaded or written."""
-        engine, written = self._inner.engine, self._inner.written
+        engine = self._inner.engine
+        written = self._inner.written
         offloaded = getattr(engine.optimizer, "offloaded_states", ())
         if any(each.name.endswith("_params") for each in offloaded):
             raise RuntimeError(
