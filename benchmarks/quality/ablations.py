@@ -13,12 +13,12 @@ from unittest.mock import patch
 
 from torch import Tensor
 
+from benchmarks.quality.released_rule import released_rule
 from consensus_opt.methods import default_rule, motion, tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 from consensus_opt.rounds.extensions import measured_translation
 from consensus_opt.transports.compressors import operations
-from tests.released.released_rule import released_rule
 
 SEEDS = (0, 1, 2)
 """The defaults are chosen on these seeds, and judged on others."""

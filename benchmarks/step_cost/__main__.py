@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from itertools import product
 
 from benchmarks.common import report, store
+from benchmarks.common.ranks import run_ranks
 from benchmarks.step_cost import host, simulated
 from benchmarks.step_cost.models import MODELS
 from consensus_opt.cli.estimates import Cluster
-from tests.support.harness import run_ranks
 
 NODES = 2, 8
 GBITS = 1, 10, 25

@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.simulated_gpu.cluster import join_fake_job
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method, quantized_gradients
 from consensus_opt.backends import process_groups
@@ -30,7 +31,6 @@ from consensus_opt.quantized import _self_check as quantized_check
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports import HierarchicalTransport, pipeline
 from consensus_opt.transports.compressors import fused, self_check
-from tests.support.simulated_cluster import join_fake_job
 
 VALUES = 80_000
 """A model shrinks to about so many."""

@@ -12,6 +12,13 @@ import torch
 
 from benchmarks.common.shapes import values
 from benchmarks.common.store import Run
+from benchmarks.simulated_gpu.cluster import (
+    Cluster,
+    model_and_optimizer,
+    time_host_messages,
+    train,
+)
+from benchmarks.simulated_gpu.device import HOST_COPY_SPEED, SimulatedGPU
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
@@ -20,13 +27,6 @@ from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports import HierarchicalTransport
-from tests.support.simulated_cluster import (
-    Cluster,
-    model_and_optimizer,
-    time_host_messages,
-    train,
-)
-from tests.support.simulated_gpu import HOST_COPY_SPEED, SimulatedGPU
 
 LAUNCHING = 0.5
 """The share of the passes' time that the script's host needs to launch them."""

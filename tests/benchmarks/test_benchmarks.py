@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import gzip
 import math
@@ -13,6 +14,24 @@ import torch
 
 from benchmarks.common import data, evaluate, launchers, models, store
 from benchmarks.train.trainer import lr_factor
+
+
+def _imported_packages(path: Path) -> set[str]:
+    """The top-level packages that a file imports, also inside its functions."""
+    modules = []
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            modules += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            modules.append(node.module)
+    return {module.partition(".")[0] for module in modules}
+
+
+def test_benchmarks_import_nothing_from_the_tests() -> None:
+    files = (launchers.ROOT / "benchmarks").rglob("*.py")
+    imported = {path: _imported_packages(path) for path in files}
+    assert any("consensus_opt" in packages for packages in imported.values())
+    assert [path for path, packages in imported.items() if "tests" in packages] == []
 
 
 @pytest.fixture(scope="module")

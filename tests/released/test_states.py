@@ -14,6 +14,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.quality.released_rule import released_rule
 from consensus_opt import (
     ConsensusOptimizer,
     QuantizedState,
@@ -23,7 +24,6 @@ from consensus_opt import (
     quantized_gradients,
 )
 from tests.released import states
-from tests.released.released_rule import released_rule
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.problems import same

@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
+from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.integrations.deepspeed._gradients import _PARTITIONS, ShardAverager
 from consensus_opt.quantized._buckets import HookedAverager
@@ -15,8 +17,6 @@ from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.transports import Transport
-from tests.support.simulated_cluster import Cluster, model_and_optimizer
-from tests.support.simulated_streams import Stream
 
 LAYER_SECONDS = 0.002
 

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint as recompute
 
+from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import ConsensusOptimizer, PeerError, RankMismatchError, local_sgd
 from consensus_opt.backends import failure_detection, process_groups
 from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
@@ -33,7 +34,6 @@ from consensus_opt.transports import SoloTransport
 from consensus_opt.transports.pipeline import Pipeline
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks, run_checks
-from tests.support.simulated_gpu import DEVICE, SimulatedGPU
 
 LAYERS, WIDTH, STEPS = 4, 8, 5
 CHECKS = Checks()

@@ -15,15 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt import ConsensusOptimizer, quantized_gradients, streaming
-from consensus_opt.backends import node as node_backend
-from consensus_opt.elastic.transport import MemberTransport
-from consensus_opt.integrations import find_transport
-from consensus_opt.transports.pipeline import is_in_background
-from consensus_opt.transports.transport import Done
-from tests.support.harness import run_ranks
-from tests.support.launchers import RARE_CYCLES, launch, report
-from tests.support.simulated_cluster import (
+from benchmarks.simulated_gpu.cluster import (
     LATENCY,
     NETWORK,
     Steps,
@@ -32,8 +24,16 @@ from tests.support.simulated_cluster import (
     time_host_messages,
     train,
 )
-from tests.support.simulated_gpu import DEVICE, SimulatedGPU
-from tests.support.simulated_streams import Graph
+from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
+from benchmarks.simulated_gpu.streams import Graph
+from consensus_opt import ConsensusOptimizer, quantized_gradients, streaming
+from consensus_opt.backends import node as node_backend
+from consensus_opt.elastic.transport import MemberTransport
+from consensus_opt.integrations import find_transport
+from consensus_opt.transports.pipeline import is_in_background
+from consensus_opt.transports.transport import Done
+from tests.support.harness import run_ranks
+from tests.support.launchers import RARE_CYCLES, launch, report
 
 STEP, BUCKETS = 0.1, 9
 """Seconds of ResNet-50's passes, of which a round needs 82%; the buckets of its larger half."""

@@ -16,6 +16,18 @@ import pytest
 import torch
 
 from benchmarks.common.shapes import Shapes, gpt2, resnet50, values
+from benchmarks.simulated_gpu.cluster import (
+    LATENCY,
+    NVLINK,
+    PCIE,
+    Cluster,
+    Steps,
+    model_and_optimizer,
+    time_host_messages,
+    train,
+)
+from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
+from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import (
     ConsensusOptimizer,
     Method,
@@ -30,18 +42,6 @@ from consensus_opt.backends.base import HostStaging
 from consensus_opt.cli import estimates
 from consensus_opt.rounds.monitoring.prices import Price
 from tests.support.harness import run_ranks
-from tests.support.simulated_cluster import (
-    LATENCY,
-    NVLINK,
-    PCIE,
-    Cluster,
-    Steps,
-    model_and_optimizer,
-    time_host_messages,
-    train,
-)
-from tests.support.simulated_gpu import DEVICE, SimulatedGPU
-from tests.support.simulated_streams import Stream
 
 STEP = 0.4
 SMALL: Shapes = [(96, 64), (96,), (33, 7)]

@@ -20,6 +20,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from benchmarks.simulated_gpu.device import KERNELS
 from consensus_opt import ConsensusOptimizer, StackedTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports.buckets import Buckets
@@ -33,7 +34,6 @@ from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
 from consensus_opt.transports.transport import SoloTransport
 from tests.support import one_bit
 from tests.support.harness import run_ranks
-from tests.support.simulated_gpu import KERNELS
 
 CPU = torch.device("cpu")
 TRITON = Path(os.environ.get("CONSENSUS_OPT_TRITON") or Path(sys.prefix, "triton"))

@@ -6,12 +6,12 @@ import pytest
 import torch
 
 from benchmarks.common.shapes import resnet50, values
+from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
+from benchmarks.simulated_gpu.device import SimulatedGPU
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient, bucket_values
 from tests.support.harness import run_ranks
-from tests.support.simulated_cluster import Cluster, Steps, model_and_optimizer, train
-from tests.support.simulated_gpu import SimulatedGPU
 
 STEP = 0.07
 

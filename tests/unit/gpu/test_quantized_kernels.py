@@ -14,6 +14,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt.quantized import _fused as fused
 from consensus_opt.quantized import _self_check as self_check
 from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
@@ -22,7 +23,6 @@ from consensus_opt.quantized._fused import FusedCodec
 from consensus_opt.quantized._self_check import codec_for
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from tests.support.harness import run_ranks
-from tests.support.simulated_gpu import DEVICE, SimulatedGPU
 from tests.unit.gpu.test_kernels import CPU, TRITON, needs_triton, use_triton
 
 KERNELS = "encode", "average", "decode"

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 from weakref import finalize
 
-from tests.support.simulated_streams import DEVICE, Graph, Stream, Timeline
+from benchmarks.simulated_gpu.streams import DEVICE, Graph, Stream, Timeline
 
 
 class Allocation(NamedTuple):

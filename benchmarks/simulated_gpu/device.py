@@ -28,6 +28,17 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, in_kernel_invocation_manager
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.simulated_gpu.allocator import Allocation, Allocator
+from benchmarks.simulated_gpu.streams import DEVICE as DEVICE
+from benchmarks.simulated_gpu.streams import (
+    CaptureError,
+    Event,
+    Graph,
+    Host,
+    Stream,
+    Timeline,
+    check_capture,
+)
 from consensus_opt.quantized import _fused as quantized_fused
 from consensus_opt.quantized import _self_check as quantized_check
 from consensus_opt.quantized import _stages as stages
@@ -37,17 +48,6 @@ from consensus_opt.transports import pipeline
 from consensus_opt.transports.compressors import fused, self_check
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
-from tests.support.simulated_allocator import Allocation, Allocator
-from tests.support.simulated_streams import DEVICE as DEVICE
-from tests.support.simulated_streams import (
-    CaptureError,
-    Event,
-    Graph,
-    Host,
-    Stream,
-    Timeline,
-    check_capture,
-)
 
 LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9
 """Host time of a launch; bytes/s of a kernel, and of a copy between the host and the GPU."""
