@@ -101,7 +101,9 @@ def _panel(runs: Sequence[Run], unit: str, axes: Any) -> None:
     for run in runs:
         _, times, losses = zip(*run["curve"], strict=True)
         axes.plot(times, losses, ".-", color=_COLOURS[run["name"]], label=run["name"])
-    goal = runs[0]["loss"]
-    axes.axhline(goal, color=_COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss")
+    final_loss = runs[0]["loss"]
+    axes.axhline(
+        final_loss, color=_COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss"
+    )
     title = f"A small GPT, where an all-reduce takes {LINK} steps"
     report.style(axes, title, xlabel=unit, ylabel="held-out loss", xlim=(0, None))

@@ -49,8 +49,8 @@ class Comparison:
         batch: Of one worker.
         side: Of an image, in pixels.
         held_out: Training images that no run trains on; tuning chooses by their accuracy.
-        sizes: Images and epochs. The first with which DDP reaches the goal is taken, or the last.
-        goal: DDP's least accuracy in %, on "train" or "test".
+        sizes: Images and epochs. The first with which DDP counts as trained is taken, or the last.
+        trained_at: DDP counts as trained from this accuracy in %, on "train" or "test".
         tunes: What is tuned: each method's "rate", or the "regularization" of DDP and DPPF.
         tuned_as: Methods whose rate is not tuned, and whose rate they take.
     """
@@ -67,7 +67,7 @@ class Comparison:
     sizes: Sequence[tuple[int, int]]
     side: int = 16
     held_out: int = 5_000
-    goal: tuple[str, float] = ("train", 0)
+    trained_at: tuple[str, float] = ("train", 0)
     seeds: Sequence[int] = (1, 2, 3)
     tunes: Literal["rate", "regularization"] | None = None
     tuned_as: Mapping[str, str] = field(default_factory=dict)
@@ -153,7 +153,7 @@ _FITTED_RESNET = Comparison(
     batch=32,
     sizes=[(3_072, 160), (2_048, 240), (1_536, 320)],  # the same number of steps
     held_out=20_000,
-    goal=("train", 99.5),  # so that the other seeds reach 99
+    trained_at=("train", 99.5),  # so that the other seeds reach 99
 )
 _FITTED_VIT = replace(
     _FITTED_RESNET,
@@ -182,7 +182,7 @@ _RESNET20 = Comparison(
     sizes=[(50_000, 18), (50_000, 24)],
     side=32,
     held_out=0,
-    goal=("test", 88),
+    trained_at=("test", 88),
     seeds=(1, 2),
 )
 

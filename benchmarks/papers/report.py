@@ -66,7 +66,7 @@ def _by_radius(tries: Sequence[Run]) -> list[str]:
 
 
 def _at_final_size(runs: Sequence[Run]) -> list[Run]:
-    """Leave out the sizes at which DDP has missed the goal: later sizes have more epochs."""
+    """Leave out the sizes at which DDP was undertrained: later sizes have more epochs."""
     return select(runs, epochs=max((run["epochs"] for run in runs), default=0))
 
 

@@ -40,12 +40,12 @@ def settings(make: Make, name: str, method: str, seed: int) -> Run:
 
 
 def _sized(make: Make, name: str) -> Run:
-    """Return DDP's settings at the first size with which it reaches the goal."""
+    """Return DDP's settings at the first size with which it counts as trained."""
     task = COMPARISONS[name]
     seed = TUNING_SEED if task.tunes else task.seeds[0]
     run = {"comparison": name, "method": DDP, "seed": seed, "lr": task.rate, "decay": task.decay}
     *first, last = (run | {"images": images, "epochs": epochs} for images, epochs in task.sizes)
-    measure, least = task.goal
+    measure, least = task.trained_at
     return next((each for each in first if make([each])[0][measure] >= least), last)
 
 

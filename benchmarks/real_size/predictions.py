@@ -21,10 +21,6 @@ class Overhead(NamedTuple):
     measured: float
     predicted: float
 
-    @property
-    def is_close(self) -> bool:
-        return abs(self.predicted - self.measured) <= max(self.measured / 4, 0.05)
-
 
 def slowdown(run: Run, alone: Run) -> float:
     """Return how much slower the shared cores were than in the job without a network."""

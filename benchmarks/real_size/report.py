@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any
 
 from benchmarks.common import report
@@ -18,8 +18,6 @@ from benchmarks.real_size.studies import METHODS, RATES, SEEDS, run_of
 KEPT = Path(__file__).parents[1] / "results" / "real_size.json"
 MISSING = "not run"
 Seeds = dict[int, float]
-Goal = tuple[str, str, float, bool]
-"""The runs, what they should reach, what they did reach, and whether that is enough."""
 _COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
 _ACCURACIES = "gradients or method", "accuracy of each seed, %", "mean", "minus fp32, points"
 _PLANNED = "fp32", "fp16", *METHODS
@@ -27,9 +25,7 @@ _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#007
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (
-        each(runs) for each in (tuning, accuracy, ablations, scatter, clock, plan, goals, dppf)
-    )
+    yield from (each(runs) for each in (tuning, accuracy, ablations, scatter, clock, plan, dppf))
 
 
 def title(method: str) -> str:
@@ -137,59 +133,16 @@ def fastest(found: dict[str, Run]) -> str:
 
 
 def plan(runs: Sequence[Run]) -> str:
-    """Return the measured and the predicted overheads, and the advice; a miss is in bold."""
+    """Return the measured and the predicted overheads, and the fastest and the advised method."""
     rows = []
     for task, launcher, link, found in timed(runs):
         cells = dict.fromkeys(_PLANNED, "")
-        for method, each in overheads(found).items():
-            cells[method] = _marked(f"{each.measured:.2f}; {each.predicted:.2f}", each.is_close)
-        best, advised = fastest(found), predictions.advice(found)
-        verdict = _marked(f"{title(best)}; {title(advised)}", best == advised)
-        job = f"{TASKS[task].model}, {launcher}", str(RATES[task][link])
-        rows.append([*job, *cells.values(), verdict])
+        for method, overhead in overheads(found).items():
+            cells[method] = f"{overhead.measured:.2f}; {overhead.predicted:.2f}"
+        job = f"{TASKS[task].model}, {launcher}"
+        methods = f"{title(fastest(found))}; {title(predictions.advice(found))}"
+        rows.append([job, str(RATES[task][link]), *cells.values(), methods])
     return report.markdown(["job", "Mbit/s", *map(title, _PLANNED), "fastest; recommended"], rows)
-
-
-def _marked(text: str, is_right: bool) -> str:
-    return text if is_right else f"**{text}**"
-
-
-def goals(runs: Sequence[Run]) -> str:
-    """Return what the study set out to reach, as far as its runs are there."""
-    rows = [
-        [where, goal, f"{value:.2f}", "met" if is_met else "**missed**"]
-        for where, goal, value, is_met in (*_accuracy_goals(runs), *_time_goals(runs))
-    ]
-    return report.markdown(["runs", "goal", "measured", "verdict"], rows)
-
-
-def _accuracy_goals(runs: Sequence[Run]) -> Iterator[Goal]:
-    for job in *studies.COMPARED, studies.ONE_RATE:
-        baseline, *ours = (by_seed(runs, each, "test") for each in studies.beside(job, METHODS))
-        model = TASKS[job.task].model + " with one rate" * (job == studies.ONE_RATE)
-        where = f"{model}, {job.nodes} nodes"
-        if len(baseline) == len(SEEDS):
-            spread = stdev(baseline.values())
-            yield where, "fp32's seeds scatter by at most 0.4 points", spread, spread <= 0.4
-        for method, own, bound in zip(METHODS, ours, (0.3, 0.5), strict=True):
-            if len(found := gaps(own, baseline)) == len(SEEDS):
-                lost = -fmean(found)
-                yield where, f"{title(method)} loses at most {bound} points", lost, lost <= bound
-
-
-def _time_goals(runs: Sequence[Run]) -> Iterator[Goal]:
-    for task, launcher, link, found in timed(runs):
-        best = min(METHODS, key=lambda method: seconds(found[method]))
-        where, ours = f"{TASKS[task].model}, {launcher}, link {link}, {title(best)}", found[best]
-        bounds = {"fp32": 5, "fp16": 2.6, "PowerSGD": 1} if link == 10 else {}
-        for rival in (each for each in bounds if each in found):
-            gain, bound = seconds(found[rival]) / seconds(ours), bounds[rival]
-            yield where, f"speed ÷ that of {rival} is at least {bound}", gain, gain >= bound
-        if link == 2:
-            cost = seconds(ours) / seconds(found[NO_NETWORK])
-            yield where, "time ÷ that without a network is at most 1.15", cost, cost <= 1.15
-            cost /= predictions.slowdown(ours, found[NO_NETWORK])
-            yield where, "the same, corrected for the speed of the cores", cost, cost <= 1.15
 
 
 def dppf(runs: Sequence[Run]) -> str:

@@ -213,7 +213,6 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
         (real_size.ablations, "real_size.json", BENCHMARKS),
         (real_size.scatter, "real_size.json", BENCHMARKS),
         (real_size.tuning, "real_size.json", BENCHMARKS),
-        (real_size.goals, "real_size.json", BENCHMARKS),
         (quality.defaults, "quality.json", RESULTS),
         (quality.variants, "quality.json", BENCHMARKS),
         (gradients.table, "gradients.json", RESULTS),

@@ -393,12 +393,16 @@ def test_the_method_of_the_fastest_whole_job_is_advised_but_for_the_misses_on_th
     ]
 
 
+def is_close(overhead: predictions.Overhead) -> bool:
+    return abs(overhead.predicted - overhead.measured) <= max(overhead.measured / 4, 0.05)
+
+
 def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_page() -> None:
     missed = [
         (job, method)
         for job, found in TIMED.items()
         for method, overhead in report.overheads(found).items()
-        if not overhead.is_close
+        if not is_close(overhead)
     ]
     assert missed == [
         ("vit, deepspeed, link 10", "controlled_streaming"),
