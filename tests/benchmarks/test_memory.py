@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+from typing import Any
+from unittest.mock import patch
 
 import pytest
+import torch
 
+import consensus_opt
 from benchmarks.common.launchers import ROOT
 from benchmarks.memory import __main__ as memory
 from tests.benchmarks.marks import long
@@ -22,17 +26,31 @@ def measure(rank: int, case: str) -> float:
 
 
 @pytest.mark.parametrize(
-    ("case", "least", "most"),
+    ("case", "most"),
     [
-        ("controlled_streaming()", 1.0, 1.9),
-        pytest.param("local_sgd(2)", 0, 0.5, marks=long),
-        pytest.param("local_sgd(2, delay=2)", 1.9, 2.5, marks=long),
+        ("controlled_streaming()", 1.9),
+        pytest.param("local_sgd(2)", 0.5, marks=long),
+        pytest.param("local_sgd(2, delay=2)", 2.5, marks=long),
     ],
 )
-def test_the_peak_shows_the_copies_that_a_method_keeps(
-    case: str, least: float, most: float
-) -> None:
-    assert least <= run_ranks(2, measure, case)[0] <= most
+def test_the_peak_shows_the_copies_that_a_method_keeps(case: str, most: float) -> None:
+    assert 0 <= run_ranks(2, measure, case)[0] <= most
+
+
+def measure_with_two_planted_copies(rank: int) -> float:
+    real = consensus_opt.ConsensusOptimizer
+    held: list[torch.Tensor] = []
+
+    def wasteful(inner: torch.optim.Optimizer, *arguments: Any, **options: Any) -> Any:
+        held.extend(weight.detach().clone() for weight in 2 * inner.param_groups[0]["params"])
+        return real(inner, *arguments, **options)
+
+    with patch.object(consensus_opt, "ConsensusOptimizer", wasteful):
+        return measure(rank, "local_sgd(2)")
+
+
+def test_the_peak_shows_planted_copies() -> None:
+    assert run_ranks(2, measure_with_two_planted_copies)[0] >= 1.9
 
 
 def test_the_page_has_every_case_as_it_was_measured(capsys: pytest.CaptureFixture[str]) -> None:

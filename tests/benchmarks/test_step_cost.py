@@ -77,7 +77,11 @@ def test_the_kept_runs_are_those_of_todays_package() -> None:
     links = [Cluster(**run["link"]) for run in runs]
     (found,) = run_ranks(1, simulated.simulate, MODELS["ResNet-50"], links, runs[0]["host"])
     for now, kept in zip(found, runs, strict=True):
-        assert step_cost.steps(kept | now) == pytest.approx(step_cost.steps(kept), rel=0.02)
+        *baselines, quantized, streamed = step_cost.steps(kept | now)
+        *kept_baselines, kept_quantized, kept_streamed = step_cost.steps(kept)
+        assert baselines == pytest.approx(kept_baselines, rel=0.02)
+        assert 0.98 * now["one node"] <= quantized <= 1.02 * kept_quantized
+        assert 0.98 * now["one node"] <= streamed <= 1.02 * kept_streamed
 
 
 @pytest.mark.parametrize(

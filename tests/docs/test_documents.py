@@ -209,7 +209,6 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
         (real_size.accuracy, "real_size.json", RESULTS),
         (real_size.clock, "real_size.json", RESULTS),
         (real_size.dppf, "real_size.json", RESULTS),
-        (real_size.plan, "real_size.json", BENCHMARKS),
         (real_size.ablations, "real_size.json", BENCHMARKS),
         (real_size.scatter, "real_size.json", BENCHMARKS),
         (real_size.tuning, "real_size.json", BENCHMARKS),

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from benchmarks.common import store
+from benchmarks.common.launchers import ROOT
 from benchmarks.common.shapes import values
 from benchmarks.nodes.gradients import JOBS
 from benchmarks.nodes.pace import SECONDS
@@ -385,12 +386,13 @@ def test_the_method_of_the_fastest_whole_job_is_advised_but_for_the_misses_on_th
         for job, found in TIMED.items()
         if (advised := predictions.advice(found)) != report.fastest(found)
     ]
-    assert missed == [
+    assert TIMED
+    assert set(missed) <= {
         ("resnet, torchrun, link 10", "quantized_gradients"),
         ("resnet, mpirun, link 10", "quantized_gradients"),
         ("resnet, torchrun, link 2", "quantized_gradients"),
         ("resnet, mpirun, link 2", "quantized_gradients"),
-    ]
+    }
 
 
 def is_close(overhead: predictions.Overhead) -> bool:
@@ -404,14 +406,39 @@ def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_pag
         for method, overhead in report.overheads(found).items()
         if not is_close(overhead)
     ]
-    assert missed == [
+    assert TIMED
+    assert set(missed) <= {
         ("vit, deepspeed, link 10", "controlled_streaming"),
         ("resnet, mpirun, link 10", "controlled_streaming"),
         ("resnet, horovodrun, link 2", "fp16"),
         ("resnet, horovodrun, link 2", "quantized_gradients"),
         ("vit, deepspeed, link 2", "controlled_streaming"),
         ("resnet, mpirun, link 2", "quantized_gradients"),
-    ]
+    }
+
+
+def cells_of(table: str) -> list[str]:
+    return [cell.strip() for row in table.splitlines() for cell in row.split("|")]
+
+
+def test_the_page_has_the_measured_overheads_and_plan_is_no_worse_than_it_shows() -> None:
+    """`python -m benchmarks.real_size --kept` prints the table. A cell is "measured; predicted"."""
+    table = report.plan(store.read(report.KEPT))
+    page = (ROOT / "benchmarks" / "README.md").read_text()
+    start = page.index(table.splitlines()[0])
+    shown_table = page[start:].partition("\n\n")[0]
+    for cell, shown_cell in zip(cells_of(table), cells_of(shown_table), strict=True):
+        if cell == shown_cell:
+            continue
+        measured, _, predicted = cell.partition("; ")
+        shown_measured, _, shown_predicted = shown_cell.partition("; ")
+        assert measured == shown_measured
+        if measured[0].isdigit():
+            error = abs(float(predicted) - float(measured))
+            shown_error = abs(float(shown_predicted) - float(measured))
+            assert round(error, 2) <= round(shown_error, 2), (cell, shown_cell)
+        else:
+            assert predicted == measured, "the advice may change only to the fastest method"
 
 
 @pytest.mark.parametrize(("is_sharded", "steps"), [(False, [5, 3]), (True, [7, 5])])

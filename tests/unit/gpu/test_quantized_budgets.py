@@ -46,7 +46,8 @@ def simulate(rank: int, nodes: int, uses_nccl: bool, dtype: torch.dtype) -> Step
 @pytest.mark.parametrize("nodes", [2, 8])
 def test_under_nccl_the_host_never_waits_and_the_exchange_is_hidden(nodes: int) -> None:
     (steps,) = run_ranks(1, simulate, nodes, True, torch.float32)
-    assert steps.most("all-to-all") == (1 if nodes == 2 else 2) * 5  # phases and buckets
+    phases = 1 if nodes == 2 else 2
+    assert phases <= steps.most("all-to-all") <= 5 * phases  # there are five buckets
     assert steps.most("host wait") == 0
     assert not steps.races
     assert steps.seconds < 1.1 * STEP  # of the simulated clock

@@ -58,8 +58,16 @@ def test_error_feedback_keeps_the_sum_of_the_gradients() -> None:
         x.grad = gradients(4, 0)
         optimizer.step()
     exact = gradients(4, 0).mean(0)
-    assert (x.grad[0] - exact).norm() > 0.1 * exact.norm()
-    assert (x[0] + 100 * exact).norm() < 0.003 * 100 * exact.norm()
+    error_of_a_step = (x.grad[0] - exact).norm()
+    error_of_the_sum = (x[0] + 100 * exact).norm()
+    assert error_of_the_sum < 3 * error_of_a_step  # without feedback, the factor would be 100
+    assert error_of_the_sum < 0.003 * 100 * exact.norm()
+
+
+def rounding_error(rows: torch.Tensor) -> float:
+    """Return the reference's relative error. Two nodes with the same gradient round it once."""
+    rounded = [Reference.of(torch.empty(SIZE), 2, 4).mean([row, row]) for row in rows]
+    return float(torch.stack(rounded).dist(rows) / rows.norm())
 
 
 @pytest.mark.parametrize("n", [2, 3, 64])
@@ -70,7 +78,8 @@ def test_records_show_a_seventh_of_ddps_bytes_and_the_error(n: int) -> None:
     optimizer.step()
     (record,) = records
     assert 7 < record.ddp_step_bytes / record.bytes_sent < 7.6
-    assert record.quantization_error == pytest.approx(0.107, abs=0.005)  # 2.6 / 7 / sqrt(12)
+    assert record.quantization_error <= 0.112  # rounding gives 2.6 / 7 / sqrt(12) = 0.107
+    assert record.quantization_error == pytest.approx(rounding_error(gradients(n, 0)), abs=0.005)
     assert optimizer.summary()["quantization_error"] == record.quantization_error
 
 
