@@ -25,7 +25,8 @@ _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#007
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (each(runs) for each in (tuning, accuracy, ablations, scatter, clock, plan, dppf))
+    for table in tuning, accuracy, ablations, scatter, clock, low_rank, plan, dppf:
+        yield table(runs)
 
 
 def title(method: str) -> str:
@@ -119,6 +120,18 @@ def _cell(found: dict[str, Run], method: str) -> str:
         return minutes
     factor = f"**{seconds(found['fp32']) / seconds(run):.1f}x**, " * (method != "fp32")
     return factor + minutes + (f" ({run['test']:.1f} %)" if "test" in run else " (from one epoch)")
+
+
+def low_rank(runs: Sequence[Run]) -> str:
+    """Return the timed jobs of PowerSGD with a low rank and of streaming, if they have run."""
+    rows = []
+    for run in studies.runs_of(studies.low_rank(), runs):
+        minutes = f"{seconds(run) / 60:.1f}"
+        loss = "diverged" if run["loss"] is None else f"{run['loss']:.3f}"
+        gigabytes = f"{run['sent'] / 1e9:.2f}"
+        rows.append([title(run["method"]), minutes, f"{run['test']:.2f}", loss, gigabytes])
+    headings = "method", "minutes", "test accuracy, %", "test loss", "GB sent by a node"
+    return report.markdown(headings, rows)
 
 
 def overheads(found: dict[str, Run]) -> dict[str, predictions.Overhead]:

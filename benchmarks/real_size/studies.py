@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from itertools import product
 from operator import itemgetter
@@ -142,6 +142,12 @@ def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
     if job.mbit == FAST:
         del wanted["mbit"]
     return next(iter(select(runs, **wanted)), None)
+
+
+def runs_of(jobs: Iterable[Job], runs: Sequence[Run]) -> list[Run]:
+    """Return the runs of those jobs that have one."""
+    found = (run_of(job, runs) for job in jobs)
+    return [run for run in found if run]
 
 
 def complete_runs(row: dict[str, Job], runs: Sequence[Run]) -> Iterator[dict[str, Run]]:

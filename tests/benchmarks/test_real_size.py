@@ -53,6 +53,13 @@ def test_a_timed_run_counts_for_the_accuracy_only_if_it_is_whole() -> None:
     assert not studies.run_of(studies.timed("vit", "deepspeed", "fp32", 2), [whole | {"mbit": 100}])
 
 
+def test_the_table_of_low_rank_has_the_jobs_that_have_run() -> None:
+    result = {"seconds": 390, "training": [80] * 4, "test": 89.5, "loss": 0.36, "sent": 4.2e8}
+    run = asdict(next(studies.low_rank())) | result
+    rows = report.low_rank([run]).splitlines()[2:]
+    assert rows == ["| PowerSGD of rank 4 | 6.5 | 89.50 | 0.360 | 0.42 |"]
+
+
 def test_times_are_compared_only_on_one_processor() -> None:
     *row, found = next(report.timed(store.read(report.KEPT)))
     runs, elsewhere = [*found.values()], {"processor": "A slower one", "seconds": 1e4}
