@@ -252,7 +252,17 @@ def test_the_plan_on_the_page_begins_as_its_command_prints(
     assert main(command.replace("\\", "").split()) == 0
     (shown,) = re.findall(r"^```text\n(.*?)^```", page, re.M | re.S)
     assert "\nUse " in shown
-    assert capsys.readouterr().out.startswith(shown)
+    shown_lines = shown.splitlines()
+    printed_lines = capsys.readouterr().out.splitlines()[: len(shown_lines)]
+    cost = re.compile(r" +([+-]?[\d.]+)")
+    for printed, line in zip(printed_lines, shown_lines, strict=True):
+        if "(" not in line:
+            assert printed == line
+            continue
+        # This line names one of our methods, whose costs may have fallen.
+        assert cost.sub(" N", printed) == cost.sub(" N", line)
+        for now, on_page in zip(cost.findall(printed), cost.findall(line), strict=True):
+            assert float(now) <= float(on_page), printed
 
 
 def test_the_simulated_steps_are_those_of_the_results() -> None:
