@@ -9,6 +9,7 @@ Hugging Face Hub. All of them take many hours on two cores; the part `clock` nee
 from __future__ import annotations
 
 import sys
+from argparse import Namespace
 from pathlib import Path
 
 from benchmarks import network
@@ -23,6 +24,22 @@ _WEIGHTS = (
 _DONE = "{task} under {launcher}, {method} {flags}, seed {seed}, {mbit} Mbit/s: {seconds:.0f} s"
 
 
+def run_missing_jobs(options: Namespace) -> None:
+    """Run the selected jobs that the JSON file lacks, and add their results to it."""
+    obstacle = network.obstacle()
+    if obstacle:
+        sys.exit(obstacle)
+    shell(_WEIGHTS).checked()
+    cache = Path("runs/real_size").resolve()
+    cache.mkdir(parents=True, exist_ok=True)
+    launchers = [*(options.launchers or LAUNCHERS), "python"]  # it starts jobs without a network
+    for part in options.parts:
+        for job in studies.PARTS[part]():
+            is_wanted = job.task in options.tasks and job.launcher in launchers
+            if is_wanted and studies.is_missing(job, store.read(options.json), jobs.processor()):
+                store.extend(options, jobs.run, [(job, cache)], _DONE)
+
+
 def main() -> None:
     parser = store.command_line("real_size", __doc__, jobs=False)
     add = parser.add_argument
@@ -32,15 +49,7 @@ def main() -> None:
     add("--figure", type=Path, default=Path("runs/real_size.png"), help="accuracy over minutes")
     options = store.parse(parser)
     if not options.kept:
-        if obstacle := network.obstacle():
-            sys.exit(obstacle)
-        shell(_WEIGHTS).checked()
-        (cache := Path("runs/real_size").resolve()).mkdir(parents=True, exist_ok=True)
-        launchers = *(options.launchers or LAUNCHERS), "python"
-        for job in (job for part in options.parts for job in studies.PARTS[part]()):
-            is_wanted = job.task in options.tasks and job.launcher in launchers
-            if is_wanted and studies.is_missing(job, store.read(options.json), jobs.processor()):
-                store.extend(options, jobs.run, [(job, cache)], _DONE)
+        run_missing_jobs(options)
     runs = store.read(options.json)
     print(*report.tables(runs), sep="\n\n")
     report.draw(options.figure, runs)

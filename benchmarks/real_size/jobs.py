@@ -26,8 +26,10 @@ BASELINES = {
 FAST = 10_000
 """The Mbit/s of a job that is not timed."""
 ENVIRONMENT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**36)}
-"""Freed memory is kept for the next tensor, as on a GPU. Otherwise page faults take up to half of
-a step, and most of all of DeepSpeed's own."""
+"""These variables make glibc keep freed memory for the next tensor, as a GPU's allocator does.
+
+Otherwise page faults take up to half of a step. DeepSpeed's own step suffers most from them.
+"""
 _POLLING = {"HOROVOD_CYCLE_TIME": "20"}
 """In milliseconds. At the default of 1, Horovod's polling slows a node of one core."""
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
@@ -37,7 +39,8 @@ _EPOCH = re.compile(
 _TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
 _VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
 _STAMPED = 'while IFS= read -r line; do echo "${EPOCHREALTIME/,/.} $line"; done'
-_HOURS = 3
+"""A shell filter that puts the time before each line of the output."""
+_TIMEOUT_HOURS = 3
 
 
 @dataclass(frozen=True)
@@ -90,7 +93,10 @@ def arguments(job: Job, images: Path, folder: Path) -> str:
     task = TASKS[job.task]
     words = f"{images} --recipe {task.recipe} --epochs {task.epochs} --seed {job.seed}"
     words += f" --batch-size {task.batch // job.nodes} {_method_flags(job, folder)}"
-    return f"{words} {job.flags}{' --update-bn' * (job.task == OVERFIT)} --checkpoints {folder}"
+    words += f" {job.flags}"
+    if job.task == OVERFIT:
+        words += " --update-bn"
+    return f"{words} --checkpoints {folder}"
 
 
 def commands(job: Job, images: Path, folder: Path) -> list[str]:
@@ -115,7 +121,8 @@ def _method_flags(job: Job, folder: Path) -> str:
 
 def images_of(job: Job, cache: Path) -> Path:
     """Return the folder of the job's images, and write it if it is not there."""
-    task, share = TASKS[job.task], job.nodes if job.method == NO_NETWORK else 1
+    task = TASKS[job.task]
+    share = job.nodes if job.method == NO_NETWORK else 1
     train, val, test = (count // share for count in (task.train, task.val, task.test))
     folder = cache / f"images-{train}-{val}-{test}"
     if not folder.exists():
@@ -127,16 +134,22 @@ def images_of(job: Job, cache: Path) -> Path:
 
 
 def run(job: Job, cache: Path) -> store.Run:
-    """Make the job. Its time runs from the launcher's start to the end of the last process."""
+    """Run the job. Its time runs from the launcher's start to the end of the last process."""
     images = images_of(job, cache)
     with tempfile.TemporaryDirectory(dir=cache) as name:
-        first, *others = commands(job, images, folder := Path(name))
+        folder = Path(name)
+        first, *others = commands(job, images, folder)
         lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
         with network.cluster(job.nodes, job.mbit * 1e6 / 8) as nodes:
             environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _POLLING
             started = time.time()
-            output = launch.on_nodes(lines, folder, _HOURS * 3600, **environment).checked().output
-            seconds, sent = time.time() - started, network.bytes_sent(nodes[0])
+            output = (
+                launch.on_nodes(lines, folder, _TIMEOUT_HOURS * 3600, **environment)
+                .checked()
+                .output
+            )
+            seconds = time.time() - started
+            sent = network.bytes_sent(nodes[0])
         found = asdict(job) | read(output, started)
         if job.task == OVERFIT:
             found |= _flatness(arguments(job, images, folder))
@@ -163,7 +176,8 @@ def read(output: str, started: float) -> store.Run:
         "training": list(training),
         "forward": round(sum(forward), 2),
     }
-    if test := _TEST.search(output):
+    test = _TEST.search(output)
+    if test:
         found |= {"test": float(test[1]), "loss": None if test[2] == "nan" else float(test[2])}
     return found
 

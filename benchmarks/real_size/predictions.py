@@ -1,4 +1,4 @@
-"""What `plan` predicts for the jobs by the clock, and what their steps took."""
+"""What `plan` predicts for the timed jobs, and what their steps took."""
 
 from __future__ import annotations
 
@@ -38,14 +38,19 @@ def _per_step(run: Run, seconds: float) -> float:
 
 
 def link(found: Mapping[str, Run]) -> float:
-    """Return the steps without a network that an all-reduce takes on the link of these runs."""
+    """Return the time of an fp32 all-reduce on these runs' link, in steps without a network."""
     run = found["fp32"]
     return _cluster(run).link(TASKS[run["task"]].parameters, step(found[NO_NETWORK]))
 
 
 def overhead(run: Run, alone: Run) -> Overhead:
-    """Give `plan` the step that the cores would have taken during this run."""
-    task, seconds = TASKS[run["task"]], step(alone) * slowdown(run, alone)
+    """Return the measured and the predicted overhead of a run.
+
+    Both refer to the step of `alone`, the job without a network. The speed of the cores varies, so
+    that step is scaled to their speed during `run`.
+    """
+    task = TASKS[run["task"]]
+    seconds = step(alone) * slowdown(run, alone)
     options = estimate(_cluster(run), task.parameters, seconds, task.optimizer)
     predicted = next(each for each in options if _method(each.name) == run["method"]).seconds
     return Overhead(step(run) / seconds - 1, predicted / seconds - 1)
@@ -53,14 +58,16 @@ def overhead(run: Run, alone: Run) -> Overhead:
 
 def advice(found: Mapping[str, Run]) -> str:
     """Return the method that `plan` recommends for the link of these runs."""
-    run, task = found["fp32"], TASKS[found["fp32"]["task"]]
+    run = found["fp32"]
+    task = TASKS[run["task"]]
     options = estimate(_cluster(run), task.parameters, step(found[NO_NETWORK]), task.optimizer)
     return _method(choose(options, task.optimizer).name)
 
 
 def _cluster(run: Run) -> Cluster:
     """Return the cluster with the bandwidth that `check` measures, which excludes TCP's headers."""
-    bandwidth, engine = run["mbit"] * 1e6 / 8 * network.PAYLOAD, _ENGINES[run["launcher"]]
+    bandwidth = run["mbit"] * 1e6 / 8 * network.PAYLOAD
+    engine = _ENGINES[run["launcher"]]
     is_sharded = engine == "deepspeed"
     return Cluster(
         run["nodes"], 1, bandwidth, _LATENCY, engine, is_sharded=is_sharded, on_cpus=True

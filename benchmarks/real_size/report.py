@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
@@ -24,6 +24,15 @@ _PLANNED = "fp32", "fp16", *METHODS
 _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
+class TimedRuns(NamedTuple):
+    """One row of the table of times, with the run of each method on the same processor."""
+
+    task: str
+    launcher: str
+    link: int
+    runs: dict[str, Run]
+
+
 def tables(runs: Sequence[Run]) -> Iterator[str]:
     for table in tuning, accuracy, ablations, scatter, clock, low_rank, plan, dppf:
         yield table(runs)
@@ -34,7 +43,7 @@ def title(method: str) -> str:
 
 
 def tuning(runs: Sequence[Run]) -> str:
-    found = (run for job in studies.tuning() if (run := run_of(job, runs)))
+    found = studies.runs_of(studies.tuning(), runs)
     rows = [
         [TASKS[run["task"]].model, f"`{run['flags']}`", f"{run['test']:.2f}", f"{run['loss']:.3f}"]
         for run in found
@@ -53,40 +62,50 @@ def gaps(own: Seeds, baseline: Seeds) -> list[float]:
 
 
 def accuracy(runs: Sequence[Run]) -> str:
-    rows = [
-        [TASKS[job.task].model, str(job.nodes), title(job.method), *cells]
-        for baseline, methods in studies.COMPARED.items()
-        for job in studies.beside(baseline, methods)
-        if (cells := _accuracies(runs, job, baseline))
-    ]
+    rows = []
+    for baseline, methods in studies.COMPARED.items():
+        for job in studies.beside(baseline, methods):
+            cells = _accuracies(runs, job, baseline)
+            if cells:
+                rows.append([TASKS[job.task].model, str(job.nodes), title(job.method), *cells])
     return report.markdown(["model", "nodes", *_ACCURACIES], rows)
 
 
 def ablations(runs: Sequence[Run]) -> str:
     rows = []
-    for name, (job, _) in studies.ABLATIONS.items():
-        if cells := _accuracies(runs, job, studies.VIT):
-            losses, sent = ([*by_seed(runs, job, key).values()] for key in ("loss", "sent"))
-            rows.append([name, *cells, report.spread(losses, 3), f"{fmean(sent) / 1e9:.1f}"])
+    for name, ablation in studies.ABLATIONS.items():
+        cells = _accuracies(runs, ablation.job, studies.VIT)
+        if cells:
+            losses = list(by_seed(runs, ablation.job, "loss").values())
+            sent = fmean(by_seed(runs, ablation.job, "sent").values())
+            rows.append([name, *cells, report.spread(losses, 3), f"{sent / 1e9:.1f}"])
     headings = "ViT-B/16 with", *_ACCURACIES[1:], "test loss", "GB sent by a node"
     return report.markdown(headings, rows)
 
 
 def scatter(runs: Sequence[Run]) -> str:
-    rows = [
-        [job.launcher, title(job.method), *cells]
-        for job in studies.scatter()
-        if job.seed == SEEDS[0] and (cells := _accuracies(runs, job, studies.ONE_RATE))
-    ]
+    rows = []
+    for job in studies.scatter():
+        if job.seed != SEEDS[0]:  # the first seed's row shows all seeds
+            continue
+        cells = _accuracies(runs, job, studies.ONE_RATE)
+        if cells:
+            rows.append([job.launcher, title(job.method), *cells])
     return report.markdown(["ViT-B/16 with one rate, under", *_ACCURACIES], rows)
 
 
 def _accuracies(runs: Sequence[Run], job: Job, baseline: Job) -> list[str]:
-    """Return the cells for each seed, the mean and the gap; none if no seed has run."""
-    if not (own := by_seed(runs, job, "test")):
+    """Return three cells: the accuracy of each seed, their mean, and its gap to the baseline.
+
+    The list is empty if no seed has run.
+    """
+    own = by_seed(runs, job, "test")
+    if not own:
         return []
     seeds = ", ".join(f"{own[seed]:.2f}" if seed in own else MISSING for seed in SEEDS)
-    gap = report.spread(gaps(own, by_seed(runs, baseline, "test")), 2) * (job != baseline)
+    gap = ""
+    if job != baseline:
+        gap = report.spread(gaps(own, by_seed(runs, baseline, "test")), 2)
     return [seeds, report.spread([*own.values()], 2), gap]
 
 
@@ -96,10 +115,11 @@ def seconds(run: Run) -> float:
     return float(run["seconds"] + missing * fmean(run["training"]))
 
 
-def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
-    """Yield task, launcher, link and each method's run, wherever one processor has timed all."""
-    for task, launcher, link, row in studies.timed_rows():
-        yield from ((task, launcher, link, found) for found in studies.complete_runs(row, runs))
+def timed(runs: Sequence[Run]) -> Iterator[TimedRuns]:
+    """Yield each row of the table of times whose jobs have all run on one processor."""
+    for row in studies.timed_rows():
+        for found in studies.complete_runs(row.jobs, runs):
+            yield TimedRuns(row.task, row.launcher, row.link, found)
 
 
 def clock(runs: Sequence[Run]) -> str:
@@ -118,8 +138,11 @@ def _cell(found: dict[str, Run], method: str) -> str:
     minutes = f"{seconds(run) / 60:.1f}"
     if method == NO_NETWORK:
         return minutes
-    factor = f"**{seconds(found['fp32']) / seconds(run):.1f}x**, " * (method != "fp32")
-    return factor + minutes + (f" ({run['test']:.1f} %)" if "test" in run else " (from one epoch)")
+    outcome = f"{run['test']:.1f} %" if "test" in run else "from one epoch"
+    if method == "fp32":
+        return f"{minutes} ({outcome})"
+    speedup = seconds(found["fp32"]) / seconds(run)
+    return f"**{speedup:.1f}x**, {minutes} ({outcome})"
 
 
 def low_rank(runs: Sequence[Run]) -> str:
@@ -164,13 +187,17 @@ def dppf(runs: Sequence[Run]) -> str:
 
     rows = []
     for method in studies.REGULARIZED:
-        if own := found(method, "test"):
-            gap = report.spread(gaps(own, found("fp32", "test")), 2) * (method != "fp32")
-            fitted, sent = (fmean(found(method, key).values()) for key in ("fitted", "sent"))
-            valley = report.spread([*found(method, "valley").values()], 2)
-            cells = report.spread([*own.values()], 2), gap, f"{fitted:.1f}", f"{sent / 1e9:.1f}"
-            name = "DDP" if method == "fp32" else f"`{method}(2)`"
-            rows.append([name, *cells, valley, str(len(own))])
+        own = found(method, "test")
+        if not own:
+            continue
+        is_ddp = method == "fp32"
+        name = "DDP" if is_ddp else f"`{method}(2)`"
+        test = report.spread([*own.values()], 2)
+        gap = "" if is_ddp else report.spread(gaps(own, found("fp32", "test")), 2)
+        fitted = fmean(found(method, "fitted").values())
+        sent = fmean(found(method, "sent").values())
+        valley = report.spread([*found(method, "valley").values()], 2)
+        rows.append([name, test, gap, f"{fitted:.1f}", f"{sent / 1e9:.1f}", valley, str(len(own))])
     headings = "test accuracy, %", "minus DDP's", "training accuracy, %", "GB sent by a node"
     return report.markdown([TASKS[OVERFIT].model, *headings, "Inverse Mean Valley", "seeds"], rows)
 

@@ -6,17 +6,38 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from itertools import product
 from operator import itemgetter
+from typing import NamedTuple
 
 from benchmarks.common.report import grouped
 from benchmarks.common.store import Run, select
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
 
-METHODS = "quantized_gradients", "controlled_streaming"
+
+class Ablation(NamedTuple):
+    """A job, and the seeds with which it runs."""
+
+    job: Job
+    seeds: tuple[int, ...]
+
+
+class TimedJobs(NamedTuple):
+    """One row of the table of times, with the job of each method."""
+
+    task: str
+    launcher: str
+    link: int
+    jobs: dict[str, Job]
+
+
+QUANTIZED = "quantized_gradients"
+STREAMING = "controlled_streaming"
+METHODS = QUANTIZED, STREAMING
 SEEDS = (0, 1, 2)
 TUNING_SEED = 9
 LINKS = (10, 2)
+"""A link is named by the time of an fp32 all-reduce, in steps without a network."""
 RATES = {"resnet": {10: 50, 2: 250}, "vit": {10: 100, 2: 500}}
-"""The Mbit/s that make about these links."""
+"""The rates in Mbit/s that come close to these links, for each task."""
 CLOCKED = {
     ("resnet", "horovodrun"): ("fp32", "fp16", *METHODS),
     ("vit", "deepspeed"): ("fp32", "fp16", *METHODS),
@@ -38,13 +59,13 @@ ONE_RATE = Job("vit", "deepspeed", "fp32", 0)
 _REPEATED = "--lr 1.0001e-4 --head-factor 10"
 _TIGHT = f"{_FAST_HEAD} --set tolerance=0.25"
 ABLATIONS = {
-    "fp32": (VIT, SEEDS),
-    "fp32, repeated": (replace(VIT, flags=_REPEATED), (1, 2)),
-    "8 bits": (replace(VIT, method=METHODS[0], flags=f"{_FAST_HEAD} --set bits=8"), SEEDS),
-    "4 bits": (replace(VIT, method=METHODS[0]), SEEDS),
-    "4 bits, repeated": (replace(VIT, method=METHODS[0], flags=_REPEATED), (1,)),
-    "streaming, `tolerance=0.25`": (replace(VIT, method=METHODS[1], flags=_TIGHT), SEEDS),
-    "streaming": (replace(VIT, method=METHODS[1]), SEEDS),
+    "fp32": Ablation(VIT, SEEDS),
+    "fp32, repeated": Ablation(replace(VIT, flags=_REPEATED), (1, 2)),
+    "8 bits": Ablation(replace(VIT, method=QUANTIZED, flags=f"{_FAST_HEAD} --set bits=8"), SEEDS),
+    "4 bits": Ablation(replace(VIT, method=QUANTIZED), SEEDS),
+    "4 bits, repeated": Ablation(replace(VIT, method=QUANTIZED, flags=_REPEATED), (1,)),
+    "streaming, `tolerance=0.25`": Ablation(replace(VIT, method=STREAMING, flags=_TIGHT), SEEDS),
+    "streaming": Ablation(replace(VIT, method=STREAMING), SEEDS),
 }
 """Jobs and their seeds, which tell the harm of compression from the scatter of repeated runs."""
 _TRIED = {
@@ -94,25 +115,29 @@ def ablations() -> Iterator[Job]:
 
 
 def timed(task: str, launcher: str, method: str, link: int) -> Job:
-    """Return a job by the clock. Each link has its own seed, so both count for the accuracy too."""
+    """Return a timed job. Each link has its own seed, so both count for the accuracy too."""
     flags = ONE_EPOCH if (task, method, link) in _OVER_AN_HOUR else ""
     return Job(task, launcher, method, LINKS.index(link), mbit=RATES[task][link], flags=flags)
 
 
 def limit(task: str, launcher: str) -> Job:
-    """Return the job without a network. Only DeepSpeed has a part in a training on one rank."""
+    """Return the job without a network.
+
+    DeepSpeed's engine takes time even on one rank, so its job keeps the launcher. All others are
+    plain Python processes.
+    """
     return Job(task, launcher if launcher == "deepspeed" else "python", NO_NETWORK, 0)
 
 
-def timed_rows() -> Iterator[tuple[str, str, int, dict[str, Job]]]:
-    """Yield task, launcher, link, and the jobs that form one row of the table of times."""
+def timed_rows() -> Iterator[TimedJobs]:
+    """Yield the jobs of each row of the table of times."""
     for link, ((task, launcher), methods) in product(LINKS, CLOCKED.items()):
         jobs = {each: timed(task, launcher, each, link) for each in methods}
-        yield task, launcher, link, {NO_NETWORK: limit(task, launcher), **jobs}
+        yield TimedJobs(task, launcher, link, {NO_NETWORK: limit(task, launcher), **jobs})
 
 
 def clock() -> Iterator[Job]:
-    return (job for *_, jobs in timed_rows() for job in jobs.values())
+    return (job for row in timed_rows() for job in row.jobs.values())
 
 
 def low_rank() -> Iterator[Job]:
@@ -153,14 +178,18 @@ def runs_of(jobs: Iterable[Job], runs: Sequence[Run]) -> list[Run]:
 def complete_runs(row: dict[str, Job], runs: Sequence[Run]) -> Iterator[dict[str, Run]]:
     """Yield the run of each job, for each processor that has timed all jobs of the row."""
     for own in grouped(runs, itemgetter("processor")).values():
-        found = {name: run for name, job in row.items() if (run := run_of(job, own))}
-        if len(found) == len(row):
+        found = {name: run_of(job, own) for name, job in row.items()}
+        if all(found.values()):
             yield found
 
 
 def is_missing(job: Job, runs: Sequence[Run], processor: str) -> bool:
-    """Tell whether the job has to run. A row that another processor only began starts anew."""
-    own = [row for *_, row in timed_rows() if job in row.values()]
+    """Tell whether the job has to run.
+
+    Times are comparable only on one processor. Until some processor has completed a row of the
+    table of times, only the runs of this processor count for that row.
+    """
+    own = [row.jobs for row in timed_rows() if job in row.jobs.values()]
     if not all(any(complete_runs(row, runs)) for row in own):
         runs = select(runs, processor=processor)
     return not run_of(job, runs)
