@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import product
 from statistics import fmean
+from typing import NamedTuple
 
 import torch
 
@@ -16,19 +17,29 @@ from benchmarks.common import report, shapes, store
 from benchmarks.common.store import Run, select
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 
-CLUSTERS = (2, 1), (2, 8), (4, 8), (8, 8)
-"""Nodes, and the ranks of each."""
+
+class Cluster(NamedTuple):
+    nodes: int
+    ranks_per_node: int
+
+
+CLUSTERS = Cluster(2, 1), Cluster(2, 8), Cluster(4, 8), Cluster(8, 8)
 ERRORS = "together", "median matrix", "worst matrix", "median vector"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Make the runs that are missing, then print the tables."""
-    parser, models = store.command_line("columns", __doc__), list(updates.TASKS)
+    parser = store.command_line("columns", __doc__)
+    models = list(updates.TASKS)
     parser.add_argument("--models", nargs="*", choices=models, default=models, help="pretrained")
     options = store.parse(parser, arguments)
     runs = store.read(options.json)
     calls = product(units.TABLES, units.METHODS, units.SEEDS)
-    missing = [(t, m, s) for t, m, s in calls if not select(runs, task=t, method=m, seed=s)]
+    missing = [
+        (task, method, seed)
+        for task, method, seed in calls
+        if not select(runs, task=task, method=method, seed=seed)
+    ]
     store.extend(options, units.train, missing, "{task}, {method}, seed {seed}: loss {loss}")
     lacking = [(name,) for name in options.models if not select(runs, task=name)]
     runs = store.extend(options, updates.measure, lacking, "{task}, {variant}: {together}")
@@ -38,7 +49,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def losses(runs: Sequence[Run]) -> str:
     """Return how far each method ends above DDP's loss, and the error that it logs."""
     rows = []
-    for name in (each for each in units.TABLES if select(runs, task=each)):
+    for name in units.TABLES:
+        if not select(runs, task=name):
+            continue
         ddp, *others = (select(runs, task=name, method=each) for each in units.METHODS)
         exact = _mean(ddp, "loss")
         cells = (

@@ -11,15 +11,18 @@ from benchmarks.common.store import Run
 from benchmarks.quality.runs import DDP, EIGHT_BITS, FOUR_BITS, WITHOUT_COLUMNS, recipe
 from consensus_opt import ConsensusOptimizer, StackedTransport
 
-WORKERS, STEPS, BATCH = 4, 200, 256
+WORKERS = 4
+STEPS = 200
+BATCH = 256
 METHODS = DDP, FOUR_BITS, WITHOUT_COLUMNS, EIGHT_BITS
 SEEDS = 3, 4
 
 
 class Table(NamedTuple):
-    """The inputs, and the layer.
+    """A regression on tabular inputs with one linear layer.
 
     Attributes:
+        units: The scale of each input.
         is_transposed: The weight has a row for each input, as in Hugging Face's `Conv1D`.
         has_own_rates: Each input's learning rate is divided by its unit. Without that, DDP itself
             fails with units above 1,000.
@@ -32,6 +35,7 @@ class Table(NamedTuple):
 
 
 def _spread(inputs: int, largest: float) -> Tensor:
+    """Return a unit for each input, drawn log-uniformly between 1 and `largest`."""
     return largest ** torch.rand(inputs, generator=torch.Generator().manual_seed(0))
 
 
@@ -41,7 +45,9 @@ TABLES = {
     "units up to 100,000, with own rates": Table(_spread(256, 1e5), has_own_rates=True),
     "units up to 10,000,000, with own rates": Table(_spread(256, 1e7), has_own_rates=True),
     **{
-        f"transposed, 256 x {outputs}, units up to 1,000": Table(_spread(256, 1e3), outputs, True)
+        f"transposed, 256 x {outputs}, units up to 1,000": Table(
+            _spread(256, 1e3), outputs, is_transposed=True
+        )
         for outputs in (16, 32, 64, 100)
     },
 }
@@ -53,12 +59,14 @@ def train(name: str, method: str, seed: int) -> Run:
     units, outputs, is_transposed, has_own_rates = TABLES[name]
     of_inputs = torch.ones_like(units) if has_own_rates else units
     truth = torch.randn(len(units), outputs) / len(units) ** 0.5
-    weight = nn.Parameter(torch.zeros(WORKERS, *(truth if is_transposed else truth.T).shape))
+    shape = truth.shape if is_transposed else truth.T.shape
+    weight = nn.Parameter(torch.zeros(WORKERS, *shape))
 
     def loss(count: int) -> Tensor:
         x = torch.randn(WORKERS, count // WORKERS, len(units))
         y = x @ truth + 0.3 * torch.randn(*x.shape[:2], outputs)
-        return (x * of_inputs @ (weight if is_transposed else weight.mT) - y).square().mean()
+        matrix = weight if is_transposed else weight.mT
+        return (x * of_inputs @ matrix - y).square().mean()
 
     optimizer = torch.optim.Adam([weight], lr=3e-3)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)

@@ -54,7 +54,8 @@ class Classifier(nn.Module):
 
         super().__init__()
         self.body = Model.from_pretrained(name, num_labels=10, ignore_mismatched_sizes=True).train()
-        self._side, self._options = side, options
+        self._side = side
+        self._options = options
 
     def forward(self, images: Tensor) -> Tensor:
         enlarged = interpolate(images, self._side, mode="bilinear").expand(-1, 3, -1, -1)
@@ -71,12 +72,12 @@ def _adamw_with_fast_head(parameters: Iterable[Tensor], lr: float) -> AdamW:
     return AdamW([{"params": body}, {"params": [weight, bias], "lr": 1e-3}], lr, fused=True)
 
 
-_IMAGES = replace(tasks.RESNET, draw=lambda *given: tasks._images(_clothes(), *given))
+_IMAGES = replace(tasks.RESNET, draw=lambda *given: tasks.draw_images(_clothes(), *given))
 TASKS = {
     "distilgpt2": replace(
         tasks.DISTILGPT2,
         model=lambda: tasks.DISTILGPT2.model().eval(),
-        draw=lambda count, generator: tasks._windows(tasks._tokens(False), count, generator, 64),
+        draw=lambda count, generator: tasks.draw_windows(tasks.tokens(False), count, generator, 64),
         steps=40,
         batch=4,
         warm_up=0.05,
@@ -100,24 +101,33 @@ TASKS = {
 
 
 class Link:
-    """The exchange of one gradient."""
+    """Averages one gradient over the workers through a codec, and keeps their residuals."""
 
     def __init__(self, like: Tensor, variant: Variant) -> None:
         _, size, columns = Gradient.of("", like)
-        run = _columns.Run(0, size, columns * (variant.scales_vectors or like.dim() > 1), 0, size)
-        self._codec = codec = codec_for(4, [run], CPU, variant.column_scales)
+        if like.dim() < 2 and not variant.scales_vectors:
+            columns = 0
+        run = _columns.Run(0, size, columns, 0, size)
+        codec = codec_for(4, [run], CPU, variant.column_scales)
         codec.kept_levels = variant.kept_levels or codec.kept_levels
+        self._codec = codec
         self._residuals = torch.zeros(WORKERS, codec.blocks, BLOCK)
         self._messages = torch.empty(WORKERS, codec.rows, row_bytes(4), dtype=torch.uint8)
 
     def mean(self, gradients: Iterable[Tensor], out: Tensor) -> None:
-        for gradient, *state in zip(gradients, self._residuals, self._messages, strict=True):
-            self._codec.encode(gradient.flatten(), *state)
+        for gradient, residual, message in zip(
+            gradients, self._residuals, self._messages, strict=True
+        ):
+            self._codec.encode(gradient.flatten(), residual, message)
         self._codec.decode(self._messages, out.view(-1))
 
 
 class Follower:
-    """Copies of the parameters at some `places`, which follow one variant's gradients."""
+    """Trains copies of some parameters with the mean gradients that one variant decodes.
+
+    `places` are their indices. Empty tensors stand for the others, so that the task's optimizer
+    forms its usual parameter groups.
+    """
 
     def __init__(
         self, task: tasks.Task, parameters: list[Tensor], places: Iterable[int], variant: Variant
@@ -131,10 +141,10 @@ class Follower:
             self.copies[at].grad = torch.empty_like(self.copies[at])
         self._schedule = task.schedule(task.optimizer(iter(self.copies)))
 
-    def step(self, gradients: list[tuple[Tensor, ...]], clipped: float) -> None:
+    def step(self, gradients: list[tuple[Tensor, ...]], clip_factor: float) -> None:
         for at, link in self.links.items():
             link.mean(gradients[at], self.copies[at].grad)
-            self.copies[at].grad.mul_(clipped)
+            self.copies[at].grad.mul_(clip_factor)
         self._schedule.optimizer.step()
         self._schedule.step()
 
@@ -148,43 +158,61 @@ def sample_of(parameters: list[Tensor]) -> list[int]:
 def measure(name: str, seed: int = 1) -> list[Run]:
     """Return the errors of the default on the whole model, and of each variant on a sample."""
     torch.manual_seed(seed)
-    model = (task := TASKS[name]).model()
+    task = TASKS[name]
+    model = task.model()
     parameters = list(model.parameters())
-    start, sample = [p.detach().clone() for p in parameters], sample_of(parameters)
+    start = [p.detach().clone() for p in parameters]
+    sample = sample_of(parameters)
     followers = {
         key: Follower(task, parameters, range(len(start)) if key == DEFAULT else sample, variant)
         for key, variant in VARIANTS.items()
     }
-    schedule = task.schedule(optimizer := task.optimizer(iter(parameters)))
+    _train(task, model, list(followers.values()), seed)
+
+    def compare(variant: str, which: str, places: Iterable[int]) -> Run:
+        copies = followers[variant].copies
+        outcomes = [_Outcome(start[at], parameters[at].detach(), copies[at]) for at in places]
+        return {"task": name, "variant": variant, "parameters": which} | _errors(outcomes)
+
+    whole = compare(DEFAULT, "all", range(len(parameters)))
+    return [whole, *(compare(variant, "sample", sample) for variant in VARIANTS)]
+
+
+def _train(task: tasks.Task, model: nn.Module, followers: list[Follower], seed: int) -> None:
+    """Train the model with exact means, and pass the workers' gradients to the followers."""
+    parameters = list(model.parameters())
+    optimizer = task.optimizer(iter(parameters))
+    schedule = task.schedule(optimizer)
     for inputs, targets in task.batches(seed, WORKERS):
         losses = map(tasks.loss, map(model, inputs), targets)
-        gradients = [*zip(*(torch.autograd.grad(each, parameters) for each in losses), strict=True)]
-        for parameter, own in zip(parameters, gradients, strict=True):
-            parameter.grad = sum(own) / WORKERS
-        is_clipped = isinstance(optimizer, AdamW)
-        norm = nn.utils.clip_grad_norm_(parameters, 1.0).item() if is_clipped else 0.0
-        for follower in followers.values():
-            follower.step(gradients, 1 / max(norm, 1))
+        by_worker = [torch.autograd.grad(loss, parameters) for loss in losses]
+        by_parameter = list(zip(*by_worker, strict=True))
+        for parameter, gradients in zip(parameters, by_parameter, strict=True):
+            parameter.grad = sum(gradients) / WORKERS
+        clip_factor = 1.0
+        if isinstance(optimizer, AdamW):
+            norm = nn.utils.clip_grad_norm_(parameters, 1.0).item()
+            clip_factor = 1 / max(norm, 1)
+        for follower in followers:
+            follower.step(by_parameter, clip_factor)
         optimizer.step()
         schedule.step()
-    cases = [(DEFAULT, "all", range(len(start))), *((key, "sample", sample) for key in VARIANTS)]
-    return [
-        {"task": name, "variant": key, "parameters": which}
-        | _errors(
-            [(start[at], parameters[at].detach(), followers[key].copies[at]) for at in places]
-        )
-        for key, which, places in cases
-    ]
 
 
-def _errors(tensors: list[tuple[Tensor, Tensor, Tensor]]) -> Run:
-    """Summarize parameters, each as it began, as it ended, and as its copy ended."""
-    moved = torch.stack([end.dist(start) for start, end, _ in tensors])
-    apart = torch.stack([end.dist(copy) for _, end, copy in tensors])
-    errors, is_matrix = (
-        (apart / moved).nan_to_num(),
-        torch.tensor([p.dim() > 1 for p, *_ in tensors]),
-    )
+class _Outcome(NamedTuple):
+    """A parameter before and after the training, and a follower's copy after it."""
+
+    start: Tensor
+    end: Tensor
+    copy: Tensor
+
+
+def _errors(outcomes: list[_Outcome]) -> Run:
+    """Return how far the copies end from the parameters, relative to how far those have moved."""
+    moved = torch.stack([each.end.dist(each.start) for each in outcomes])
+    apart = torch.stack([each.end.dist(each.copy) for each in outcomes])
+    errors = (apart / moved).nan_to_num()
+    is_matrix = torch.tensor([each.start.dim() > 1 for each in outcomes])
     found = {
         "together": apart.norm() / moved.norm(),
         "median matrix": errors[is_matrix].median(),

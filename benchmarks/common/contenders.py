@@ -66,7 +66,10 @@ class Training:
 
 @torch.no_grad()
 def evaluate(task: Task, state: dict[str, Tensor]) -> Run:
-    """Return the held-out loss and accuracy of the ranks' mean model; they share the data."""
+    """Return the held-out loss and accuracy of the ranks' mean model.
+
+    All ranks have to call this, and each evaluates a part of the data.
+    """
     model = task.model().eval()
     model.load_state_dict(state)
     floats = (each for each in model.state_dict().values() if each.is_floating_point())

@@ -27,7 +27,7 @@ _BIN = Path(sys.executable).parent
 _MARK = "CONSENSUS_OPT_RUN"
 _OF_OTHER_LAUNCHERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT")
 _PORTS = range(10_000, 29_000)
-"""They are below the launchers' defaults, and below the ephemeral ports of Linux."""
+"""These ports are below the launchers' defaults, and below the ephemeral ports of Linux."""
 _FIXED = {
     "OMP_NUM_THREADS": "1",
     "OMPI_ALLOW_RUN_AS_ROOT": "1",

@@ -95,14 +95,14 @@ def _characters(held_out: bool) -> Tensor:
 
 
 @cache
-def _tokens(held_out: bool) -> Tensor:
+def tokens(held_out: bool) -> Tensor:
     from transformers import AutoTokenizer
 
     text = _source(held_out).decode(errors="ignore")
     return torch.tensor(AutoTokenizer.from_pretrained(PRETRAINED)(text, verbose=False).input_ids)
 
 
-def _windows(text: Tensor, count: int, generator: Generator, context: int = CONTEXT) -> Batch:
+def draw_windows(text: Tensor, count: int, generator: Generator, context: int = CONTEXT) -> Batch:
     starts = torch.randint(len(text) - context - 1, (count,), generator=generator)
     windows = text.unfold(0, context + 1, 1)[starts].long()
     return windows[:, :-1], windows[:, 1:]
@@ -116,7 +116,7 @@ def _clothes() -> data.Split:
 _photos = cache(cifar.load)
 
 
-def _images(split: data.Split, count: int, generator: Generator) -> Batch:
+def draw_images(split: data.Split, count: int, generator: Generator) -> Batch:
     chosen = torch.randint(len(split.train_y), (count,), generator=generator)
     return split.train_x[chosen], split.train_y[chosen]
 
@@ -131,8 +131,8 @@ def _distilgpt2() -> nn.Module:
 
 LANGUAGE_MODEL = Task(
     model=partial(models.GPT, CONTEXT),
-    draw=lambda count, generator: _windows(_characters(False), count, generator),
-    held_out=lambda: _windows(_characters(True), 2048, Generator().manual_seed(0)),
+    draw=lambda count, generator: draw_windows(_characters(False), count, generator),
+    held_out=lambda: draw_windows(_characters(True), 2048, Generator().manual_seed(0)),
     inner=partial(AdamW, betas=(0.9, 0.95), weight_decay=0.1, fused=True),
     lr=0.01,
     steps=1200,
@@ -140,7 +140,7 @@ LANGUAGE_MODEL = Task(
 )
 RESNET = Task(
     model=models.resnet8,
-    draw=lambda count, generator: _images(_clothes(), count, generator),
+    draw=lambda count, generator: draw_images(_clothes(), count, generator),
     held_out=lambda: (_clothes().test_x[:4096], _clothes().test_y[:4096]),
     inner=partial(SGD, momentum=0.9, nesterov=True, weight_decay=5e-4, fused=True),
     lr=0.1,
@@ -149,7 +149,7 @@ RESNET = Task(
 )
 CIFAR_RESNET = Task(
     model=partial(models.resnet8, channels=3),
-    draw=lambda count, generator: _images(_photos(), count, generator),
+    draw=lambda count, generator: draw_images(_photos(), count, generator),
     held_out=lambda: (_photos().test_x, _photos().test_y),
     inner=RESNET.inner,
     lr=0.1,
@@ -166,8 +166,8 @@ CIFAR_VIT = replace(
 )
 DISTILGPT2 = Task(
     model=_distilgpt2,
-    draw=lambda count, generator: _windows(_tokens(False), count, generator, context=96),
-    held_out=lambda: _windows(_tokens(True), 64, Generator().manual_seed(0), context=96),
+    draw=lambda count, generator: draw_windows(tokens(False), count, generator, context=96),
+    held_out=lambda: draw_windows(tokens(True), 64, Generator().manual_seed(0), context=96),
     inner=partial(AdamW, fused=True),
     lr=1e-4,
     steps=44,

@@ -34,7 +34,7 @@ LINK = 10
 TRAFFIC = {DDP: (1, 2 / 3), FP16: (1 / 2, 2 / 3), QUANTIZED: (34 / 256, 0), STREAMING: (1 / 30, 1)}
 """For estimates: the share of DDP's bytes, and the share of a step during which they can travel."""
 LOOKS = 6
-"""The points of a curve."""
+"""The number of points on each loss curve."""
 _COLOURS = dict(zip(TRAFFIC, ("#4c4c4c", "#a6a6a6", "#e69f00", "#0072b2"), strict=True))
 
 

@@ -127,7 +127,8 @@ def bandwidth_for(size: int, seconds: float) -> float:
 
 def token_bucket(bandwidth: float) -> list[str]:
     """Return a limit for `tc`."""
-    rate, burst = f"{round(8 * bandwidth)}bit", f"{_burst(bandwidth)}b"
+    rate = f"{round(8 * bandwidth)}bit"
+    burst = f"{_burst(bandwidth)}b"
     queue = f"{round(max(1e6, 0.05 * bandwidth))}b"  # 50 ms of a slow link would drop packets
     return ["tbf", "rate", rate, "burst", burst, "limit", queue]
 

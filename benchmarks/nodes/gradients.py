@@ -14,23 +14,32 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks import network
 from benchmarks.common import report, store
 from benchmarks.nodes import gradients_rank
 from benchmarks.nodes.launch import launch
 
+
+class Job(NamedTuple):
+    """One row of the table."""
+
+    launcher: str
+    zero_stage: int = 0
+    ranks_per_node: int = 1
+
+
 JOBS = {
-    "torchrun": ("torchrun", 0, 1),
-    "horovodrun": ("horovodrun", 0, 1),
-    "mpirun": ("mpirun", 0, 1),
-    "deepspeed": ("deepspeed", 0, 1),
-    "deepspeed, ZeRO 1": ("deepspeed", 1, 1),
-    "deepspeed, ZeRO 2": ("deepspeed", 2, 1),
-    "deepspeed, ZeRO 3": ("deepspeed", 3, 1),
-    "deepspeed, ZeRO 2, two ranks per node": ("deepspeed", 2, 2),
+    "torchrun": Job("torchrun"),
+    "horovodrun": Job("horovodrun"),
+    "mpirun": Job("mpirun"),
+    "deepspeed": Job("deepspeed"),
+    "deepspeed, ZeRO 1": Job("deepspeed", zero_stage=1),
+    "deepspeed, ZeRO 2": Job("deepspeed", zero_stage=2),
+    "deepspeed, ZeRO 3": Job("deepspeed", zero_stage=3),
+    "deepspeed, ZeRO 2, two ranks per node": Job("deepspeed", zero_stage=2, ranks_per_node=2),
 }
-"""The launcher, the ZeRO stage and the ranks per node of each row."""
 LINKS = (1, 2, 4)
 
 
@@ -40,8 +49,9 @@ def measure(job: str, turns: int = 7, links: Sequence[int] = LINKS) -> list[stor
     bandwidth = gradients_rank.bandwidth(1)
     with tempfile.TemporaryDirectory() as folder, network.cluster(2, bandwidth) as nodes:
         file = Path(folder, "runs.json")
-        words = gradients_rank.__file__, launcher, stage, turns, ",".join(map(str, links)), file
-        launch(launcher, nodes, Path(folder), shlex.join(map(str, (*words, *nodes))), ranks)
+        arguments = [launcher, str(stage), str(turns), ",".join(map(str, links)), str(file), *nodes]
+        program = shlex.join([gradients_rank.__file__, *arguments])
+        launch(launcher, nodes, Path(folder), program, ranks)
         return [{"job": job, **run} for run in json.loads(file.read_text())]
 
 

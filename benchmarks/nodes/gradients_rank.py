@@ -75,7 +75,7 @@ def _all_reduce(model: nn.Module) -> None:
 def without_network(launcher: str, stage: int, model: nn.Module) -> Step:
     """Return a step inside one node. ZeRO takes time of its own, so DeepSpeed keeps its engine."""
     if launcher == "deepspeed":
-        return wrap(launcher, TASK, model, NO_ROUNDS, **options_of(launcher, stage, model))[1]
+        return wrap(launcher, TASK, model, NO_ROUNDS, **options_of(launcher, stage, model)).step
     return step_of(model, TASK.optimizer(model.parameters()))
 
 

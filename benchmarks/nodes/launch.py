@@ -71,4 +71,5 @@ def commands(launcher: str, program: str, folder: Path, nodes: int, ranks: int) 
 def launch(launcher: str, nodes: Sequence[str], folder: Path, program: str, ranks: int) -> None:
     """Run a script on so many ranks in each namespace of `network.cluster`."""
     lines = commands(launcher, program, folder, len(nodes), ranks)
-    on_nodes(lines, folder, 540, **write_ssh(folder, nodes)).checked()
+    environment = write_ssh(folder, nodes)
+    on_nodes(lines, folder, 540, **environment).checked()

@@ -71,7 +71,8 @@ def restart(name: str, folder: Path, model: str) -> None:
             environment |= slurm.start(nodes, folder / "slurm")
             environment["SBATCH_OUTPUT"] = log = str(folder / "slurm" / "job.out")
             block = f"trap 'cat {log}' EXIT; {block}"
-        job = partial(on_nodes, [block] * (2 if "$NODE" in block else 1), folder, 1800)
+        lines = [block, block] if "$NODE" in block else [block]
+        job = partial(on_nodes, lines, folder, 1800)
         first = pool.submit(job, **environment)
         _kill_after_a_checkpoint(nodes[1], out, first)
         print(f"==== {name}: killed, status {first.result().status}\n{first.result().output}")
@@ -100,9 +101,11 @@ def main() -> None:
     add("runs", nargs="*", help=f"of {', '.join(IMAGENET)}; all by default")
     add("--model", default="squeezenet1_1", help="of torchvision (squeezenet1_1)")
     options = parser.parse_args()
-    if unknown := set(options.runs) - set(IMAGENET):
+    unknown = set(options.runs) - set(IMAGENET)
+    if unknown:
         parser.error(f"there is no run {unknown.pop()!r}; write one of {', '.join(IMAGENET)}")
-    if obstacle := network.obstacle():
+    obstacle = network.obstacle()
+    if obstacle:
         sys.exit(obstacle)
     if not ((folder := options.folder.resolve()) / "images").exists():
         write_images(folder)

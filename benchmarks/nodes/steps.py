@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -13,13 +13,16 @@ from benchmarks.common.tasks import Task, loss
 from consensus_opt import ConsensusOptimizer, Method, local_sgd
 
 NO_ROUNDS = local_sgd(10**6)
-"""Gradients are averaged inside each node all the same."""
+"""A method whose first round never comes. Gradients are still averaged inside each node."""
 Step = Callable[[Tensor, Tensor], None]
 
 
-def wrap(
-    launcher: str, task: Task, model: nn.Module, method: Method, **options: Any
-) -> tuple[ConsensusOptimizer, Step]:
+class Wrapped(NamedTuple):
+    optimizer: ConsensusOptimizer
+    step: Step
+
+
+def wrap(launcher: str, task: Task, model: nn.Module, method: Method, **options: Any) -> Wrapped:
     """Return the optimizer as a user of this launcher makes it, and one training step.
 
     The options are for DeepSpeed's configuration, or for DDP.
@@ -31,7 +34,7 @@ def wrap(
         config = engine_config(task) | options
         config["consensus"] = {"method": method, "replica_size": "node"}
         engine = deepspeed.initialize(model=model, optimizer=inner, config=config)[0]
-        return deepspeed.consensus_of(engine), step_of_engine(engine)
+        return Wrapped(deepspeed.consensus_of(engine), step_of_engine(engine))
     if launcher == "horovodrun":
         import consensus_opt.integrations.horovod as hvd
 
@@ -39,10 +42,11 @@ def wrap(
         optimizer = hvd.DistributedOptimizer(inner, method=method, model=model, replica_size="node")
     else:
         if launcher == "torchrun":
-            dist.is_initialized() or dist.init_process_group("gloo")
+            if not dist.is_initialized():
+                dist.init_process_group("gloo")
             model = nn.parallel.DistributedDataParallel(model, **options)
         optimizer = ConsensusOptimizer(inner, method, model=model, replica_size="node")
-    return optimizer, step_of(model, optimizer)
+    return Wrapped(optimizer, step_of(model, optimizer))
 
 
 def engine_config(task: Task) -> dict[str, Any]:

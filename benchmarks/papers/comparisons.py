@@ -25,7 +25,8 @@ from consensus_opt import (
 )
 from consensus_opt.methods.schedules import Constant
 
-DDP, OURS = "DDP", "controlled_streaming()"
+DDP = "DDP"
+OURS = "controlled_streaming()"
 QUANTIZED = "quantized_gradients(column_scales=False)"
 IN_STEPS = "controlled_streaming(target=0.33)"
 FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control in the second phase"

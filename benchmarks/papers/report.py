@@ -56,7 +56,8 @@ def regularized(runs: Sequence[Run]) -> str:
         test = report.spread([run["test"] for run in own])
         return f"{test} ({fmean(run['train'] for run in own):.1f})" if own else ""
 
-    rows = [[each, *(cell(name, each) for name in names)] for each in COMPARISONS[names[0]].methods]
+    methods = COMPARISONS[names[0]].methods
+    rows = [[method, *(cell(name, method) for name in names)] for method in methods]
     return report.markdown(["method", *(COMPARISONS[name].title for name in names)], rows)
 
 

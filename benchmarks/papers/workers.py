@@ -88,7 +88,9 @@ class Quantized(DataParallel):
 
     def bytes(self) -> float:
         runs = [Run(0, size, columns) for _, size, columns in self._bucket]
-        rows = sum(run.blocks + self._exchange.column_scales * run.header_rows for run in runs)
+        rows = sum(run.blocks for run in runs)
+        if self._exchange.column_scales:
+            rows += sum(run.header_rows for run in runs)
         return rows * row_bytes(self._exchange.bits) / self.flat.nbytes
 
     def state_dict(self) -> State:

@@ -38,7 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the options; a wrong one ends the program with what is allowed."""
-    parser, choices = store.command_line("quality", __doc__), list(TASKS)
+    parser = store.command_line("quality", __doc__)
+    choices = list(TASKS)
     add, count = parser.add_argument, store.positive_int
     add("--tasks", nargs="+", choices=choices, default=choices, metavar="TASK", help="what runs")
     add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")

@@ -25,7 +25,6 @@ from consensus_opt.quantized._exchange import Exchange
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
-"""How the methods of the second table begin."""
 
 
 def recipe(text: str) -> Method:
@@ -70,8 +69,9 @@ def _as_ddp(training: Training, n: int, seed: int) -> Run:
 def _quantized(training: Training, n: int, method: Method, seed: int) -> Run:
     """The exchange comes before clipping, as in a real backward pass."""
     workers = Stacked(training, training.model(), n)
-    workers.exchange = exchange = Exchange(method.gradient_bits, method.column_scales is not False)
+    exchange = Exchange(method.gradient_bits, method.column_scales is not False)
     exchange.connect(StackedTransport(n))
+    workers.exchange = exchange
     list(fit(workers, workers.optimizers(), training.batches(seed, n)))
     of_ddp = 2 * (n - 1) * sum(p.nbytes for p in workers.parameters.values()) // n
     sent = round(exchange.bytes_sent / training.steps / of_ddp, 6)

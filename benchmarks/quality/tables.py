@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
+from typing import NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
@@ -58,25 +59,39 @@ def fraction(pairs: Pairs) -> str:
     return f"1/{1 / sent:.0f}" if 0 < sent < 0.3 else f"{sent:.2f}"
 
 
-def _lines(runs: Sequence[Run], seeds: Sequence[int]) -> list[tuple[str, int, str, bool]]:
-    """Return task, workers, method and `real` of each row, and of all else that has run."""
-    lines = {(*row[:2], each, False) for row in ROWS for each in row.methods}
-    lines |= {
-        (run["task"], run["workers"], run["method"], run.get("real", False))
-        for run in runs
-        if run["task"] in TASKS and run["seed"] in seeds
-        if not run["method"].startswith((DDP, *ablations.ABLATIONS))
-    }
-    return sorted(lines, key=lambda line: ([*TASKS].index(line[0]), line))
+class _Setup(NamedTuple):
+    """What the seeds of a training have in common. `real` means real ranks, not stacked workers."""
+
+    task: str
+    workers: int
+    method: str
+    real: bool = False
+
+
+def _setups(runs: Sequence[Run], seeds: Sequence[int]) -> list[_Setup]:
+    """Return the setups of `ROWS` and all others that have run, without DDP and the ablations."""
+    setups = {_Setup(row.task, row.workers, method) for row in ROWS for method in row.methods}
+    for run in runs:
+        is_left_out = run["method"].startswith((DDP, *ablations.ABLATIONS))
+        if run["task"] in TASKS and run["seed"] in seeds and not is_left_out:
+            setups.add(_Setup(run["task"], run["workers"], run["method"], run.get("real", False)))
+    return sorted(setups, key=lambda setup: (list(TASKS).index(setup.task), setup))
 
 
 def defaults(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     """Return the gap to DDP of both methods. Brackets count the seeds where some are missing."""
+
+    def cell(pairs: Pairs) -> str:
+        if 0 < len(pairs) < len(seeds):
+            return f"{_gap(pairs)} ({len(pairs)})"
+        return _gap(pairs)
+
     rows = []
-    for task, workers in dict.fromkeys(line[:2] for line in _lines(runs, seeds)):
-        both = [paired(runs, seeds, task, workers, each, False) for each in (FOUR_BITS, LINE)]
-        cells = (_gap(each) + f" ({len(each)})" * (0 < len(each) < len(seeds)) for each in both)
-        rows.append([_name(task), str(workers), *cells, _traffic(both[1])])
+    for task, workers in dict.fromkeys((each.task, each.workers) for each in _setups(runs, seeds)):
+        quantized = paired(runs, seeds, task, workers, FOUR_BITS, real=False)
+        streamed = paired(runs, seeds, task, workers, LINE, real=False)
+        cells = cell(quantized), cell(streamed), _traffic(streamed)
+        rows.append([_name(task), str(workers), *cells])
     headings = f"`{FOUR_BITS}`", f"`{LINE}`", "its bytes; blocking steps"
     return report.markdown(["task", "workers", *headings], rows)
 
@@ -84,10 +99,11 @@ def defaults(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
 def variants(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     """Return the gap to DDP of the other methods and arguments, and of runs on real ranks."""
     rows = []
-    for task, workers, method, real in _lines(runs, seeds):
+    for task, workers, method, real in _setups(runs, seeds):
         if real or method not in (FOUR_BITS, LINE):
             pairs = paired(runs, seeds, task, workers, method, real)
-            names = _name(task), f"{workers}{', real ranks' * real}", f"`{method}`"
+            count = f"{workers}, real ranks" if real else str(workers)
+            names = _name(task), count, f"`{method}`"
             rows.append([*names, _gap(pairs), _traffic(pairs), str(len(pairs))])
     headings = "method", "loss - DDP's", "bytes; blocking steps", "seeds"
     return report.markdown(["task", "workers", *headings], rows)
@@ -121,7 +137,9 @@ def _gap(pairs: Pairs) -> str:
 
 
 def _name(task: str) -> str:
-    return task + " (held out)" * (task in HELD_OUT and task != "lars")  # it has a rule now
+    if task in HELD_OUT and task != "lars":  # the package has a rule that was made for LARS
+        return f"{task} (held out)"
+    return task
 
 
 def _traffic(pairs: Pairs) -> str:
@@ -129,5 +147,7 @@ def _traffic(pairs: Pairs) -> str:
         return ""
     if "waits" not in pairs[0][0]:
         return fraction(pairs)
-    several = f", {exchanges(pairs):.1f} exchanges" * (round(exchanges(pairs), 1) > 1)
-    return f"{fraction(pairs)}; {mean(pairs, 'waits'):.0%}{several}"
+    text = f"{fraction(pairs)}; {mean(pairs, 'waits'):.0%}"
+    if round(exchanges(pairs), 1) > 1:
+        text += f", {exchanges(pairs):.1f} exchanges"
+    return text

@@ -17,7 +17,7 @@ import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -40,7 +40,9 @@ from consensus_opt.transports.compressors.self_check import operations_for
 from consensus_opt.transports.compressors.signs import BLOCK_BYTES
 
 LAUNCHERS = "torchrun", "horovodrun-gloo", "mpirun"
-MEMORY, QUANTIZED, FP16 = "one pass through memory", "quantized_gradients()", "fp16"
+MEMORY = "one pass through memory"
+QUANTIZED = "quantized_gradients()"
+FP16 = "fp16"
 
 
 def in_turns(
@@ -61,7 +63,12 @@ def quantize(codec: Codec, flat: torch.Tensor, out: torch.Tensor) -> Action:
     residual = torch.zeros(codec.blocks, BLOCK)
     messages = torch.zeros(2, codec.rows, row_bytes(codec.bits), dtype=torch.uint8)
     codec.encode(flat, residual, messages[1])
-    return lambda: (codec.encode(flat, residual, messages[0]), codec.decode(messages, out))
+
+    def action() -> None:
+        codec.encode(flat, residual, messages[0])
+        codec.decode(messages, out)
+
+    return action
 
 
 def send_signs(kind: Callable[[Blocks, Part], Operations], shapes: Shapes, bits: int) -> Action:
@@ -83,8 +90,13 @@ def time_codecs(shapes: Shapes, turns: int) -> dict[str, float]:
     flat, out = torch.randn(2, values(shapes))
     gradients = tuple(Gradient.of(str(i), torch.empty(each)) for i, each in enumerate(shapes))
     chosen = Layout(gradients, 4, True, Place(2, 0, 1, 0), flat.device).codec
+
+    def pass_through_memory() -> None:
+        out.add_(flat)
+        out.zero_()
+
     actions = {
-        MEMORY: lambda: (out.add_(flat), out.zero_()),
+        MEMORY: pass_through_memory,
         "the casts of DDP's fp16 hook": lambda: out.copy_(flat.half().div_(2)),
         "4 bits": quantize(chosen, flat, out),
         "4 bits, plain operations": quantize(Codec(4, chosen.runs, flat.device, True), flat, out),
@@ -95,9 +107,22 @@ def time_codecs(shapes: Shapes, turns: int) -> dict[str, float]:
     return in_turns(actions, turns)
 
 
-def trainings(launcher: str, shapes: Shapes) -> dict[str, tuple[nn.Module, Any]]:
+class Training(NamedTuple):
+    model: nn.Module
+    optimizer: Any
+
+
+class StepTimes(NamedTuple):
+    """The CPU seconds that each way to average adds to a step of this rank."""
+
+    rank: int
+    added: dict[str, float]
+
+
+def trainings(launcher: str, shapes: Shapes) -> dict[str, Training]:
     """Return a model and an optimizer without averaging, with the method, and with fp16."""
     models = [Summed([nn.Parameter(torch.randn(each)) for each in shapes]) for _ in range(3)]
+    plain_model, our_model, fp16_model = models
     alone, ours, theirs = (torch.optim.SGD(each.parameters(), lr=1e-3) for each in models)
     if launcher == "horovodrun-gloo":
         import horovod.torch as hvd
@@ -105,17 +130,20 @@ def trainings(launcher: str, shapes: Shapes) -> dict[str, tuple[nn.Module, Any]]
         from consensus_opt.integrations.horovod import DistributedOptimizer
 
         hvd.init()
-        ours = DistributedOptimizer(ours, method=quantized_gradients(), model=models[1])
-        named = models[2].named_parameters(prefix=FP16)
+        ours = DistributedOptimizer(ours, method=quantized_gradients(), model=our_model)
+        named = fp16_model.named_parameters(prefix=FP16)
         theirs = hvd.DistributedOptimizer(theirs, named, hvd.Compression.fp16)
     else:
         if launcher == "torchrun":
             dist.init_process_group("gloo")
-            models[1:] = map(nn.parallel.DistributedDataParallel, models[1:])
-            models[2].register_comm_hook(None, fp16_compress_hook)
-        ours = ConsensusOptimizer(ours, quantized_gradients(), model=models[1])
-    found = {"alone": (models[0], alone), QUANTIZED: (models[1], ours)}
-    return found if launcher == "mpirun" else found | {FP16: (models[2], theirs)}  # MPI has none
+            our_model = nn.parallel.DistributedDataParallel(our_model)
+            fp16_model = nn.parallel.DistributedDataParallel(fp16_model)
+            fp16_model.register_comm_hook(None, fp16_compress_hook)
+        ours = ConsensusOptimizer(ours, quantized_gradients(), model=our_model)
+    found = {"alone": Training(plain_model, alone), QUANTIZED: Training(our_model, ours)}
+    if launcher != "mpirun":  # MPI has no sum in fp16
+        found[FP16] = Training(fp16_model, theirs)
+    return found
 
 
 def step(model: nn.Module, optimizer: Any) -> None:
@@ -124,19 +152,29 @@ def step(model: nn.Module, optimizer: Any) -> None:
     optimizer.step()
 
 
-def time_steps(launcher: str, shapes: Shapes, turns: int) -> tuple[int, dict[str, float]]:
-    """Return this rank, and the CPU seconds that each way to average adds to its step."""
+def time_steps(launcher: str, shapes: Shapes, turns: int) -> StepTimes:
+    """Time each kind of step. All ranks have to call this."""
     logging.getLogger("consensus_opt").setLevel("ERROR")
     found = trainings(launcher, shapes)
-    transport = found[QUANTIZED][1].transport
+    transport = found[QUANTIZED].optimizer.transport
+
+    def barrier() -> None:
+        transport.gather(torch.zeros(1))
+
     actions = {name: partial(step, *each) for name, each in found.items()}
-    seconds = in_turns(actions, turns, lambda: transport.gather(torch.zeros(1)))
+    seconds = in_turns(actions, turns, before=barrier)
     alone = seconds.pop("alone")
-    return transport.rank, {name: each - alone for name, each in seconds.items()}
+    return StepTimes(transport.rank, {name: each - alone for name, each in seconds.items()})
 
 
 def measure(tensors: int, turns: int, launchers: Sequence[str] = LAUNCHERS[:1]) -> dict[str, Any]:
     """Print and return the seconds of the codecs, and those of the steps under each launcher."""
+    codecs = _measure_codecs(tensors, turns)
+    steps = _measure_steps(tensors, turns, launchers)
+    return {"codecs": codecs, "steps": steps}
+
+
+def _measure_codecs(tensors: int, turns: int) -> dict[str, float]:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     codecs = time_codecs(resnet50()[:tensors], turns)
@@ -144,19 +182,27 @@ def measure(tensors: int, turns: int, launchers: Sequence[str] = LAUNCHERS[:1]) 
     rows = [[name, f"{1000 * t:.1f}", f"{t / codecs[MEMORY]:.1f}"] for name, t in codecs.items()]
     title = "Encoding ResNet-50 and decoding two messages, one core"
     report.show(report.table(title, ["codec", "CPU ms", "passes through memory"], rows))
-    line, steps, rows = [f"--tensors={tensors}", f"--repetitions={turns}"], {}, []
+    return codecs
+
+
+def _measure_steps(tensors: int, turns: int, launchers: Sequence[str]) -> dict[str, Any]:
+    line = [f"--tensors={tensors}", f"--repetitions={turns}"]
+    steps = {}
+    rows = []
     for kind in launchers:
         found = among_ranks(kind, 2, "benchmarks.rounds.cpu_time", [*line, f"--launchers={kind}"])
-        steps[kind], ours, theirs = found, found[QUANTIZED], found.get(FP16)
+        steps[kind] = found
+        ours = found[QUANTIZED]
+        theirs = found.get(FP16)
         beside = [f"{1000 * theirs:.1f}", f"{ours / theirs:.2f}"] if theirs else ["-", "-"]
         rows.append([kind, f"{1000 * ours:.1f}", *beside])
     title = "CPU ms that averaging adds to a step, 2 ranks"
     report.show(report.table(title, ["launcher", QUANTIZED, "its fp16", "ratio"], rows))
-    return {"codecs": codecs, "steps": steps}
+    return steps
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure under each launcher; or be one of its ranks."""
+    """Start a job under each launcher. The ranks of those jobs run this function too."""
     parser = command_line("rounds.cpu_time", __doc__)
     add = parser.add_argument
     add("--launchers", nargs="+", choices=LAUNCHERS, default=LAUNCHERS[:1])

@@ -63,6 +63,7 @@ class Job(Cluster):
         self.gpu.pause(host_seconds)
 
     def _fill(self, most_values: float) -> list[PredictedBucket]:
+        """Return the gradient buckets, in the order of the backward pass."""
         parameters = {p: p for p in [*self.parameters][::-1]}
         return list(map(PredictedBucket, fill(parameters, self.inside.bucket_bytes, most_values)))
 
@@ -132,7 +133,8 @@ class Job(Cluster):
         is_ours = link.engine != "torch"  # DDP fills its own buckets
         buckets = self._fill(bucket_values(total) if is_ours else total)
         described = {p: Gradient.of(str(i), p) for i, p in enumerate(self.parameters)}
-        (exchange := Exchange(4)).connect(transport)
+        exchange = Exchange(4)
+        exchange.connect(transport)
 
         @starting
         def start(bucket: PredictedBucket) -> None:
