@@ -1,5 +1,5 @@
 """A simulated GPU, on which `step_cost` and the tests run the package's CUDA branches.
 
-`device` replaces ``torch.cuda``, with the help of `streams` and `allocator`. `cluster` adds NCCL
-and the links between nodes.
+`device` replaces ``torch.cuda``, with the help of `streams`, `allocator` and `caching`.
+`cluster` adds NCCL and the links between nodes.
 """

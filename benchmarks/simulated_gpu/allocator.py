@@ -22,23 +22,32 @@ class Allocation(NamedTuple):
     graph: Graph | None
 
 
+class _FreedBlock(NamedTuple):
+    """The line that allocated a block, and each stream's last kernel that may still use it."""
+
+    line: str
+    uses: Counter[Timeline]
+
+
 class Allocator:
     """Adds a race to the GPU's if a block may be reused while another stream has work on it.
 
     Attributes:
-        complete: Follows all that any host thread has waited for.
+        complete: The timeline of all work that any host thread has waited for.
     """
 
     def __init__(self, gpu: Any) -> None:
-        self._gpu, self.complete = gpu, Timeline()
-        self._freed = defaultdict[Stream, list[tuple[str, Counter[Timeline]]]](list)
+        self._gpu = gpu
+        self.complete = Timeline()
+        self._freed = defaultdict[Stream, list[_FreedBlock]](list)
 
     def allocate(self, storage: Any, line: str) -> None:
         """Take a block on the current stream, whose queued kernels may still use it."""
         stream = self._gpu.current_stream(DEVICE)
         self.reuse(stream)
         storage.made = Allocation(stream, line, set(), stream.graph)
-        finalize(storage, self._free, storage.made, storage.latest).atexit = False
+        finalizer = finalize(storage, self._free, storage.made, storage.latest)
+        finalizer.atexit = False
         storage.latest[stream] = stream.known[stream]
         storage.accesses[stream][range(1 << 62), True] = stream.known[stream]
 
@@ -46,13 +55,16 @@ class Allocator:
         held_for = [each.known for each in (self.complete, made.stream, *made.recorded)]
         uses = {s: n for s, n in latest.items() if all(known[s] < n for known in held_for)}
         if uses:
-            self._freed[made.stream].append((made.line, Counter(uses)))
+            self._freed[made.stream].append(_FreedBlock(made.line, Counter(uses)))
             gpu = self._gpu
             if gpu.host.name != "training" and gpu.current_stream(DEVICE) is not made.stream:
                 self.reuse(made.stream)  # its own thread goes on meanwhile
 
     def reuse(self, stream: Stream) -> None:
-        """Give away the freed blocks of a stream; any kernel of the script may have allocated."""
+        """Treat the freed blocks of a stream as reused, and report those that are still in use.
+
+        This runs before every kernel, because the script may have allocated memory for it.
+        """
         for line, uses in self._freed.pop(stream, ()):
             if uses - (stream.known | self.complete.known):
                 self._gpu.races.add(f"{line} is freed early")

@@ -92,7 +92,8 @@ class Cluster:
         stream.wait_stream(gpu.current_stream(DEVICE))
         stream.time = self._last_start = max(stream.time, gpu.host.time, self._last_start)
         gpu.run(seconds, reads, writes, stream)
-        self._held[end := stream.record_event()] = [*reads, *writes]
+        end = stream.record_event()
+        self._held[end] = [*reads, *writes]
 
         def wait() -> None:
             gpu.current_stream(DEVICE).wait_event(end)
@@ -135,14 +136,16 @@ class Cluster:
         self.gpu.count("all-to-all")
         assert len(received) == len(sent) == group.size()
         assert all(each.is_cuda and each.is_contiguous() for each in (*received, *sent))
-        sent, received = ([t for t in each if t.numel()] for each in (sent, received))
+        sent = [tensor for tensor in sent if tensor.numel()]
+        received = [tensor for tensor in received if tensor.numel()]
         return self._call(group, sum(t.nbytes for t in sent), 1, sent, received)
 
 
 def _echo_on_host() -> None:
     """Answer each receive with the send that has its position, or else with zeros."""
     group: Any = dist.ProcessGroup
-    targets, real_post = deque[Tensor](), TorchTransport.post
+    targets = deque[Tensor]()
+    real_post = TorchTransport.post
     done = SimpleNamespace(wait=list, is_completed=lambda: True)
 
     def recv(_: Any, tensors: list[Tensor], *__: Any) -> Any:
@@ -151,15 +154,19 @@ def _echo_on_host() -> None:
 
     def send(_: Any, tensors: list[Tensor], *__: Any) -> Any:
         assert tensors[0].is_cpu, "gloo sends no GPU tensors"
-        if targets and (target := targets.popleft()).shape == tensors[0].shape:
-            target.copy_(tensors[0])
+        if targets:
+            target = targets.popleft()
+            if target.shape == tensors[0].shape:
+                target.copy_(tensors[0])
         return done
 
     def post(*arguments: Any) -> Pending:
         targets.clear()
         return real_post(*arguments)
 
-    group.recv, group.send, TorchTransport.post = recv, send, post
+    group.recv = recv
+    group.send = send
+    TorchTransport.post = post
 
 
 def time_host_messages(

@@ -29,6 +29,7 @@ from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, in_kernel_
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.simulated_gpu.allocator import Allocation, Allocator
+from benchmarks.simulated_gpu.caching import CachedResult, is_repeatable, layout_of
 from benchmarks.simulated_gpu.streams import DEVICE as DEVICE
 from benchmarks.simulated_gpu.streams import (
     CaptureError,
@@ -92,17 +93,16 @@ class SimulatedGPU:
     """
 
     def __init__(self) -> None:
-        self.log, self.races, self.selected = (
-            Counter[tuple[str, str, str]](),
-            set[str](),
-            set[int](),
-        )
+        self.log = Counter[tuple[str, str, str]]()
+        self.races = set[str]()
+        self.selected = set[int]()
         self.host, self.compute_stream = Host("training"), Stream(self)
         self.has_kernels = self.finds_races = True
         self.python_seconds = 0.0
         self.graph: Graph | None = None
-        self.allocator, self._queued = Allocator(self), set[Stream]()
-        self.results: dict[Any, Any] = {}  # their layouts, by operation and its arguments'
+        self.allocator = Allocator(self)
+        self._queued = set[Stream]()
+        self.results: dict[Any, CachedResult] = {}  # by operation and its arguments' layouts
         self._threads: list[Callable[[], Any]] = []
         self._fakes = FakeTensorMode(allow_non_fake_inputs=True)
         self._install()
@@ -222,7 +222,8 @@ class SimulatedGPU:
     def allocate(self, results: Iterable[Any]) -> None:
         """Give a block to each of these tensors that is new."""
         for tensor in _fakes(results) if self.finds_races else ():
-            if (storage := _memory(tensor)[0]).made is None:
+            storage, _ = _memory(tensor)
+            if storage.made is None:
                 self.allocator.allocate(storage, _line())
 
     def access(self, stream: Stream, storage: _Storage, span: range, is_write: bool) -> None:
@@ -353,17 +354,20 @@ class _Dispatch(TorchDispatchMode):
         sizes = (len(each) if isinstance(each, list) else None for each in args)
         inputs = {id(t): place for place, t in enumerate(leaves) if isinstance(t, Tensor)}
         aliases = (inputs.get(id(leaf)) for leaf in leaves)  # x.add_(x) differs from x.add_(y)
-        key = op, *kwargs, *sizes, *aliases, *map(_layout, leaves)
-        if (known := self._gpu.results.get(key)) is None:
+        key = op, *kwargs, *sizes, *aliases, *map(layout_of, leaves)
+        known = self._gpu.results.get(key)
+        if known is None:
             with self._gpu._fakes:
                 result = op(*args, **kwargs)
-            if _is_repeatable(op):
-                outputs = [inputs.get(id(t), _layout(t)) for t in _fakes(_leaves([result]))]
-                self._gpu.results[key] = type(result), outputs
+            if is_repeatable(op):
+                outputs = [inputs.get(id(t), layout_of(t)) for t in _fakes(_leaves([result]))]
+                self._gpu.results[key] = CachedResult(type(result), outputs)
             return result
         kind, outputs = known
         made = [leaves[each] if isinstance(each, int) else self._empty(*each) for each in outputs]
-        return made[0] if kind is FakeTensor else kind(made) if made else None
+        if kind is FakeTensor:
+            return made[0]
+        return kind(made) if made else None
 
     def _empty(self, shape: Any, strides: Any, dtype: torch.dtype, device: torch.device) -> Tensor:
         meta = torch.empty_strided(shape, strides, dtype=dtype, device="meta")
@@ -393,19 +397,10 @@ class _Dispatch(TorchDispatchMode):
         return target
 
 
-def _is_repeatable(op: Any) -> bool:
-    """Tell whether it returns only new tensors and its own arguments, as their layouts dictate."""
-    is_special = op in (_ATEN._unsafe_view.default, _ATEN.set_.source_Storage_storage_offset)
-    return (
-        op.namespace == "aten"
-        and not (is_special or "range" in op.__name__ or torch.Tag.inplace_view in op.tags)
-        and all("Tensor" in str(each.type) for each in op._schema.returns)
-    )
-
-
 def _record_stream(tensor: Tensor, stream: Stream) -> None:
-    if (made := _memory(tensor)[0].made) is not None:
-        made.recorded.add(stream)
+    storage, _ = _memory(tensor)
+    if storage.made is not None:
+        storage.made.recorded.add(stream)
 
 
 def _invent_values(tensor: Tensor) -> None:
@@ -422,12 +417,6 @@ def _fakes(values: Iterable[Any]) -> list[Tensor]:
 
 def _leaves(values: Iterable[Any]) -> list[Any]:
     return [leaf for v in values for leaf in (v if isinstance(v, list | tuple) else [v])]
-
-
-def _layout(value: Any) -> Any:
-    if not isinstance(value, Tensor):
-        return float if isinstance(value, float) else (type(value), value)
-    return value.shape, value.stride(), value.dtype, getattr(value, "fake_device", None)
 
 
 def _memory(tensor: Tensor) -> tuple[_Storage, range]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import ref
 
 import torch
@@ -27,7 +27,8 @@ class Timeline:
     graph: Graph | None = None
 
     def __init__(self) -> None:
-        self.time, self.known = 0.0, Counter[Timeline]()
+        self.time = 0.0
+        self.known = Counter[Timeline]()
 
     def follow(self, other: Timeline) -> None:
         self.time = max(self.time, other.time)
@@ -40,7 +41,8 @@ class Host(Timeline):
 
     def __init__(self, name: str) -> None:
         super().__init__()
-        self.name, self.device_index = name, 0
+        self.name = name
+        self.device_index = 0
         self.streams: dict[int, Stream] = {}
         self.downloads = Counter[Timeline]()
 
@@ -50,7 +52,8 @@ class Stream(Timeline):
 
     def __init__(self, gpu: Any, device: Any = DEVICE, **_: Any) -> None:
         super().__init__()
-        self._gpu, self.device = gpu, device
+        self._gpu = gpu
+        self.device = device
 
     def wait_stream(self, other: Timeline) -> None:
         self._wait(other)
@@ -93,6 +96,14 @@ class Event(Stream):
         return 1000 * (end.time - self.time)
 
 
+class _Access(NamedTuple):
+    """A captured kernel's use of memory. ``storage()`` returns None once that has been freed."""
+
+    storage: Callable[[], Any]
+    span: range
+    is_write: bool
+
+
 class Graph:
     """``torch.cuda.CUDAGraph``. A capture runs on the clocks, and a replay takes as long again.
 
@@ -105,18 +116,23 @@ class Graph:
     """
 
     def __init__(self, gpu: Any, mode: str = "thread_local") -> None:
-        self._gpu, self.mode, self.host = gpu, mode, gpu.host
+        self._gpu = gpu
+        self.mode = mode
+        self.host = gpu.host
         self._streams: set[Stream] = set()
-        self._accesses: dict[tuple[Any, range, bool], str] = {}  # with the line that allocated
-        self._seconds, self._calls = 0.0, 0
+        self._accesses: dict[_Access, str] = {}  # with the line that allocated
+        self._seconds = 0.0
+        self._calls = 0
 
     @contextmanager
     def capture(self) -> Iterator[None]:
         """``torch.cuda.graph``; threads that have been started run meanwhile."""
-        gpu, origin = self._gpu, Stream(self._gpu)
+        gpu = self._gpu
+        origin = Stream(self._gpu)
         gpu.synchronize()
         origin.follow(gpu.host)
-        begun, log = origin.time, gpu.log.copy()
+        begun = origin.time
+        log = gpu.log.copy()
         self.join(origin)
         gpu.graph = self
         try:
@@ -139,11 +155,14 @@ class Graph:
         self._streams.add(stream)
 
     def note(self, storage: Any, span: range, is_write: bool) -> None:
-        """Keep an access. Memory that the capture has allocated is the graph's own, and stays."""
+        """Record an access for the replays.
+
+        The graph keeps memory alive only if it was allocated during the capture.
+        """
         if storage.made is not None:
             is_own = storage.made.graph is self
             held = (lambda: storage) if is_own else ref(storage)
-            self._accesses[held, span, is_write] = storage.made.line
+            self._accesses[_Access(held, span, is_write)] = storage.made.line
 
     def replay(self) -> None:
         """Run as one kernel on the current stream, and without any Python of the package."""
@@ -151,7 +170,8 @@ class Graph:
         gpu.count("NCCL call", self._calls)
         gpu.run(self._seconds)
         for (held, span, is_write), line in self._accesses.items():
-            if (storage := held()) is None:
+            storage = held()
+            if storage is None:
                 gpu.races.add(f"{line} is freed before a replay")
             else:
                 gpu.access(gpu.current_stream(DEVICE), storage, span, is_write)
