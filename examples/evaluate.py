@@ -38,4 +38,5 @@ with torch.no_grad():
     outputs = torch.cat([model(x.to(device)).cpu() for x, _ in DataLoader(images, 64)])
 labels = torch.tensor(images.targets)
 accuracy = (outputs.argmax(1) == labels).float().mean()
-print(f"accuracy {accuracy:.2%} (loss {torch.nn.functional.cross_entropy(outputs, labels):.3f})")
+loss = torch.nn.functional.cross_entropy(outputs, labels)
+print(f"accuracy {accuracy:.2%} (loss {loss:.3f})")

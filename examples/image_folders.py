@@ -8,9 +8,18 @@ The four files of the data set are those of Debian's package dataset-fashion-mni
 import argparse
 import gzip
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from PIL import Image
+
+
+class Source(NamedTuple):
+    """The prefix of the files that hold a split's images, and their positions there."""
+
+    prefix: str
+    numbers: range
+
 
 parser = argparse.ArgumentParser(description="Write Fashion-MNIST as image folders.")
 parser.add_argument("folder", type=Path)
@@ -20,12 +29,12 @@ parser.add_argument("--test", type=int, default=0, help="images for test/, at mo
 parser.add_argument("--source", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
 options = parser.parse_args()
 
-splits = {"train": ("train", range(options.train)), "val": ("t10k", range(options.val))}
+splits = {"train": Source("train", range(options.train)), "val": Source("t10k", range(options.val))}
 if options.test:  # the validation images are then the last ones of the data set's training file
     if options.train + options.val > 60_000:
         parser.error("with --test, --train and --val share 60,000 images; ask for fewer")
-    splits["val"] = "train", range(60_000 - options.val, 60_000)
-    splits["test"] = "t10k", range(options.test)
+    splits["val"] = Source("train", range(60_000 - options.val, 60_000))
+    splits["test"] = Source("t10k", range(options.test))
 
 for split, (prefix, numbers) in splits.items():
     packed = (options.source / f"{prefix}-images-idx3-ubyte.gz").read_bytes()

@@ -34,7 +34,7 @@ EMA_EVERY = 32
 QUICK = {"size": 32, "batch_size": 4, "epochs": 3, "jobs": 0}
 
 
-def parse() -> argparse.Namespace:
+def command_line() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description="Train ResNet-50 or a ViT on image folders.")
     add = parser.add_argument
     add("data", type=Path, help="folder with train/CLASS/ and val/CLASS/")
@@ -69,6 +69,12 @@ def parse() -> argparse.Namespace:
     add("--stop-after", type=int, metavar="N", help="end this job after so many epochs")
     add("--quick", action="store_true", help=f"defaults for a try on CPUs: {QUICK}")
     add("--local_rank", help=argparse.SUPPRESS)  # the deepspeed launcher passes it
+    return parser
+
+
+def parse() -> argparse.Namespace:
+    """The options, with the recipe's defaults. Flags that conflict end the program."""
+    parser = command_line()
     given = parser.parse_args()
     if given.recipe in SHORT:
         parser.set_defaults(batch_size=16, jobs=0)
@@ -167,23 +173,30 @@ def evaluate(
 ) -> None:
     """Validate and export the models, which now hold the mean of all workers on all ranks.
 
-    Batches of "train" recompute BatchNorm's statistics first, and those of "test" judge the model.
+    If `batches` has "train", BatchNorm's statistics are recomputed first. If it has "test", the
+    model is tested too. The results are appended to `found`.
     """
-    models = {"model": job.whole_model()} | ({"ema": ema.module} if ema else {})
+    model = job.whole_model()
+    models = {"model": model}
+    if ema:
+        models["ema"] = ema.module
+    titles = {"model": "mean model" if job.consensus else "model", "ema": "its EMA"}
     for name, each in models.items():
         if "train" in batches:
             update_bn(batches["train"], each, job.device)
-        title = "its EMA" if name == "ema" else "mean model" if job.consensus else name
-        found.append(f"{title} {validate(each, batches['val'], job)}")
+        result = validate(each, batches["val"], job)
+        found.append(f"{titles[name]} {result}")
         if job.rank == 0:
             checkpoint.write(job.folder / f"{name}.pt", each.state_dict())
     if "test" in batches:
-        found.append(f"test {validate(models['model'], batches['test'], job)}")
+        result = validate(model, batches["test"], job)
+        found.append(f"test {result}")
 
 
 def connect(options: argparse.Namespace, recipe: Recipe) -> Job:
     """This rank of the job, under the engine of the command line."""
-    (folder := options.checkpoints).mkdir(parents=True, exist_ok=True)
+    folder = options.checkpoints
+    folder.mkdir(parents=True, exist_ok=True)
     if options.deepspeed:
         job = DeepSpeed(folder, options.deepspeed, options.batch_size, options.baseline)
         if options.recipe in SHORT and job.device.type == "cpu":
@@ -203,7 +216,8 @@ def main() -> None:
     job = connect(options, recipe)
     train = training_batches(recipe, options, job.rank, job.size)
     batches = {"val": held_out("val", recipe, options, job.rank, job.size)}
-    lr, steps = recipe.peak_lr(job.size * options.batch_size), recipe.epochs * len(train)
+    lr = recipe.peak_lr(job.size * options.batch_size)
+    steps = recipe.epochs * len(train)
 
     torch.manual_seed(options.seed)  # the same model on all ranks
     model = build(recipe, len(train.dataset.classes), options.quick)
@@ -224,7 +238,8 @@ def main() -> None:
 
     criterion = recipe.criterion()
     for epoch in range(saved.get("epoch", 0), recipe.epochs)[: options.stop_after]:
-        started, forward = time.perf_counter(), 0.0
+        started = time.perf_counter()
+        forward = 0.0
         draw = options.seed * recipe.epochs + epoch  # a resumed job draws the same batches
         torch.manual_seed(draw * job.size + job.rank)
         train.sampler.set_epoch(draw)

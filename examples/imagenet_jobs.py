@@ -53,7 +53,8 @@ class Job:
         self.optimizer = optimizer
         sends_gradients = not method or method.keeps_workers_identical
         if dist.is_initialized() and (self.replica_size or sends_gradients):
-            self.forward = DistributedDataParallel(model, init_sync=False)  # one seed made all
+            # All ranks have built the model from the same seed, so DDP need not broadcast it.
+            self.forward = DistributedDataParallel(model, init_sync=False)
             # With a method, averaged() averages the buffers instead.
             self.forward.broadcast_buffers = self.broadcast_buffers and not method
             if self.fp16_allreduce:

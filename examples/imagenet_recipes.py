@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
@@ -98,14 +98,15 @@ class Recipe:
         if self.head_factor == 1:
             groups = self._groups(parameters)
         else:
-            *_, head = (each for each in model.modules() if isinstance(each, nn.Linear | nn.Conv2d))
+            layers = [each for each in model.modules() if isinstance(each, nn.Linear | nn.Conv2d)]
+            head = layers[-1]
             in_head = set(head.parameters())
             groups = self._groups([p for p in parameters if p not in in_head])
             groups += self._groups(list(head.parameters()), lr_scale=self.head_factor)
         return self.optimizer(groups, lr=lr, weight_decay=self.weight_decay)
 
     def _groups(self, parameters: list[nn.Parameter], **settings: float) -> list[dict]:
-        """Groups with weight decay for matrices and kernels, or for all."""
+        """Parameter groups. Biases and normalisation get weight decay only with `decay_all`."""
         decay = [p for p in parameters if self.decay_all or p.ndim > 1]
         rest = [p for p in parameters if not self.decay_all and p.ndim <= 1]
         groups = [{"params": decay}, {"params": rest, "weight_decay": 0.0}]
@@ -176,61 +177,48 @@ RECIPES = {
         ema=True,
     ),
 }
+_RESNET_SHORT = Recipe(
+    source="docs/recipes.md",
+    accuracy=None,
+    model="timm/resnet50.tv_in1k",
+    epochs=3,
+    batch=64,
+    lr=0.01,
+    weight_decay=1e-4,
+    warmup=0.3,
+    sizes=(32, 32, 32),
+    random_crop=False,
+)
+_RESNET_FINETUNE = replace(
+    _RESNET_SHORT,
+    source="python -m benchmarks.real_size --parts tuning",
+    epochs=4,
+    warmup=0.6,
+    sizes=(64, 64, 64),
+    smoothing=0.1,
+    zero_head=True,
+)
 SHORT = {  # these fine-tune pretrained weights, in minutes on a CPU
-    "resnet50_short": Recipe(
-        source="docs/recipes.md",
-        accuracy=None,
-        model="timm/resnet50.tv_in1k",
-        epochs=3,
-        batch=64,
-        lr=0.01,
-        weight_decay=1e-4,
-        warmup=0.3,
-        sizes=(32, 32, 32),
-        random_crop=False,
-    ),
-    "vit_short": Recipe(
-        source="docs/recipes.md",
-        accuracy=None,
+    "resnet50_short": _RESNET_SHORT,
+    "vit_short": replace(
+        _RESNET_SHORT,
         model="facebook/dinov2-small",
-        epochs=3,
         batch=32,
         lr=5e-5,
         weight_decay=0.05,
         optimizer=AdamW,
-        warmup=0.3,
         sizes=(42, 42, 42),
         clip=1.0,
-        random_crop=False,
     ),
-    "resnet50_finetune": Recipe(
-        source="python -m benchmarks.real_size --parts tuning",
-        accuracy=None,
-        model="timm/resnet50.tv_in1k",
-        epochs=4,
-        batch=64,
-        lr=0.01,
-        weight_decay=1e-4,
-        warmup=0.6,
-        sizes=(64, 64, 64),
-        smoothing=0.1,
-        random_crop=False,
-        zero_head=True,
-    ),
-    "vit_b_finetune": Recipe(
-        source="python -m benchmarks.real_size --parts tuning",
-        accuracy=None,
+    "resnet50_finetune": _RESNET_FINETUNE,
+    "vit_b_finetune": replace(
+        _RESNET_FINETUNE,
         model="google/vit-base-patch16-224",
-        epochs=4,
-        batch=64,
         lr=2e-4,
         weight_decay=0.05,
         optimizer=fused_adamw,
         warmup=0.4,
         sizes=(48, 48, 48),
-        smoothing=0.1,
         clip=1.0,
-        random_crop=False,
-        zero_head=True,
     ),
 }

@@ -20,21 +20,26 @@ from torch.nn.functional import cross_entropy
 
 from consensus_opt import ConsensusOptimizer, local_sgd, sharpness
 
-PROBE_STEPS, PROBE_LR = 4, 1e-3
+PROBE_STEPS = 4
+PROBE_LR = 1e-3
 IMAGES = 128
-"""The loss is that of so many training images."""
+"""The number of training images on which the loss is computed."""
 RISE = 0.1
-"""A model that fits its images has a loss near 0, so a multiple of it would be no fair limit."""
+"""The valley ends where the loss has risen by this much.
+
+The rise is absolute, because a model that fits its images has a loss near 0.
+"""
 
 
 def main() -> None:
     options = parse()
-    recipe, job = choose(options), Job(options.checkpoints, None, 0.0)
+    recipe = choose(options)
+    job = Job(options.checkpoints, replica_size=None, clip=0.0)
     train = training_batches(recipe, options, job.rank, job.size)
     model = build(recipe, len(train.dataset.classes), options.quick).to(job.device)
     model.load_state_dict(torch.load(options.checkpoints / "model.pt", map_location=job.device))
     every = max(1, len(train.dataset) // IMAGES)  # the images are sorted by class
-    batches = zip(*held_out("train", recipe, options, 0, every), strict=True)
+    batches = zip(*held_out("train", recipe, options, rank=0, ranks=every), strict=True)
     images, labels = (torch.cat(each).to(job.device) for each in batches)
 
     def probe() -> None:
