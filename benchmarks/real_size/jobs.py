@@ -143,11 +143,8 @@ def run(job: Job, cache: Path) -> store.Run:
         with network.cluster(job.nodes, job.mbit * 1e6 / 8) as nodes:
             environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _POLLING
             started = time.time()
-            output = (
-                launch.on_nodes(lines, folder, _TIMEOUT_HOURS * 3600, **environment)
-                .checked()
-                .output
-            )
+            ended = launch.on_nodes(lines, folder, _TIMEOUT_HOURS * 3600, **environment)
+            output = ended.checked().output
             seconds = time.time() - started
             sent = network.bytes_sent(nodes[0])
         found = asdict(job) | read(output, started)
