@@ -319,7 +319,7 @@ def test_a_sharded_models_round_in_two_phases_avoids_nccl_and_is_hidden(
     runs: dict[str, Steps], nodes: int, calls: int
 ) -> None:
     steps = runs[f"sharded on {nodes} nodes, hidden"]
-    assert steps.most("NCCL call") <= calls
+    assert steps.most("NCCL call") == calls  # 1 or 0: whether the round uses NCCL at all
     assert steps.most("host wait", "training") == 0
     assert STEP <= steps.seconds <= 0.41
 
