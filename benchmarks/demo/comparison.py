@@ -34,7 +34,7 @@ LINK = 10
 TRAFFIC = {DDP: (1, 2 / 3), FP16: (1 / 2, 2 / 3), QUANTIZED: (34 / 256, 0), STREAMING: (1 / 30, 1)}
 """For estimates: the share of DDP's bytes, and the share of a step during which they can travel."""
 LOOKS = 6
-"""The points of a curve."""
+"""The number of points on each loss curve."""
 _COLOURS = dict(zip(TRAFFIC, ("#4c4c4c", "#a6a6a6", "#e69f00", "#0072b2"), strict=True))
 
 
@@ -101,7 +101,9 @@ def _panel(runs: Sequence[Run], unit: str, axes: Any) -> None:
     for run in runs:
         _, times, losses = zip(*run["curve"], strict=True)
         axes.plot(times, losses, ".-", color=_COLOURS[run["name"]], label=run["name"])
-    goal = runs[0]["loss"]
-    axes.axhline(goal, color=_COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss")
+    final_loss = runs[0]["loss"]
+    axes.axhline(
+        final_loss, color=_COLOURS[DDP], linestyle=":", linewidth=1, label="DDP's final loss"
+    )
     title = f"A small GPT, where an all-reduce takes {LINK} steps"
     report.style(axes, title, xlabel=unit, ylabel="held-out loss", xlim=(0, None))

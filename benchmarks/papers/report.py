@@ -56,7 +56,8 @@ def regularized(runs: Sequence[Run]) -> str:
         test = report.spread([run["test"] for run in own])
         return f"{test} ({fmean(run['train'] for run in own):.1f})" if own else ""
 
-    rows = [[each, *(cell(name, each) for name in names)] for each in COMPARISONS[names[0]].methods]
+    methods = COMPARISONS[names[0]].methods
+    rows = [[method, *(cell(name, method) for name in names)] for method in methods]
     return report.markdown(["method", *(COMPARISONS[name].title for name in names)], rows)
 
 
@@ -66,7 +67,7 @@ def _by_radius(tries: Sequence[Run]) -> list[str]:
 
 
 def _at_final_size(runs: Sequence[Run]) -> list[Run]:
-    """Leave out the sizes at which DDP has missed the goal: later sizes have more epochs."""
+    """Leave out the sizes at which DDP was undertrained: later sizes have more epochs."""
     return select(runs, epochs=max((run["epochs"] for run in runs), default=0))
 
 

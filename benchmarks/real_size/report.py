@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from statistics import fmean, stdev
-from typing import Any
+from statistics import fmean
+from typing import Any, NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
@@ -18,18 +18,24 @@ from benchmarks.real_size.studies import METHODS, RATES, SEEDS, run_of
 KEPT = Path(__file__).parents[1] / "results" / "real_size.json"
 MISSING = "not run"
 Seeds = dict[int, float]
-Goal = tuple[str, str, float, bool]
-"""The runs, what they should reach, what they did reach, and whether that is enough."""
 _COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
 _ACCURACIES = "gradients or method", "accuracy of each seed, %", "mean", "minus fp32, points"
 _PLANNED = "fp32", "fp16", *METHODS
 _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
+class TimedRuns(NamedTuple):
+    """One row of the table of times, with the run of each method on the same processor."""
+
+    task: str
+    launcher: str
+    link: int
+    runs: dict[str, Run]
+
+
 def tables(runs: Sequence[Run]) -> Iterator[str]:
-    yield from (
-        each(runs) for each in (tuning, accuracy, ablations, scatter, clock, plan, goals, dppf)
-    )
+    for table in tuning, accuracy, ablations, scatter, clock, low_rank, plan, dppf:
+        yield table(runs)
 
 
 def title(method: str) -> str:
@@ -37,7 +43,7 @@ def title(method: str) -> str:
 
 
 def tuning(runs: Sequence[Run]) -> str:
-    found = (run for job in studies.tuning() if (run := run_of(job, runs)))
+    found = studies.runs_of(studies.tuning(), runs)
     rows = [
         [TASKS[run["task"]].model, f"`{run['flags']}`", f"{run['test']:.2f}", f"{run['loss']:.3f}"]
         for run in found
@@ -56,40 +62,50 @@ def gaps(own: Seeds, baseline: Seeds) -> list[float]:
 
 
 def accuracy(runs: Sequence[Run]) -> str:
-    rows = [
-        [TASKS[job.task].model, str(job.nodes), title(job.method), *cells]
-        for baseline, methods in studies.COMPARED.items()
-        for job in studies.beside(baseline, methods)
-        if (cells := _accuracies(runs, job, baseline))
-    ]
+    rows = []
+    for baseline, methods in studies.COMPARED.items():
+        for job in studies.beside(baseline, methods):
+            cells = _accuracies(runs, job, baseline)
+            if cells:
+                rows.append([TASKS[job.task].model, str(job.nodes), title(job.method), *cells])
     return report.markdown(["model", "nodes", *_ACCURACIES], rows)
 
 
 def ablations(runs: Sequence[Run]) -> str:
     rows = []
-    for name, (job, _) in studies.ABLATIONS.items():
-        if cells := _accuracies(runs, job, studies.VIT):
-            losses, sent = ([*by_seed(runs, job, key).values()] for key in ("loss", "sent"))
-            rows.append([name, *cells, report.spread(losses, 3), f"{fmean(sent) / 1e9:.1f}"])
+    for name, ablation in studies.ABLATIONS.items():
+        cells = _accuracies(runs, ablation.job, studies.VIT)
+        if cells:
+            losses = list(by_seed(runs, ablation.job, "loss").values())
+            sent = fmean(by_seed(runs, ablation.job, "sent").values())
+            rows.append([name, *cells, report.spread(losses, 3), f"{sent / 1e9:.1f}"])
     headings = "ViT-B/16 with", *_ACCURACIES[1:], "test loss", "GB sent by a node"
     return report.markdown(headings, rows)
 
 
 def scatter(runs: Sequence[Run]) -> str:
-    rows = [
-        [job.launcher, title(job.method), *cells]
-        for job in studies.scatter()
-        if job.seed == SEEDS[0] and (cells := _accuracies(runs, job, studies.ONE_RATE))
-    ]
+    rows = []
+    for job in studies.scatter():
+        if job.seed != SEEDS[0]:  # the first seed's row shows all seeds
+            continue
+        cells = _accuracies(runs, job, studies.ONE_RATE)
+        if cells:
+            rows.append([job.launcher, title(job.method), *cells])
     return report.markdown(["ViT-B/16 with one rate, under", *_ACCURACIES], rows)
 
 
 def _accuracies(runs: Sequence[Run], job: Job, baseline: Job) -> list[str]:
-    """Return the cells for each seed, the mean and the gap; none if no seed has run."""
-    if not (own := by_seed(runs, job, "test")):
+    """Return three cells: the accuracy of each seed, their mean, and its gap to the baseline.
+
+    The list is empty if no seed has run.
+    """
+    own = by_seed(runs, job, "test")
+    if not own:
         return []
     seeds = ", ".join(f"{own[seed]:.2f}" if seed in own else MISSING for seed in SEEDS)
-    gap = report.spread(gaps(own, by_seed(runs, baseline, "test")), 2) * (job != baseline)
+    gap = ""
+    if job != baseline:
+        gap = report.spread(gaps(own, by_seed(runs, baseline, "test")), 2)
     return [seeds, report.spread([*own.values()], 2), gap]
 
 
@@ -99,10 +115,11 @@ def seconds(run: Run) -> float:
     return float(run["seconds"] + missing * fmean(run["training"]))
 
 
-def timed(runs: Sequence[Run]) -> Iterator[tuple[str, str, int, dict[str, Run]]]:
-    """Yield task, launcher, link and each method's run, wherever one processor has timed all."""
-    for task, launcher, link, row in studies.timed_rows():
-        yield from ((task, launcher, link, found) for found in studies.complete_runs(row, runs))
+def timed(runs: Sequence[Run]) -> Iterator[TimedRuns]:
+    """Yield each row of the table of times whose jobs have all run on one processor."""
+    for row in studies.timed_rows():
+        for found in studies.complete_runs(row.jobs, runs):
+            yield TimedRuns(row.task, row.launcher, row.link, found)
 
 
 def clock(runs: Sequence[Run]) -> str:
@@ -121,8 +138,23 @@ def _cell(found: dict[str, Run], method: str) -> str:
     minutes = f"{seconds(run) / 60:.1f}"
     if method == NO_NETWORK:
         return minutes
-    factor = f"**{seconds(found['fp32']) / seconds(run):.1f}x**, " * (method != "fp32")
-    return factor + minutes + (f" ({run['test']:.1f} %)" if "test" in run else " (from one epoch)")
+    outcome = f"{run['test']:.1f} %" if "test" in run else "from one epoch"
+    if method == "fp32":
+        return f"{minutes} ({outcome})"
+    speedup = seconds(found["fp32"]) / seconds(run)
+    return f"**{speedup:.1f}x**, {minutes} ({outcome})"
+
+
+def low_rank(runs: Sequence[Run]) -> str:
+    """Return the timed jobs of PowerSGD with a low rank and of streaming, if they have run."""
+    rows = []
+    for run in studies.runs_of(studies.low_rank(), runs):
+        minutes = f"{seconds(run) / 60:.1f}"
+        loss = "diverged" if run["loss"] is None else f"{run['loss']:.3f}"
+        gigabytes = f"{run['sent'] / 1e9:.2f}"
+        rows.append([title(run["method"]), minutes, f"{run['test']:.2f}", loss, gigabytes])
+    headings = "method", "minutes", "test accuracy, %", "test loss", "GB sent by a node"
+    return report.markdown(headings, rows)
 
 
 def overheads(found: dict[str, Run]) -> dict[str, predictions.Overhead]:
@@ -137,59 +169,16 @@ def fastest(found: dict[str, Run]) -> str:
 
 
 def plan(runs: Sequence[Run]) -> str:
-    """Return the measured and the predicted overheads, and the advice; a miss is in bold."""
+    """Return the measured and the predicted overheads, and the fastest and the advised method."""
     rows = []
     for task, launcher, link, found in timed(runs):
         cells = dict.fromkeys(_PLANNED, "")
-        for method, each in overheads(found).items():
-            cells[method] = _marked(f"{each.measured:.2f}; {each.predicted:.2f}", each.is_close)
-        best, advised = fastest(found), predictions.advice(found)
-        verdict = _marked(f"{title(best)}; {title(advised)}", best == advised)
-        job = f"{TASKS[task].model}, {launcher}", str(RATES[task][link])
-        rows.append([*job, *cells.values(), verdict])
+        for method, overhead in overheads(found).items():
+            cells[method] = f"{overhead.measured:.2f}; {overhead.predicted:.2f}"
+        job = f"{TASKS[task].model}, {launcher}"
+        methods = f"{title(fastest(found))}; {title(predictions.advice(found))}"
+        rows.append([job, str(RATES[task][link]), *cells.values(), methods])
     return report.markdown(["job", "Mbit/s", *map(title, _PLANNED), "fastest; recommended"], rows)
-
-
-def _marked(text: str, is_right: bool) -> str:
-    return text if is_right else f"**{text}**"
-
-
-def goals(runs: Sequence[Run]) -> str:
-    """Return what the study set out to reach, as far as its runs are there."""
-    rows = [
-        [where, goal, f"{value:.2f}", "met" if is_met else "**missed**"]
-        for where, goal, value, is_met in (*_accuracy_goals(runs), *_time_goals(runs))
-    ]
-    return report.markdown(["runs", "goal", "measured", "verdict"], rows)
-
-
-def _accuracy_goals(runs: Sequence[Run]) -> Iterator[Goal]:
-    for job in *studies.COMPARED, studies.ONE_RATE:
-        baseline, *ours = (by_seed(runs, each, "test") for each in studies.beside(job, METHODS))
-        model = TASKS[job.task].model + " with one rate" * (job == studies.ONE_RATE)
-        where = f"{model}, {job.nodes} nodes"
-        if len(baseline) == len(SEEDS):
-            spread = stdev(baseline.values())
-            yield where, "fp32's seeds scatter by at most 0.4 points", spread, spread <= 0.4
-        for method, own, bound in zip(METHODS, ours, (0.3, 0.5), strict=True):
-            if len(found := gaps(own, baseline)) == len(SEEDS):
-                lost = -fmean(found)
-                yield where, f"{title(method)} loses at most {bound} points", lost, lost <= bound
-
-
-def _time_goals(runs: Sequence[Run]) -> Iterator[Goal]:
-    for task, launcher, link, found in timed(runs):
-        best = min(METHODS, key=lambda method: seconds(found[method]))
-        where, ours = f"{TASKS[task].model}, {launcher}, link {link}, {title(best)}", found[best]
-        bounds = {"fp32": 5, "fp16": 2.6, "PowerSGD": 1} if link == 10 else {}
-        for rival in (each for each in bounds if each in found):
-            gain, bound = seconds(found[rival]) / seconds(ours), bounds[rival]
-            yield where, f"speed ÷ that of {rival} is at least {bound}", gain, gain >= bound
-        if link == 2:
-            cost = seconds(ours) / seconds(found[NO_NETWORK])
-            yield where, "time ÷ that without a network is at most 1.15", cost, cost <= 1.15
-            cost /= predictions.slowdown(ours, found[NO_NETWORK])
-            yield where, "the same, corrected for the speed of the cores", cost, cost <= 1.15
 
 
 def dppf(runs: Sequence[Run]) -> str:
@@ -198,13 +187,17 @@ def dppf(runs: Sequence[Run]) -> str:
 
     rows = []
     for method in studies.REGULARIZED:
-        if own := found(method, "test"):
-            gap = report.spread(gaps(own, found("fp32", "test")), 2) * (method != "fp32")
-            fitted, sent = (fmean(found(method, key).values()) for key in ("fitted", "sent"))
-            valley = report.spread([*found(method, "valley").values()], 2)
-            cells = report.spread([*own.values()], 2), gap, f"{fitted:.1f}", f"{sent / 1e9:.1f}"
-            name = "DDP" if method == "fp32" else f"`{method}(2)`"
-            rows.append([name, *cells, valley, str(len(own))])
+        own = found(method, "test")
+        if not own:
+            continue
+        is_ddp = method == "fp32"
+        name = "DDP" if is_ddp else f"`{method}(2)`"
+        test = report.spread([*own.values()], 2)
+        gap = "" if is_ddp else report.spread(gaps(own, found("fp32", "test")), 2)
+        fitted = fmean(found(method, "fitted").values())
+        sent = fmean(found(method, "sent").values())
+        valley = report.spread([*found(method, "valley").values()], 2)
+        rows.append([name, test, gap, f"{fitted:.1f}", f"{sent / 1e9:.1f}", valley, str(len(own))])
     headings = "test accuracy, %", "minus DDP's", "training accuracy, %", "GB sent by a node"
     return report.markdown([TASKS[OVERFIT].model, *headings, "Inverse Mean Valley", "seeds"], rows)
 

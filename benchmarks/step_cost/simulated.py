@@ -12,6 +12,13 @@ import torch
 
 from benchmarks.common.shapes import values
 from benchmarks.common.store import Run
+from benchmarks.simulated_gpu.cluster import (
+    Cluster,
+    model_and_optimizer,
+    time_host_messages,
+    train,
+)
+from benchmarks.simulated_gpu.device import HOST_COPY_SPEED, SimulatedGPU
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
@@ -20,13 +27,6 @@ from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports import HierarchicalTransport
-from tests.support.simulated_cluster import (
-    Cluster,
-    model_and_optimizer,
-    time_host_messages,
-    train,
-)
-from tests.support.simulated_gpu import HOST_COPY_SPEED, SimulatedGPU
 
 LAUNCHING = 0.5
 """The share of the passes' time that the script's host needs to launch them."""
@@ -63,6 +63,7 @@ class Job(Cluster):
         self.gpu.pause(host_seconds)
 
     def _fill(self, most_values: float) -> list[PredictedBucket]:
+        """Return the gradient buckets, in the order of the backward pass."""
         parameters = {p: p for p in [*self.parameters][::-1]}
         return list(map(PredictedBucket, fill(parameters, self.inside.bucket_bytes, most_values)))
 
@@ -132,7 +133,8 @@ class Job(Cluster):
         is_ours = link.engine != "torch"  # DDP fills its own buckets
         buckets = self._fill(bucket_values(total) if is_ours else total)
         described = {p: Gradient.of(str(i), p) for i, p in enumerate(self.parameters)}
-        (exchange := Exchange(4)).connect(transport)
+        exchange = Exchange(4)
+        exchange.connect(transport)
 
         @starting
         def start(bucket: PredictedBucket) -> None:
