@@ -37,14 +37,6 @@ OPTIONS = {
 """The keys beside the arguments of the recipe, with their types."""
 
 
-class EngineConfig(dict[str, Any]):
-    """A configuration from which the adapter has removed the block, after reading it.
-
-    Our wrapper of ``deepspeed.initialize`` passes it straight on to DeepSpeed. Otherwise
-    ``consensus-opt run`` would take it for a script's configuration, and add a block.
-    """
-
-
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration that these arguments of ``initialize`` give, as a dict.
 

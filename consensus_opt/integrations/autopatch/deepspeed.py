@@ -11,7 +11,8 @@ import functools
 import inspect
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -32,15 +33,21 @@ class _Initialize:
         """Give the script's calls to a handler, with or without the block."""
         self._handler = handler
 
+    @contextmanager
+    def without_handler(self) -> Iterator[None]:
+        """Return a block for the adapter's own call, which the handler must not get again."""
+        handler = self._handler
+        self._handler = None
+        try:
+            yield
+        finally:
+            self._handler = handler
+
     def around(self, original: Callable[..., Any]) -> Callable[..., Any]:
         """Return the function that replaces DeepSpeed's."""
 
         @functools.wraps(original)
         def initialize(*args: Any, **kwargs: Any) -> Any:
-            config = kwargs.get("config")
-            if isinstance(config, block.EngineConfig):  # the adapter's own call
-                kwargs["config"] = dict(config)
-                return original(*args, **kwargs)
             given = inspect.signature(original).bind(*args, **kwargs).arguments
             plain = functools.partial(original, *args, **kwargs)
             if _is_from_lightning(given.get("args")):

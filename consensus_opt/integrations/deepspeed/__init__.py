@@ -21,6 +21,7 @@ from torch import nn
 
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import _patches as patches
@@ -181,8 +182,7 @@ def _set_default_bucket_size(config: dict[str, Any], model: nn.Module, ranks: in
 
 def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[Any, Any, Any, Any]:
     """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
-    config = block.EngineConfig(config)
-    config.pop(block.BLOCK, None)
+    config = {key: value for key, value in config.items() if key != block.BLOCK}
     deepspeed = library.import_deepspeed()
-    with block.only_config(arguments):
+    with block.only_config(arguments), INITIALIZE.without_handler():
         return tuple(deepspeed.initialize(**arguments | {"config": config}))
