@@ -17,7 +17,11 @@ from torch import Tensor
 
 from consensus_opt.errors import real
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
+from consensus_opt.topology.mixing_matrix import (
+    Matrix,
+    MixingMatrix,
+    check_spectrum_size,
+)
 from consensus_opt.topology.polynomial_gossip import polynomial, polynomial_exchanges
 
 
@@ -55,7 +59,7 @@ class Gossip:
         """Raise ``ValueError`` if the topology does not fit this number of workers."""
         mixing, fixed = self.topology.mixing(size), self.topology.cycle(size) == 1
         if self.accelerated:
-            mixing._check_spectrum("set accelerated=False")
+            check_spectrum_size(mixing, "set accelerated=False")
         if self.accelerated and not (fixed and np.allclose(mixing.weights, mixing.weights.T)):
             raise ValueError(
                 f"{type(self.topology).__name__} is not symmetric or changes over time, and only "

@@ -8,7 +8,7 @@ import numpy as np
 
 from consensus_opt.errors import integer_field, positive
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.topology.mixing_matrix import check_limit
+from consensus_opt.topology.mixing_matrix import check_limit, check_spectrum_size
 
 MOST = 65536
 """Largest number of parts: a rank keeps views of each."""
@@ -59,7 +59,7 @@ def check_pull(pull: float, topology: Topology, size: int) -> None:
     left = np.eye(size) - 1 / size
     for phase in range(topology.cycle(size)):
         mixing = topology.mixing(size, phase)
-        mixing._check_spectrum("write pull=1.0")
+        check_spectrum_size(mixing, "write pull=1.0")
         left += pull * (mixing.weights @ left - left)
     if (factor := np.abs(np.linalg.eigvals(left)).max()) > 1 - 1e-9:
         raise ValueError(

@@ -17,7 +17,12 @@ import numpy as np
 
 from consensus_opt.errors import integer
 from consensus_opt.topology.base_graph import base_graph
-from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix, check_limit
+from consensus_opt.topology.mixing_matrix import (
+    Matrix,
+    MixingMatrix,
+    check_limit,
+    lazy_matrix,
+)
 
 
 @dataclass(frozen=True)
@@ -202,7 +207,7 @@ def _doublings(n: int) -> int:
 def _circulant(n: int, offsets: list[int]) -> MixingMatrix:
     """Return the matrix in which rank i weighs the ranks i + offset (mod n) equally."""
     first = np.bincount(offsets, minlength=n) / len(offsets)
-    return MixingMatrix._lazy(n, lambda i: np.roll(first, i), lambda j: np.roll(first[::-1], j + 1))
+    return lazy_matrix(n, lambda i: np.roll(first, i), lambda j: np.roll(first[::-1], j + 1))
 
 
 def _symmetric(n: int, links: Callable[[int], dict[int, float]]) -> MixingMatrix:
@@ -214,4 +219,4 @@ def _symmetric(n: int, links: Callable[[int], dict[int, float]]) -> MixingMatrix
         weights[rank] = 1.0 - weights.sum()
         return weights
 
-    return MixingMatrix._lazy(n, row, row)
+    return lazy_matrix(n, row, row)

@@ -53,17 +53,6 @@ class MixingMatrix:
         weights.setflags(write=False)
         object.__setattr__(self, "weights", weights)
 
-    @classmethod
-    def _lazy(cls, n: int, row: Line, column: Line) -> MixingMatrix:
-        """Return a matrix that builds one rank's row and column, and ``weights`` only if read."""
-        mixing = object.__new__(cls)
-
-        def cached(line: Line) -> Line:
-            return lru_cache(1)(lambda rank: line(range(n)[rank]))  # IndexError, as of an array
-
-        vars(mixing).update(_n=n, _row=cached(row), _column=cached(column))
-        return mixing
-
     def __getattr__(self, name: str) -> Matrix:
         if name != "weights" or "_n" not in vars(self):
             raise AttributeError(f"'MixingMatrix' object has no attribute {name!r}")
@@ -109,10 +98,23 @@ class MixingMatrix:
     @property
     def lambda_2(self) -> float:
         """Second largest modulus of an eigenvalue (1 - spectral gap); O(n^3), for n <= 8,192."""
-        self._check_spectrum("read lambda_2 of a smaller graph, or pass a named topology")
+        check_spectrum_size(self, "read lambda_2 of a smaller graph, or pass a named topology")
         centred = self.weights - 1.0 / self.n
         solver = np.linalg.eigvalsh if np.array_equal(centred, centred.T) else np.linalg.eigvals
         return min(float(np.abs(solver(centred)).max()), 1.0)
 
-    def _check_spectrum(self, advice: str) -> None:
-        check_limit(self.n, 8_192, "the number of workers for eigenvalues", advice)
+
+def lazy_matrix(n: int, row: Line, column: Line) -> MixingMatrix:
+    """Return a matrix that builds one rank's row and column, and ``weights`` only if read."""
+    mixing = object.__new__(MixingMatrix)
+
+    def cached(line: Line) -> Line:
+        return lru_cache(1)(lambda rank: line(range(n)[rank]))  # IndexError, as of an array
+
+    vars(mixing).update(_n=n, _row=cached(row), _column=cached(column))
+    return mixing
+
+
+def check_spectrum_size(mixing: MixingMatrix, advice: str) -> None:
+    """Raise ``ValueError`` if the matrix is too large for its eigenvalues to be computed."""
+    check_limit(mixing.n, 8_192, "the number of workers for eigenvalues", advice)

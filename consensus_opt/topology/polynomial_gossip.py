@@ -25,7 +25,12 @@ import numpy as np
 import numpy.typing as npt
 from numpy.polynomial import chebyshev
 
-from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix, check_limit
+from consensus_opt.topology.mixing_matrix import (
+    Matrix,
+    MixingMatrix,
+    check_limit,
+    check_spectrum_size,
+)
 
 Vector = npt.NDArray[np.float64]
 
@@ -38,7 +43,7 @@ def polynomial_exchanges(mixing: MixingMatrix, exchanges: int) -> tuple[MixingMa
 
     W must be connected and symmetric: otherwise its eigenvectors are not orthogonal.
     """
-    mixing._check_spectrum("set accelerated=False")
+    check_spectrum_size(mixing, "set accelerated=False")
     check_limit(exchanges, 4_096, "the number of accelerated exchanges", "set exchanges=4")
     weights, identity = mixing.weights, np.eye(mixing.n)
     others = np.linalg.eigvalsh(weights)[:-1].astype(np.float64)
