@@ -25,7 +25,9 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, Pending
 from consensus_opt.transports.transport import Then
 
-NVLINK, PCIE, NETWORK = 100e9, 7.2e9, 2.5e9 / 8
+NVLINK = 100e9
+PCIE = 7.2e9
+NETWORK = 2.5e9 / 8
 """Bytes/s of a GPU inside a node, and of a whole node to the others."""
 LATENCY = 0.05
 """Seconds that a message takes between nodes, beside its bytes."""
@@ -52,7 +54,9 @@ class Cluster:
         backend: str = "like_nccl",
         bandwidth: float = NETWORK,
     ) -> None:
-        self.gpu, self.bandwidth, self._last_start = gpu, bandwidth, 0.0
+        self.gpu = gpu
+        self.bandwidth = bandwidth
+        self._last_start = 0.0
         self._communicators: dict[Any, tuple[Stream, float, float]] = {}
         self._held: dict[Stream, list[Tensor]] = {}
         self._has_nccl = "nccl" in backend
@@ -177,7 +181,8 @@ def time_host_messages(
     Over gloo, the latencies of messages in flight overlap. ``like`` "horovod" or "mpi", each
     operation begins when the one before has ended; under MPI not before the host waits for one.
     """
-    start_gather, post = type(transport).start_gather, type(transport).post
+    start_gather = type(transport).start_gather
+    post = type(transport).post
     link = SimpleNamespace(free_at=0.0, queued=[], busy=[])
     is_serial = like in ("horovod", "mpi")
 
@@ -225,7 +230,8 @@ def _occupy(busy: list[tuple[float, float]], ready: float, seconds: float) -> fl
     for start, stop in sorted(busy):
         if start >= now + seconds:
             break
-        seconds, now = seconds - max(0.0, start - now), max(now, stop)
+        seconds = seconds - max(0.0, start - now)
+        now = max(now, stop)
     busy.append((ready, now + seconds))
     return now + seconds
 
@@ -269,7 +275,8 @@ def train(
     steps: int = 2,
 ) -> Steps:
     """Take steps; ``passes`` queues forward and backward."""
-    logs, ends = [], []
+    logs = []
+    ends = []
     for _ in range(warm_up + steps):
         gpu.log.clear()
         passes()

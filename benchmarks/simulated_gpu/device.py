@@ -50,7 +50,9 @@ from consensus_opt.transports.compressors import fused, self_check
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
 
-LAUNCH_SECONDS, MEMORY_SPEED, HOST_COPY_SPEED = 1e-5, 1.5e12, 12e9
+LAUNCH_SECONDS = 1e-5
+MEMORY_SPEED = 1.5e12
+HOST_COPY_SPEED = 12e9
 """Host time of a launch; bytes/s of a kernel, and of a copy between the host and the GPU."""
 KERNELS = {
     "sample": (28.0, ["out"]),
@@ -96,7 +98,8 @@ class SimulatedGPU:
         self.log = Counter[tuple[str, str, str]]()
         self.races = set[str]()
         self.selected = set[int]()
-        self.host, self.compute_stream = Host("training"), Stream(self)
+        self.host = Host("training")
+        self.compute_stream = Stream(self)
         self.has_kernels = self.finds_races = True
         self.python_seconds = 0.0
         self.graph: Graph | None = None
@@ -112,7 +115,9 @@ class SimulatedGPU:
     def _install(self) -> None:
         library = ctypes.CDLL(str(next(Path(torch.__file__).parent.glob("lib/libc10.*"))))
         symbol = "_ZN3c104impl26device_guard_impl_registryE"
-        guards, cuda, meta = (ctypes.c_void_p * 21).in_dll(library, symbol), 1, 14
+        guards = (ctypes.c_void_p * 21).in_dll(library, symbol)
+        cuda = 1
+        meta = 14
         guards[cuda] = guards[meta]  # torch needs a device guard, and this one does nothing
         replaced = {
             "Stream": partial(Stream, self),
@@ -241,7 +246,8 @@ class SimulatedGPU:
 
     def copy(self, source: Tensor, target: Tensor, non_blocking: bool) -> None:
         """Copy between the host and the GPU; only pinned memory lets the host go on."""
-        stream, is_download = self.current_stream(DEVICE), isinstance(source, FakeTensor)
+        stream = self.current_stream(DEVICE)
+        is_download = isinstance(source, FakeTensor)
         self.run(source.nbytes / HOST_COPY_SPEED, [source], [target])
         storage = vars((target if is_download else source).untyped_storage())
         if is_download:
@@ -273,7 +279,9 @@ class SimulatedGPU:
         """
         if self.graph and self.graph.host is self.host:
             raise CaptureError("no replay would repeat the work that a capture gives to a thread")
-        host, outcome, work = Host("round"), [], [self.python_seconds]
+        host = Host("round")
+        outcome = []
+        work = [self.python_seconds]
         host.follow(self.host)
         thread = thread or Timeline()
 
@@ -282,7 +290,8 @@ class SimulatedGPU:
                 return function(*arguments)
 
         def run() -> None:
-            caller, self.host = self.host, host
+            caller = self.host
+            self.host = host
             host.follow(thread)
             with ThreadPoolExecutor(1) as pool:
                 outcome.append(pool.submit(in_thread))
@@ -318,11 +327,13 @@ class _Dispatch(TorchDispatchMode):
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if op is _DEVICE_OF:
             return args[0].fake_device
-        gpu, kwargs = self._gpu, dict(kwargs or {})
+        gpu = self._gpu
+        kwargs = dict(kwargs or {})
         if op.is_view and isinstance(args[0], FakeTensor):
             return self._on_meta(op, args, kwargs, args[0].fake_device)
         leaves = _leaves((*args, *kwargs.values()))
-        inputs, device = _fakes(leaves), kwargs.get("device")
+        inputs = _fakes(leaves)
+        device = kwargs.get("device")
         if op is _ATEN._local_scalar_dense.default and inputs:
             return self._moved(args[0], torch.device("cpu"), args[0].dtype, False).item()
         if op is _ATEN._to_copy.default and device and (device.type == "cuda") != bool(inputs):

@@ -56,8 +56,11 @@ class Job(Cluster):
         """Queue both passes, with the all-reduce of each bucket; then let the host compute."""
 
         def all_reduce(flat: Any, _: Any) -> list[Any]:
-            parts = torch.split(flat, averages_over.bucket_bytes // flat.itemsize)
-            return [averages_over.start_mean(part, part) for part in parts]
+            started = []
+            for part in torch.split(flat, averages_over.bucket_bytes // flat.itemsize):
+                pending = averages_over.start_mean(part, part)
+                started.append(pending)
+            return started
 
         self._passes(self.buckets, partial(_start, all_reduce), _finish)
         self.gpu.pause(host_seconds)

@@ -119,9 +119,8 @@ class BackendTransport(PointToPoint):
 
         def store() -> None:
             out.copy_(scaled)
-            if (
-                scaled.is_cuda
-            ):  # this may run on a side stream, so its memory must not be reused yet
+            if scaled.is_cuda:
+                # This may run on a side stream, so the memory must not be reused yet.
                 scaled.record_stream(torch.cuda.current_stream(scaled.device))
 
         return Then(self.start_sum(scaled), store)

@@ -113,8 +113,10 @@ def load(
 ) -> Any:
     """Load the latest complete checkpoint, or that of a step; return this worker's ``extra``.
 
-    With the same number of workers, each gets its own state, and training continues bitwise
-    identically. With a different number, every worker starts from the mean model, and worker m
+    With the same number of workers, each gets its own state, and a job that is not elastic
+    continues bitwise identically.
+
+    With a different number, every worker starts from the mean model, and worker m
     takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``. The clock
     continues; the cycle of a time-varying topology and the state of the control are reset.
 

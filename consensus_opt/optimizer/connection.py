@@ -74,7 +74,9 @@ class Connection(Wrapper):
             self._shards = keeper.context.shards.size
             transport.attach(self)
             keeper.hook_gradients(self, is_default)
-        elif (new := keeper.context.engine.new_transport()) is not None:
+            return
+        new = keeper.context.engine.new_transport()
+        if new is not None:
             keeper.connect(new, restarted=True)
             keeper.checks.start([])
             new.attach(self)

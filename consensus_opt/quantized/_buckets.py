@@ -92,7 +92,8 @@ def _connect_all_ranks(transport: Transport) -> BackendTransport:
         requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
         return requests
     if isinstance(transport, BackendTransport):
-        return cast(BackendTransport, transport.duplicate())
+        duplicate = transport.duplicate()
+        return cast(BackendTransport, duplicate)
     raise TypeError(
         f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
         'the job; leave transport= out, and write replica_size="node"'

@@ -10,18 +10,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then
 
+Result: TypeAlias = Any
+"""What the work of a stage returns."""
+
 
 class _Output(NamedTuple):
     """What a stage hands to the next one."""
 
-    result: Any
+    result: Result
     event: Any  # on a GPU it marks the end of the stage's kernels; otherwise None
 
 
@@ -32,9 +35,12 @@ class Stages:
     """
 
     def __init__(self, across: PointToPoint) -> None:
-        self.first = across.duplicate() if across.takes_threads else across
-        has_means = across.takes_threads and across.size > 2
-        self.second = across.duplicate() if has_means else self.first
+        self.first = across
+        if across.takes_threads:
+            self.first = across.duplicate()
+        self.second = self.first
+        if across.takes_threads and across.size > 2:
+            self.second = across.duplicate()
         self._sender = _Stage()
         self._receiver = _Stage()
         self._decoder = _Stage()
@@ -73,7 +79,7 @@ class _Stage:
         self._streams: dict[torch.device, Any] = {}
 
     def follow(
-        self, before: Future[_Output], work: Callable[[Pending], object], device: torch.device
+        self, before: Future[_Output], work: Callable[[Pending], Result], device: torch.device
     ) -> Future[_Output]:
         """Run ``work`` in this stage's thread, on the result of the stage before."""
 
@@ -84,7 +90,7 @@ class _Stage:
         return self.thread.submit(run)
 
     @torch.no_grad()
-    def run(self, work: Callable[[], object], device: torch.device, after: Any) -> _Output:
+    def run(self, work: Callable[[], Result], device: torch.device, after: Any) -> _Output:
         """Run ``work`` now; on a GPU its kernels go to the side stream, ``after`` an event."""
         if device.type != "cuda":
             return _Output(work(), None)

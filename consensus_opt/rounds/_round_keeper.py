@@ -18,7 +18,7 @@ from torch import Tensor
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
-from consensus_opt.rounds._agreement.check import Check
+from consensus_opt.rounds._agreement.agree import Deferred
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.flight import Flight
@@ -39,7 +39,7 @@ class _Replaced(NamedTuple):
 
     state: State
     flight: Flight | None
-    deferred: tuple[Check, Flight] | None
+    deferred: Deferred | None
     has_agreed: bool
     has_stepped: bool
     watched: int | None
@@ -103,7 +103,7 @@ class RoundKeeper(Keeper):
 
     def save(self) -> dict[str, Any]:
         """Return the state for a checkpoint; other ranks need not call it."""
-        if self.checks.deferred is not None and self.checks.deferred[0].not_finite():
+        if self.checks.deferred is not None and self.checks.deferred.check.not_finite():
             self.drain()  # it raises, before NaN replaces the last good checkpoint
         launched = self.state.launched
         if self._flight is not None and launched is not None:
@@ -170,7 +170,11 @@ class RoundKeeper(Keeper):
             return
         if replaced is None:
             self._call_counter.enter()
-        elif not (self._call_counter.do_all_ask() and self._have_all_the_same_round()):
+            return
+        do_all_agree = self._call_counter.do_all_ask()
+        if do_all_agree:
+            do_all_agree = self._have_all_the_same_round()
+        if not do_all_agree:
             self._take_back(replaced)
 
     def _keep_replaced(self) -> None:

@@ -92,7 +92,7 @@ class Keeper(ABC):
 
     @abstractmethod
     def add_parameters(self, parameters: list[Tensor]) -> None:
-        """See to it that all ranks get rank 0's values of the parameters of a new group."""
+        """Give all ranks rank 0's values of the parameters of a new group."""
 
     @abstractmethod
     def save(self) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from torch.profiler import record_function
 
 from consensus_opt.methods import Method
 from consensus_opt.rounds import statistics
-from consensus_opt.rounds._agreement.agree import Start
+from consensus_opt.rounds._agreement.agree import Deferred, Start
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds._round_keeper import RoundKeeper
 from consensus_opt.rounds.buffers import BufferStore
@@ -221,7 +221,7 @@ class Rounds(RoundKeeper):
         flight = Flight(context, at, planned, write_back)
         flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches, a new reference
         self._flight = flight if background else None
-        self.checks.deferred = None if check is None else (check, flight)
+        self.checks.deferred = None if check is None else Deferred(check, flight)
         self.assign(**planned.changes, launched=at if background else None)
         ahead.note_layout(context, self.state, x)
         flight.launch(sends, check)

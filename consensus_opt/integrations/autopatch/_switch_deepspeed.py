@@ -58,7 +58,7 @@ def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -
     config[block.BLOCK] = {"method": job.options.method(), "replica_size": replica_size}
     job.is_handled = True
     with block.only_config(arguments):
-        return start(arguments | {"config": config}, is_scripts_own=False)
+        return start(arguments | {"config": config}, _is_scripts_own=False)
 
 
 def _start_with_scripts_block(arguments: dict[str, Any]) -> Any:

@@ -53,7 +53,11 @@ def _create_optimizer(job: Job, original: Callable[..., Any], /, *args: Any, **k
     replica_size = _agree_on_replica_size(job)
     job.is_handled = True
     optimizer = hvd.DistributedOptimizer(
-        **arguments, method=method, replica_size=replica_size, broadcast=False, is_scripts_own=False
+        **arguments,
+        method=method,
+        replica_size=replica_size,
+        broadcast=False,
+        _is_scripts_own=False,
     )
     # The script's checkpoints hold the same state as without the command.
     optimizer.register_state_dict_post_hook(lambda *_: optimizer.inner.state_dict())

@@ -13,6 +13,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -28,6 +29,7 @@ class _Initialize:
 
     def __init__(self) -> None:
         self._handler: Handler | None = None
+        self._is_adapters_call = ContextVar("is_adapters_call", default=False)
 
     def handle_with(self, handler: Handler) -> None:
         """Give the script's calls to a handler, with or without the block."""
@@ -36,12 +38,11 @@ class _Initialize:
     @contextmanager
     def without_handler(self) -> Iterator[None]:
         """Return a block for the adapter's own call, which the handler must not get again."""
-        handler = self._handler
-        self._handler = None
+        token = self._is_adapters_call.set(True)
         try:
             yield
         finally:
-            self._handler = handler
+            self._is_adapters_call.reset(token)
 
     def around(self, original: Callable[..., Any]) -> Callable[..., Any]:
         """Return the function that replaces DeepSpeed's."""
@@ -52,7 +53,7 @@ class _Initialize:
             plain = functools.partial(original, *args, **kwargs)
             if _is_from_lightning(given.get("args")):
                 return plain()
-            if self._handler is not None:
+            if self._handler is not None and not self._is_adapters_call.get():
                 return self._handler(given, plain)
             if not block.is_given(given):
                 return plain()

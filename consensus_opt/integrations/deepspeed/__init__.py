@@ -73,11 +73,11 @@ def initialize(
 
 
 def start(
-    arguments: dict[str, Any], replica_links: bool = False, *, is_scripts_own: bool = True
+    arguments: dict[str, Any], replica_links: bool = False, *, _is_scripts_own: bool = True
 ) -> tuple[Any, Any, Any, Any]:
     """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here.
 
-    ``is_scripts_own`` is False if ``consensus-opt run`` has added the block.
+    ``_is_scripts_own`` is False if ``consensus-opt run`` has added the block.
     """
     library.import_deepspeed()
     config = block.read_config(arguments)
@@ -101,7 +101,7 @@ def start(
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
     dist.barrier()  # a rank that raises below would close groups to which others still connect
     consensus = EngineOptimizer(
-        engine, method, transport, shards, is_scripts_own=is_scripts_own, **options
+        engine, method, transport, shards, _is_scripts_own=_is_scripts_own, **options
     )
     if steps := scheduled_steps(engine.lr_scheduler, steps_every_batch=True):
         consensus.expect_steps(steps)

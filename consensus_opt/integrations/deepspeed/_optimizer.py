@@ -38,10 +38,10 @@ class EngineOptimizer(ConsensusOptimizer):
         shards: Transport | None = None,
         telemetry: Any = None,
         *,
-        is_scripts_own: bool = True,
+        _is_scripts_own: bool = True,
         **options: Any,
     ) -> None:
-        self._is_scripts_own = is_scripts_own
+        self._is_scripts_own = _is_scripts_own
         wants_norm = method.uses_gradients
         if wants_norm and engine.zero_optimization():
             _check_norm(engine)

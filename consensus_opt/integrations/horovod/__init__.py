@@ -150,7 +150,7 @@ class DistributedOptimizer(ConsensusOptimizer):
         transport: Literal["gloo", "horovod"] | Transport | None = None,
         **options: Any,
     ) -> None:
-        self._is_scripts_own = options.pop("is_scripts_own", True)  # only for consensus-opt run
+        self._is_scripts_own = options.pop("_is_scripts_own", True)  # only for consensus-opt run
         refuse_gradient_options(compression, op, gradient_predivide_factor, method)
         engine = HorovodEngine(optimizer, named_parameters or ())
         if isinstance(transport, Transport):

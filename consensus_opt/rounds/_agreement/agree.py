@@ -63,6 +63,13 @@ class Start(NamedTuple):
     check: Check | None = None
 
 
+class Deferred(NamedTuple):
+    """A check that was sent with a round, and is resolved when that round has arrived."""
+
+    check: Check
+    flight: Flight
+
+
 class Checks:
     """The checks of one worker. Callers of ``before_call`` and ``before_round`` hold the guard.
 
@@ -76,7 +83,7 @@ class Checks:
 
     def __init__(self, owner: Owner) -> None:
         self._owner = owner
-        self.deferred: tuple[Check, Flight] | None = None
+        self.deferred: Deferred | None = None
         self.to_broadcast: list[Tensor] = []
         self.has_agreed = False
         self.lead = 0

@@ -36,17 +36,21 @@ def differing(
     low = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
     high = low
     for level in levels:
-        low = level.gather(low).amin(0)
-        high = level.gather(high).amax(0)
+        lows = level.gather(low)
+        highs = level.gather(high)
+        low = lows.amin(0)
+        high = highs.amax(0)
     differ = low != high
     if shards is not None:
-        differ = shards.gather(differ.long()).any(0)
+        by_shard = shards.gather(differ.long())
+        differ = by_shard.any(0)
     return distinct(compress(tensors, differ.tolist()))
 
 
 def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
     """Leave out parameters for which some rank has no optimizer state yet."""
-    low = high = gather_numbers(context.transport.levels()[-1], [len(each) for each in sends])
+    low = gather_numbers(context.transport.levels()[-1], [len(each) for each in sends])
+    high = low
     for level in context.transport.levels()[:-1]:
         low, high = level.gather(low.amin(0)), level.gather(high.amax(0))
     matches = low.amin(0) == high.amax(0)
