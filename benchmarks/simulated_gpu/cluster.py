@@ -94,7 +94,8 @@ class Cluster:
         """
         gpu = self.gpu
         stream.wait_stream(gpu.current_stream(DEVICE))
-        stream.time = self._last_start = max(stream.time, gpu.host.time, self._last_start)
+        stream.time = max(stream.time, gpu.host.time, self._last_start)
+        self._last_start = stream.time
         gpu.run(seconds, reads, writes, stream)
         end = stream.record_event()
         self._held[end] = [*reads, *writes]
@@ -189,7 +190,8 @@ def time_host_messages(
     def move() -> None:
         for message in link.queued:
             ready = max(link.free_at * is_serial, gpu.host.time) + latency
-            message.arrival = link.free_at = _occupy(link.busy, ready, message.seconds)
+            message.arrival = _occupy(link.busy, ready, message.seconds)
+            link.free_at = message.arrival
         link.queued.clear()
 
     def block(message: Any) -> None:

@@ -100,7 +100,8 @@ class SimulatedGPU:
         self.selected = set[int]()
         self.host = Host("training")
         self.compute_stream = Stream(self)
-        self.has_kernels = self.finds_races = True
+        self.has_kernels = True
+        self.finds_races = True
         self.python_seconds = 0.0
         self.graph: Graph | None = None
         self.allocator = Allocator(self)
@@ -242,7 +243,8 @@ class SimulatedGPU:
                 overlaps = max(span.start, theirs.start) < min(span.stop, theirs.stop)
                 if overlaps and (is_write or has_written) and known < number:
                     self.races.add(_line())
-        storage.latest[stream] = storage.accesses[stream][span, is_write] = stream.known[stream]
+        storage.latest[stream] = stream.known[stream]
+        storage.accesses[stream][span, is_write] = storage.latest[stream]
 
     def copy(self, source: Tensor, target: Tensor, non_blocking: bool) -> None:
         """Copy between the host and the GPU; only pinned memory lets the host go on."""
