@@ -315,7 +315,8 @@ class ConsensusOptimizer(Collectives):
         """Add a group to the inner optimizer. Call it on all ranks.
 
         The next round broadcasts its parameters from rank 0. ``quantized_gradients()`` has no
-        rounds: it leaves that to DistributedDataParallel, and without one this call broadcasts.
+        rounds, so this call broadcasts them. Under DistributedDataParallel, each rank keeps those
+        that lie outside of it.
         """
         if "_inner" in vars(self):
             known = {id(p) for p in self._keeper.context.engine.start_values()}

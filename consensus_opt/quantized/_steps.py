@@ -98,7 +98,10 @@ class GradientSteps(Keeper):
         return super().start_values(untrained)
 
     def add_parameters(self, parameters: list[Tensor]) -> None:
-        if self.ddp is None:
+        """Broadcast those that differ: the script may have reset them since DDP's broadcast."""
+        self.begin_call()
+        shared = self.context.inventory.named(parameters)
+        if shared or self.ddp is None:  # a rank may add parameters outside of DDP by itself
             self.checks.start(parameters)
 
     def begin_call(self) -> None:

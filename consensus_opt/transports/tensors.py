@@ -65,7 +65,9 @@ def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
     most = 1 << 16 if rows.device.type == "cpu" else 1 << 22  # launches cost more on a GPU
     weights = torch.arange(1, 2 * min(most, rows.shape[-1]) + 1, 2, device=rows.device)
     for part in torch.split(rows, most, dim=-1):
-        bits = part.double().view(torch.int64)
+        # A double would round away the low bits of a large 64-bit integer.
+        wide = part if part.itemsize == 8 else part.double()
+        bits = wide.view(torch.int64)
         bits = bits ^ (bits >> 32)  # round numbers differ in high bits alone, which a sum loses
         found = found * 31 + (bits * weights[: part.shape[-1]]).sum(-1)
     return found

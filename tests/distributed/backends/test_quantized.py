@@ -471,6 +471,22 @@ def the_start_sends_only_what_has_changed_since_ddp_sent_the_model(rank: int) ->
 
 
 @CHECKS.add
+def a_layer_that_is_reset_and_then_added_starts_from_rank_0(rank: int) -> None:
+    model = network()
+    head = list(model[3].parameters())
+    others = [p for p in model.parameters() if all(p is not each for each in head)]
+    ddp, optimizer = in_pairs(model, torch.optim.SGD(others))
+    step(ddp, optimizer, rank, 0)
+    nn.init.constant_(model[3].bias, 1 + rank)
+    optimizer.add_param_group({"params": head})
+    assert model[3].bias.eq(1).all()
+    if rank == 1:
+        optimizer.add_param_group({"params": [nn.Parameter(torch.ones(2))]})
+    step(ddp, optimizer, rank, 1)
+    assert_identical(flat(model))
+
+
+@CHECKS.add
 def a_schedule_free_optimizer_evaluates_on_one_rank(rank: int) -> None:
     model = network()
     ddp, optimizer = in_pairs(model, ScheduleFreeSGD(model.parameters(), lr=0.1))

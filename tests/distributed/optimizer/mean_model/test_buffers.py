@@ -435,3 +435,14 @@ def test_an_average_of_one_worker_becomes_that_of_the_mean_model() -> None:
         assert not same(own, mean)
         assert same(own, after)
         assert int(count) == 5
+
+
+def seed_after_the_start(rank: int) -> int:
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("seed", torch.tensor(2**62 + rank))
+    ConsensusOptimizer(torch.optim.SGD(model.parameters()), local_sgd(2), model=model)
+    return int(model.seed)
+
+
+def test_the_start_broadcasts_large_integers_that_differ_in_their_last_bit() -> None:
+    assert run_ranks(2, seed_after_the_start) == [2**62] * 2
