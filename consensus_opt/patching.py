@@ -32,6 +32,7 @@ Using an adapter or backend changes more:
   A handler of ``SIGURG``, if there is none, shows whether a rank still runs after another's exit.
 - DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the
   whole job. ZeRO's end of a pass (``_gradients.py``), so that ``backward()`` returns with the mean.
+  ZeRO's ``average_tensor``, so that a gradient's memory is not reused during its reduction.
   At ZeRO stage 3 ``GatheredParameters``, so that ``modifier_rank`` reaches all workers.
 
 For the duration of one call (:func:`patched`):

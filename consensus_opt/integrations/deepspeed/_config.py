@@ -179,7 +179,9 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
 
     Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
     """
-    zero = config.get("zero_optimization") or {}
+    zero = config.get("zero_optimization")
+    if not isinstance(zero, Mapping):  # DeepSpeed also takes true, for stage 1 with its defaults
+        zero = {}
     offloads = [
         key for key in _OFFLOADS if _is_on(zero.get(key)) or _has_defaults(key, zero.get(key))
     ]

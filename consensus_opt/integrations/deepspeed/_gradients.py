@@ -24,7 +24,7 @@ from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.integrations.deepspeed._config import check_exchange
 from consensus_opt.integrations.deepspeed._slices import Slice, find_slices
-from consensus_opt.patching import WeakHook, require
+from consensus_opt.patching import WeakHook, require, wrap
 from consensus_opt.quantized._buckets import HookedAverager, start_bucket
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
@@ -115,6 +115,8 @@ class ShardAverager(HookedAverager):
             _replace_reduction(zero, WeakHook(self._reduce_rest))
         if _EPILOGUE not in missing:
             _call_after_epilogue(zero, WeakHook(self._after_epilogue))
+        if self._stage < 3 and hasattr(zero, "average_tensor"):
+            wrap(zero, "average_tensor", partial(_reduce_and_record, zero))
         self._warn_if_blocking(missing)
 
     def _missing_attributes(self) -> list[str]:
@@ -368,6 +370,20 @@ def _unsharded(parameter: Any) -> Tensor:
     shape = getattr(parameter, "ds_shape", parameter.shape)
     dtype = getattr(parameter, "comm_dtype", parameter.dtype)
     return torch.empty(shape, dtype=dtype, device="meta")
+
+
+def _reduce_and_record(
+    zero: Any, original: Callable[..., Any], tensor: Tensor, *args: Any, **kwargs: Any
+) -> Any:
+    """Keep the allocator from reusing a gradient while ZeRO's reduction stream works on it.
+
+    With our small buckets, a large gradient bypasses ZeRO's buffer. DeepSpeed before 0.20.2 frees
+    it as soon as its reduction is queued, so the backward pass could overwrite it.
+    """
+    stream = getattr(zero, "reduction_stream", None)
+    if zero.overlap_comm and stream is not None:
+        tensor.record_stream(stream)
+    return original(tensor, *args, **kwargs)
 
 
 def _replace_reduction(zero: Any, replacement: Callable[[], None]) -> None:

@@ -46,6 +46,6 @@ def find_slices(zero: Any, stage: int) -> Iterator[tuple[Any, Slice]]:
                 # Leave out the partition's padding. ZeRO never clears it, so a NaN would stay.
                 size = min(size, parameter.ds_numel - rank * size)
             elif unpadded_position == 0:  # the shard may begin in the middle of a parameter
-                start = zero.first_offset[group]
+                start = int(zero.first_offset[group])  # a float before DeepSpeed 0.19.7
             if size > 0:
                 yield parameter, Slice(group, position, unpadded_position, start, size)

@@ -6,6 +6,7 @@ import warnings
 from copy import deepcopy
 from itertools import accumulate, pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from consensus_opt.integrations.deepspeed import _gradients, consensus_of, initialize
+from consensus_opt.integrations.deepspeed._slices import find_slices
 from consensus_opt.quantized import _buckets as gradient_buckets
 from consensus_opt.quantized._reference import Reference
 from tests.engines.deepspeed.jobs import OFFLOAD
@@ -219,3 +221,37 @@ def quantized_refuses(folder: Path) -> None:
     ):
         with pytest.raises(ValueError, match=f'{text}.*"method": "controlled_streaming"'):
             make(stage, **more)
+
+
+@CHECKS.add
+def quantized_takes_the_older_forms_of_zero(folder: Path) -> None:
+    """Stage 1 was once written as true, and older releases keep a shard's offset as a float."""
+    model = mlp()
+    made = config(1, "fp32", PAIRS) | {"zero_optimization": True}
+    engine = initialize(model=model, optimizer=sgd(model.parameters()), config=made)[0]
+    train(engine, range(STEPS))
+    assert torch.equal(weights(engine), weights(train(make(1), range(STEPS))))
+
+    zero = engine.optimizer
+    engine.backward(loss_of(engine, STEPS))
+    zero.first_offset = [float(offset) for offset in zero.first_offset]
+    assert {type(each.start) for _, each in find_slices(zero, stage=1)} == {int}
+
+
+@CHECKS.add
+def quantized_records_the_stream_that_reduces_a_large_gradient(folder: Path) -> None:
+    """A CPU has no streams, so this one only stands for ZeRO's reduction stream on a GPU."""
+    engine = make(2, zero={"overlap_comm": True, "reduce_bucket_size": 8})
+    stream = SimpleNamespace(device=torch.device("cpu"), wait_stream=lambda other: None)
+    engine.optimizer.reduction_stream = stream
+    recorded = []
+
+    def record_stream(tensor: Tensor, on: Any) -> None:
+        assert on is stream
+        recorded.append(tensor.numel())
+
+    with mock.patch.object(Tensor, "record_stream", record_stream):
+        train(engine, [0])
+    large = {p.numel() for p in engine.module.parameters() if p.numel() > 8}
+    assert large
+    assert large <= set(recorded)

@@ -42,6 +42,7 @@ WITHOUT_ZERO = ["overlaps_without_zero", "takes_uneven_passes"]
 UNDER_ZERO = ["overlaps_under_zero", "shows_zero_the_mean", "takes_uneven_nodes_under_zero"]
 UNDER_ZERO += ["keeps_the_habits_of_stage_1", "blocks_where_zero_cannot_overlap"]
 UNDER_ZERO += ["resumes_after_overflows_under_zero"]
+UNDER_ZERO += ["takes_the_older_forms_of_zero", "records_the_stream_that_reduces_a_large_gradient"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
