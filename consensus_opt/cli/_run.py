@@ -57,11 +57,15 @@ def _variables(bits: str, replica_size: int | None) -> dict[str, str]:
     inherited = os.environ.get("PYTHONPATH")
     if inherited:
         paths += [path for path in inherited.split(os.pathsep) if path != _SITE]
-    return {
+    variables = {
         "PYTHONPATH": os.pathsep.join(paths),
         _OPTIONS: f"bits={bits},replica-size={replica_size or 'auto'}",
         "NCCL_LAUNCH_ORDER_IMPLICIT": os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1"),
     }
+    interfaces = os.environ.get("GLOO_SOCKET_IFNAME")
+    if interfaces:  # deepspeed and mpirun do not pass it on under its own name
+        variables[f"{_OPTIONS}_IFNAME"] = interfaces
+    return variables
 
 
 def _needs_export_flags(program: str) -> bool:

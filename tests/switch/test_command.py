@@ -52,6 +52,15 @@ def test_the_launch_order_of_nccl_is_set_unless_the_user_has() -> None:
     assert run("env", "-u", name, sys.executable, "-c", SHOW, name).stdout == "1\n"
 
 
+def test_gloos_interface_reaches_a_node_that_has_it_and_selects_none() -> None:
+    """``env`` stands for a launcher that drops the variable, and for a node's own profile."""
+    name = "GLOO_SOCKET_IFNAME"
+    show = sys.executable, "-c", f"import os; print(os.getenv({name!r}))"
+    assert run("env", "-u", name, *show, **{name: "lo"}).stdout == "lo\n"
+    assert run("env", "-u", name, *show, **{name: "lo,absent0"}).stdout == "None\n"
+    assert run("env", f"{name}=own0", *show, **{name: "lo"}).stdout == "own0\n"
+
+
 def test_the_users_sitecustomize_runs_and_keeps_its_name_and_its_errors(tmp_path: Path) -> None:
     (own := tmp_path / "sitecustomize.py").write_text("print('own')\nMARK = 5")
     (tmp_path / "tool.py").write_text("import sitecustomize\nprint(sitecustomize.MARK)")

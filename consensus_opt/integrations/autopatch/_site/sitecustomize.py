@@ -36,6 +36,16 @@ def _start_before(owner, name):
     setattr(owner, name, call)
 
 
+def _select_interfaces():
+    """Give gloo the interfaces of the launching node, if this node has them and selects none."""
+    names = os.environ.get("PYTHON_CONSENSUS_OPT_IFNAME")
+    if names and "GLOO_SOCKET_IFNAME" not in os.environ:
+        from socket import if_nameindex
+
+        if set(names.split(",")) <= {name for _, name in if_nameindex()}:
+            os.environ["GLOO_SOCKET_IFNAME"] = names
+
+
 def _run_next_sitecustomize():
     """Remove this folder from the path, and import the ``sitecustomize`` that it hides, if any."""
     sys.path[:] = [path for path in sys.path if os.path.abspath(path) != _HERE]
@@ -54,6 +64,7 @@ if _OPTIONS and sys.version_info >= (3, 10):
 
     _start = functools.cache(_start)
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # a launcher may not have passed it on
+    _select_interfaces()
     # Run that file by itself, because importing it from the package would import torch.
     _patching = run_path(os.path.join(_HERE, "..", "..", "..", "patching.py"))
     after_import = _patching["after_import"]
