@@ -9,6 +9,7 @@ import copy
 import math
 import os
 import secrets
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -216,15 +217,16 @@ class ConsensusStrategy(DDPStrategy):
 
 
 def _check_hook(hook: Any) -> None:
-    """Raise for a communication hook that may compute something other than the job's mean."""
+    """Warn of a communication hook that may compute something other than the job's mean."""
     origin = getattr(hook, "__module__", "")
     function = getattr(hook, "__name__", type(hook).__name__)
     name = f"{origin}.{function}"
     if not any(f"ddp_comm_hooks.{module}." in name for module in _AVERAGING_HOOKS):
-        raise ValueError(
+        warnings.warn(
             f"ddp_comm_hook is {name}, and quantized_gradients() replaces it by a hook that takes "
             "the mean over all ranks; leave it out, and for a sum multiply the loss by "
-            "trainer.world_size"
+            "trainer.world_size",
+            stacklevel=3,
         )
 
 

@@ -75,8 +75,8 @@ def test_a_wrong_spelling_is_told_what_to_write(method: Any, said: str) -> None:
         as_method(method)
 
 
-def test_quantized_gradients_refuse_a_hook_that_may_not_take_the_mean() -> None:
+def test_quantized_gradients_warn_of_a_hook_that_may_not_take_the_mean() -> None:
     ConsensusStrategy("quantized_gradients", ddp_comm_hook=default_hooks.fp16_compress_hook)
     for hook in post_localSGD_hook.post_localSGD_hook, lambda state, bucket: None:
-        with pytest.raises(ValueError, match=f"ddp_comm_hook is .*{hook.__name__}.*leave it out"):
+        with pytest.warns(UserWarning, match=f"ddp_comm_hook is .*{hook.__name__}.*leave it out"):
             ConsensusStrategy("quantized_gradients", ddp_comm_hook=hook)

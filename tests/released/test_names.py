@@ -150,3 +150,11 @@ def test_dppf_says_which_of_two_arguments_it_ignores() -> None:
         assert dppf(pull=0.5, alpha=0.2) == dppf(alpha=0.2)
     with pytest.warns(UserWarning, match="ignores radius=99 beside lam=0.5"):
         assert dppf(radius=99, lam=0.5) == dppf(lam=0.5)
+
+
+def test_the_reducing_engine_imports_from_its_earlier_module() -> None:
+    from consensus_opt.quantized import _steps
+
+    with pytest.warns(DeprecationWarning, match="ReducingEngine"):
+        from consensus_opt.rounds.engine import ReducingEngine
+    assert ReducingEngine is _steps.ReducingEngine
