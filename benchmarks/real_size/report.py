@@ -21,6 +21,7 @@ Seeds = dict[int, float]
 _COLUMNS = "fp32", "fp16", "PowerSGD", *METHODS
 _ACCURACIES = "gradients or method", "accuracy of each seed, %", "mean", "minus fp32, points"
 _PLANNED = "fp32", "fp16", *METHODS
+_DRAWN = {"resnet": "torchrun", "vit": "deepspeed"}
 _COLOURS = dict(zip(_COLUMNS, ("#4c4c4c", "#a6a6a6", "#cc79a7", "#e69f00", "#0072b2"), strict=True))
 
 
@@ -203,12 +204,15 @@ def dppf(runs: Sequence[Run]) -> str:
 
 
 def draw(path: Path, runs: Sequence[Run]) -> None:
-    """Draw the validation accuracy over minutes behind link 10, for each model's first launcher."""
-    panels = [
-        partial(_panel, task, launcher, found)
-        for task, launcher, link, found in timed(runs)
-        if link == 10 and (task, launcher) in list(studies.CLOCKED)[:2]
-    ]
+    """Draw the validation accuracy over minutes behind link 10, for one launcher of each model."""
+    rival = run_of(next(studies.low_rank()), runs)
+    panels = []
+    for task, launcher, link, found in sorted(timed(runs), key=lambda row: row.task):
+        if link != 10 or launcher != _DRAWN[task]:
+            continue
+        if rival and "PowerSGD" in found:  # show it with its faster setting
+            found = found | {"PowerSGD": rival}
+        panels.append(partial(_panel, task, launcher, found))
     if panels:
         report.figure(path, panels, columns=len(panels))
 
@@ -217,7 +221,7 @@ def _panel(task: str, launcher: str, found: dict[str, Run], axes: Any) -> None:
     for method in studies.CLOCKED[task, launcher]:
         run = found[method]
         minutes = [end / 60 for end in run["ends"]]
-        label = title(method).strip("`") + (", first epoch" if "test" not in run else "")
+        label = title(run["method"]).strip("`") + (", first epoch" if "test" not in run else "")
         axes.plot(minutes, run["val"], "o-", color=_COLOURS[method], label=label)
     heading = f"{TASKS[task].model} under {launcher}, two nodes at {RATES[task][10]} Mbit/s"
     labels = {"xlabel": "minutes", "ylabel": "validation accuracy after each epoch, %"}

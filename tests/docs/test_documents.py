@@ -208,6 +208,7 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     [
         (real_size.accuracy, "real_size.json", RESULTS),
         (real_size.clock, "real_size.json", RESULTS),
+        (real_size.low_rank, "real_size.json", RESULTS),
         (real_size.dppf, "real_size.json", RESULTS),
         (real_size.ablations, "real_size.json", BENCHMARKS),
         (real_size.scatter, "real_size.json", BENCHMARKS),

@@ -7,6 +7,7 @@ import shlex
 import shutil
 from itertools import product
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 import torch
@@ -15,10 +16,12 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
 from benchmarks.real_size import report
-from benchmarks.real_size.studies import METHODS
+from benchmarks.real_size.jobs import Job
+from benchmarks.real_size.studies import METHODS, low_rank, run_of
 from consensus_opt.cli import estimates, units
 
 README = (ROOT / "README.md").read_text()
+HEADLINE = "resnet", "torchrun"
 
 
 @pytest.mark.slow
@@ -56,16 +59,22 @@ def has_figures(page: str, topic: str, *figures: str) -> bool:
     return any(all(figure in rest for figure in figures) for rest in numbers)
 
 
-def test_the_headline_is_that_of_resnet_50_under_horovodrun() -> None:
-    *_, found = next(report.timed(store.read(report.KEPT)))
-    assert (found["fp16"]["task"], found["fp16"]["launcher"]) == ("resnet", "horovodrun")
-    gains = (
-        f"{report.seconds(found[rival]) / report.seconds(found[ours]):.1f}"
-        for rival, ours in product(("fp32", "fp16"), METHODS)
-    )
-    assert has_figures(README, "as fast", *gains)
-    accuracies = (f"{found[each]['test']:.1f}" for each in (*METHODS, "fp16"))
+def test_the_headline_is_that_of_resnet_50_under_torchrun() -> None:
+    runs = store.read(report.KEPT)
+    rows = [row.runs for row in report.timed(runs) if (row.task, row.launcher) == HEADLINE]
+    assert len(rows) == 2
+    for found in rows:
+        gains = (
+            f"{report.seconds(found[rival]) / report.seconds(found[ours]):.1f}"
+            for rival, ours in product(("fp32", "fp16"), METHODS)
+        )
+        assert has_figures(README, f"At {found['fp32']['mbit']} Mbit/s", *gains)
+
+    jobs = (Job(*HEADLINE, method, seed=0) for method in (*METHODS, "fp32"))
+    accuracies = (f"{fmean(report.by_seed(runs, job, 'test').values()):.1f}" for job in jobs)
     assert has_figures(README, "an accuracy of", *accuracies)
+    minutes = (f"{report.seconds(run_of(job, runs)) / 60:.1f}" for job in low_rank())
+    assert has_figures(README, "PowerSGD", *minutes)
 
 
 def test_the_table_has_the_methods_and_speeds_of_plan() -> None:
