@@ -12,8 +12,9 @@ import importlib
 import json
 import os
 import warnings
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,25 @@ OPTIONS = {
     "telemetry": "Path | Sink | None",
 }
 """The keys beside the arguments of the recipe, with their types."""
+_IS_ADAPTERS_CALL = ContextVar("is_adapters_call", default=False)
+
+
+@contextmanager
+def adapters_call() -> Iterator[None]:
+    """Mark the call of ``deepspeed.initialize`` that the adapter makes after reading the block.
+
+    Otherwise ``consensus-opt run`` would take it for the script's call, and add a block again.
+    """
+    token = _IS_ADAPTERS_CALL.set(True)
+    try:
+        yield
+    finally:
+        _IS_ADAPTERS_CALL.reset(token)
+
+
+def is_adapters_call() -> bool:
+    """Tell whether this thread is inside :func:`adapters_call`."""
+    return _IS_ADAPTERS_CALL.get()
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:

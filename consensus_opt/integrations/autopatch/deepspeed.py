@@ -11,9 +11,7 @@ import functools
 import inspect
 import sys
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -29,20 +27,10 @@ class _Initialize:
 
     def __init__(self) -> None:
         self._handler: Handler | None = None
-        self._is_adapters_call = ContextVar("is_adapters_call", default=False)
 
     def handle_with(self, handler: Handler) -> None:
         """Give the script's calls to a handler, with or without the block."""
         self._handler = handler
-
-    @contextmanager
-    def without_handler(self) -> Iterator[None]:
-        """Return a block for the adapter's own call, which the handler must not get again."""
-        token = self._is_adapters_call.set(True)
-        try:
-            yield
-        finally:
-            self._is_adapters_call.reset(token)
 
     def around(self, original: Callable[..., Any]) -> Callable[..., Any]:
         """Return the function that replaces DeepSpeed's."""
@@ -53,7 +41,7 @@ class _Initialize:
             plain = functools.partial(original, *args, **kwargs)
             if _is_from_lightning(given.get("args")):
                 return plain()
-            if self._handler is not None and not self._is_adapters_call.get():
+            if self._handler is not None and not block.is_adapters_call():
                 return self._handler(given, plain)
             if not block.is_given(given):
                 return plain()

@@ -21,7 +21,6 @@ from torch import nn
 
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import _patches as patches
@@ -184,5 +183,5 @@ def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[An
     """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
     config = {key: value for key, value in config.items() if key != block.BLOCK}
     deepspeed = library.import_deepspeed()
-    with block.only_config(arguments), INITIALIZE.without_handler():
+    with block.only_config(arguments), block.adapters_call():
         return tuple(deepspeed.initialize(**arguments | {"config": config}))

@@ -185,6 +185,7 @@ def test_R088_R123_R124_R127_each_element_is_mixed_once_with_its_weights_and_its
 
 @examples(50)
 @given(models([torch.float32, torch.float64, torch.complex64]), st.integers(2, 5))
+@pytest.mark.filterwarnings("ignore:workers are pushed to a radius")
 def test_the_push_is_along_the_whole_vector_of_all_tensors(kinds: list[Kind], n: int) -> None:
     tensors = tensors_of(kinds, n)
     wide = [tensor.to(torch.complex128).reshape(n, -1) for tensor in tensors]
