@@ -75,7 +75,8 @@ def test_the_kept_quantized_steps_hide_10_gigabits_among_8_nodes() -> None:
 def test_the_kept_runs_are_those_of_todays_package() -> None:
     runs = store.select(store.read(KEPT), model="ResNet-50")[-6:-3]
     links = [Cluster(**run["link"]) for run in runs]
-    (found,) = run_ranks(1, simulated.simulate, MODELS["ResNet-50"], links, runs[0]["host"])
+    host = runs[0]["host"]
+    (found,) = run_ranks(1, simulated.simulate, MODELS["ResNet-50"], links, host, timeout=600)
     for now, kept in zip(found, runs, strict=True):
         *baselines, quantized, streamed = step_cost.steps(kept | now)
         *kept_baselines, kept_quantized, kept_streamed = step_cost.steps(kept)

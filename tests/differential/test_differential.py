@@ -18,7 +18,7 @@ from tests.differential.libraries import LIBRARIES, NODES
 from tests.differential.scripts import EVENTS, Script, draw
 from tests.differential.worker import Result
 from tests.support.launchers import launch
-from tests.support.thoroughness import LONG
+from tests.support.thoroughness import LONG, time_limit
 
 SHORT = range(15)
 JOBS = [SHORT, *(range(first, first + 50) for first in range(100, 400, 50) if LONG)]
@@ -34,7 +34,7 @@ LAUNCHERS = [
 def test_drawn_scripts_train_as_with_the_plain_library(launcher: str, seeds: range) -> None:
     arguments = [launcher, *map(str, seeds)]
     patient = {"HOROVOD_GLOO_TIMEOUT_SECONDS": "120"}
-    ranks = launch(launcher, 4, "tests.differential.worker", arguments, 540, patient)
+    ranks = launch(launcher, 4, "tests.differential.worker", arguments, time_limit(540), patient)
     faults = []
     for seed in seeds:
         script = draw(seed, launcher)

@@ -18,7 +18,7 @@ from benchmarks.common.launchers import ROOT, execute, free_port
 from benchmarks.nodes.launch import VISION
 from tests.support.harness import run_ranks
 from tests.support.preload import FRESH_RANK_0
-from tests.support.thoroughness import LONG
+from tests.support.thoroughness import LONG, time_limit
 
 EXAMPLES = ROOT / "examples"
 TEXT = str(ROOT / "CONTRIBUTING.md")
@@ -114,7 +114,7 @@ def test_the_table_of_learning_rates_is_that_of_the_recipes() -> None:
 
 def in_ranks(name: str, *arguments: str) -> str:
     """What rank 0 of two prints."""
-    return str(run_ranks(2, _run, name, arguments, timeout=240)[0])
+    return str(run_ranks(2, _run, name, arguments, timeout=time_limit(240))[0])
 
 
 def _run(rank: int, name: str, arguments: Sequence[str]) -> str:

@@ -19,7 +19,7 @@ from tests.support.dropped import assert_explained
 from tests.support.launchers import launch
 from tests.support.shared_jobs import needs, selected
 from tests.support.streamed import ADAM
-from tests.support.thoroughness import crossed
+from tests.support.thoroughness import crossed, time_limit
 from tests.support.vit import HALF, PERIOD, STEPS
 
 FRAMEWORKS = ["trainer", "accelerate", "lightning"]
@@ -45,7 +45,9 @@ def four(
     checks = selected(request, checks)
     folder = str(tmp_path_factory.mktemp("four"))
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
-    reports = launch("torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], 480, env)
+    reports = launch(
+        "torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], time_limit(480), env
+    )
     return {name: [report[name] for report in reports] for name in checks}
 
 

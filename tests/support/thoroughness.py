@@ -55,6 +55,11 @@ def examples(short: int, long: int | None = None) -> settings:
     return settings(max_examples=(long or 10 * short) if LONG else short)
 
 
+def time_limit(short: float) -> float:
+    """The seconds after which a job counts as hanging, if a long run gives it more cases."""
+    return 3 * short if LONG else short
+
+
 def seed_property_tests() -> None:
     """Set the defaults that all property tests inherit. Call it before they are imported."""
     slow = [HealthCheck.too_slow, HealthCheck.data_too_large]

@@ -45,7 +45,7 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
 from tests.support.problems import batch, same
 from tests.support.shared_jobs import needs, selected
-from tests.support.thoroughness import crossed
+from tests.support.thoroughness import crossed, time_limit
 
 STEPS = 5
 METHODS: dict[str, Method] = {
@@ -264,7 +264,7 @@ def trajectories(rank: int, names: list[str]) -> dict[str, Any]:
 def four(request: pytest.FixtureRequest) -> list[dict[str, Any]]:
     pairs = [f"{kind} {name}" for name, kind in crossed(METHODS, OPTIMIZERS)]
     names = selected(request, [*pairs, "accumulates and clips", "bf16", "timeouts"])
-    return run_ranks(4, trajectories, names, timeout=120)
+    return run_ranks(4, trajectories, names, timeout=time_limit(120))
 
 
 @pytest.mark.parametrize(("name", "kind"), crossed(METHODS, OPTIMIZERS))

@@ -13,10 +13,11 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils.parametrizations import weight_norm
 
 from consensus_opt import ConsensusOptimizer, checkpoint, gossip_sgd, local_sgd
+from tests.support.engines import closing_groups
 from tests.support.harness import run_ranks
 from tests.support.launchers import attempt
 from tests.support.problems import same
-from tests.support.thoroughness import LONG
+from tests.support.thoroughness import LONG, time_limit
 
 SEEDS, PERIOD = range(48 if LONG else 16), 2
 
@@ -155,11 +156,11 @@ def live(seed: int, rank: int, folder: str) -> None:
 
 def live_all(rank: int, folder: str) -> list[int]:
     warnings.filterwarnings("error", module="consensus_opt")
-    for seed in SEEDS:
+    for seed in closing_groups(SEEDS):
         passed, trace = attempt(lambda seed=seed: live(seed, rank, f"{folder}/{seed}"))
         assert passed, f"seed {seed}: {trace}"
     return list(SEEDS)
 
 
 def test_drawn_models_train_evaluate_and_resume_like_their_twins(tmp_path) -> None:
-    assert run_ranks(2, live_all, str(tmp_path), timeout=300) == [list(SEEDS)] * 2
+    assert run_ranks(2, live_all, str(tmp_path), timeout=time_limit(300)) == [list(SEEDS)] * 2

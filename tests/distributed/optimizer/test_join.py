@@ -24,7 +24,7 @@ from consensus_opt import (
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, mlp, same, train, train_step
 from tests.support.shared_jobs import selected
-from tests.support.thoroughness import crossed
+from tests.support.thoroughness import crossed, time_limit
 from tests.support.uneven import (
     BATCHES,
     METHODS,
@@ -48,7 +48,7 @@ def train_everything(rank: int, cases: list[Any]) -> dict[tuple[str, str], dict[
 @pytest.fixture(scope="module")
 def everything(request: pytest.FixtureRequest) -> list[dict[tuple[str, str], dict[str, Any]]]:
     cases = selected(request, crossed(METHODS, BATCHES), "name", "case")
-    return run_ranks(N, train_everything, cases, timeout=120)
+    return run_ranks(N, train_everything, cases, timeout=time_limit(120))
 
 
 @pytest.mark.parametrize(("name", "case"), crossed(METHODS, BATCHES))

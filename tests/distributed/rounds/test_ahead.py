@@ -30,7 +30,7 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, Transport
 from tests.support.harness import RankFailed, run_ranks
 from tests.support.problems import random_rows
-from tests.support.thoroughness import crossed
+from tests.support.thoroughness import crossed, time_limit
 
 TARGETS = random_rows(4, 1003)
 LAYOUTS = [
@@ -208,7 +208,7 @@ def run_cases(rank: int) -> None:
 
 
 def test_each_case_holds_for_each_layout_and_compressor() -> None:
-    run_ranks(4, run_cases, timeout=240)
+    run_ranks(4, run_cases, timeout=time_limit(240))
 
 
 class OwnTransport(TorchTransport):

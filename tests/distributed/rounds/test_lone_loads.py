@@ -27,7 +27,7 @@ from consensus_opt import (
 from tests.support.harness import run_ranks
 from tests.support.nodes import ADAM, METHODS, STREAMED, Node, on
 from tests.support.problems import mlp, train
-from tests.support.thoroughness import LONG
+from tests.support.thoroughness import LONG, time_limit
 
 
 def saved(node: Node) -> Any:
@@ -206,4 +206,4 @@ def run_cases(rank: int) -> None:
 
 
 def test_R261_a_load_on_one_rank_splits_no_node() -> None:
-    run_ranks(4, run_cases, timeout=240)
+    run_ranks(4, run_cases, timeout=time_limit(240))

@@ -15,7 +15,7 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks
 from tests.support.nodes import PERIODIC, SGD, STREAMED, Node, on
 from tests.support.problems import mlp, random_rows, train
-from tests.support.thoroughness import crossed
+from tests.support.thoroughness import crossed, time_limit
 
 LAST_BITS = 1e-5
 
@@ -162,4 +162,4 @@ def run_cases(rank: int) -> None:
 
 
 def test_R260_a_write_on_one_rank_splits_no_node() -> None:
-    run_ranks(4, run_cases, timeout=240)
+    run_ranks(4, run_cases, timeout=time_limit(240))
