@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from tests.support.launchers import launch_loosely
-from tests.support.thoroughness import crossed, paired
+from tests.support.thoroughness import crossed, paired, time_limit
 
 RESUMED = ["0-fp32", "0-bf16", "1-bf16", "2-fp16", "3-fp32", "3-bf16"]
 SHARDED_METHODS = paired(
@@ -39,7 +39,9 @@ def launch(folder: Path, n: int, checks: list[str], launcher: str = "torchrun") 
     arguments = [str(folder), *checks]
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
     env["DEEPSPEED_TIMEOUT"] = "7"  # minutes
-    job = launch_loosely(launcher, n, "tests.engines.deepspeed.worker", arguments, 480, env)
+    job = launch_loosely(
+        launcher, n, "tests.engines.deepspeed.worker", arguments, time_limit(480), env
+    )
     silent = [rank for rank, report in enumerate(job.reports) if report is None]
     assert not silent, f"ranks {silent} reported nothing:\n{job.output[-4000:]}"
     failures = [report["failed"] for report in job.reports if "failed" in report]
