@@ -155,12 +155,20 @@ class Twins:
 
     def call(self, name: str, argument: Any) -> None:
         self.run.call(name, argument)
-        if name == "save and load" and self._is_as_sent() and self._keeps_layout(argument):
+        if name == "save and load" and self._changes_nothing(argument):
             self.twin.imitate_load(argument)
         elif name not in ("averaged", "distance", "transport"):
             self.twin.call(name, argument)
         self.done += 1
         assert same(self.run.parameters, self.twin.parameters), f"after {name}"
+
+    def _changes_nothing(self, how: str) -> bool:
+        return self._is_as_sent() and self._keeps_layout(how) and self._keeps_broadcasts(how)
+
+    def _keeps_broadcasts(self, how: str) -> bool:
+        """A new optimizer has ``broadcast=False``, so it leaves added parameters as they are."""
+        adds = any(name == "add" for name, _ in self.run.case.calls[self.done :])
+        return not (how == "new" and self.run.case.broadcast and adds)
 
     def _is_as_sent(self) -> bool:
         """Tell whether the parameters stay as they are from the last step to the next one.

@@ -379,7 +379,8 @@ class Run:
         assert same(self._bits(), before)
 
     def _check_loaded(self, loaded: dict[str, Any], saved: dict[str, Any]) -> None:
-        assert same(loaded, saved)
+        start = saved["travelling"] or saved  # a round in flight is planned again from its start
+        assert same(loaded, saved | {"memory": start["memory"]})
 
     def _go_on_with(self, model: Odd, optimizer: ConsensusOptimizer) -> None:
         self.model, self.optimizer = model, optimizer
