@@ -45,16 +45,16 @@ install_horovod() {
 horovod_wheels() {
     local mpi
     mpi=$(mpirun --version | head -n1 | tr -cd '[:alnum:].') &&
-        python - "$CACHE/$(pin horovod)${NEWEST:+-for-tests}" "${mpi#mpirun}" <<'END'
+        python - "$CACHE/$(pin horovod)${ONLY_FOR_TESTS:+-for-tests}" "${mpi#mpirun}" <<'END'
 import platform, sys, torch
 print(sys.argv[1], f"torch-{torch.__version__}", sys.implementation.cache_tag, platform.machine(), sys.argv[2], sep="-")
 END
 }
 
-# What pip builds. For `make newest` it is the source without its CUDA part: beside a CUDA build of
-# torch, Horovod would need a whole toolkit as soon as it finds nvcc, and the tests use no GPU.
+# What pip builds. For `make newest` and `make oldest` it is the source without its CUDA part: beside a
+# CUDA build of torch, Horovod would need a whole toolkit as soon as it finds nvcc, and the tests use no GPU.
 horovod_source() {
-    if [[ -z $NEWEST ]]; then pin horovod; return; fi
+    if [[ -z $ONLY_FOR_TESTS ]]; then pin horovod; return; fi
     pip download -qq --no-build-isolation --no-deps -d "$1" "$(pin horovod)" >&2 &&
         tar -xf "$1"/*.tar.gz -C "$1" &&
         sed -i 's/torch.version.cuda is not None/False/' "$1"/*/cmake/Modules/FindPytorch.cmake &&
@@ -82,7 +82,7 @@ build_horovod() {
 }
 
 install_deepspeed() {
-    compiler && DS_BUILD_OPS=0 pip_install --no-build-isolation deepspeed ninja &&
+    compiler && DS_BUILD_OPS=0 pip_install --no-build-isolation "$(release deepspeed)" ninja &&
         build_deepspeed_op && check_shared_memory
 }
 

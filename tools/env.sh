@@ -3,7 +3,8 @@
 # The README's commands and the Makefile run in it; tools/README.md says what each variable is for.
 # A value that is already set stays.
 
-VIRTUAL_ENV=$(cd "$(dirname "${BASH_SOURCE[0]:-$0}")/.." && pwd)/.venv${CONSENSUS_OPT_NEWEST:+-newest}
+VIRTUAL_ENV=$(cd "$(dirname "${BASH_SOURCE[0]:-$0}")/.." && pwd)/.venv
+VIRTUAL_ENV+=${CONSENSUS_OPT_NEWEST:+-newest}${CONSENSUS_OPT_OLDEST:+-oldest}
 export VIRTUAL_ENV
 case :$PATH: in
     *":$VIRTUAL_ENV/bin:"*) ;;

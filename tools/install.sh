@@ -31,11 +31,14 @@ wait
 if [[ $1 != demo ]]; then
     "$VENV/bin/python" -W ignore -m compileall -qq -j 0 "$VENV/lib" || true
 fi
-if [[ ,$1, == *,test,* && ! -e $VENV/torchvision ]]; then
+if [[ ,$1, != *,test,* || $OLDEST ]]; then
+    exit 0 # what follows serves the tests, in releases that do not fit the oldest torch
+fi
+if [[ ! -e $VENV/torchvision ]]; then
     # For one example, and apart: beside a CPU build of torch, other packages fail to import it.
     pip_install --no-deps --target "$VENV/torchvision" "$(release torchvision)"
 fi
-if [[ ,$1, == *,test,* && $OSTYPE == linux* ]]; then
+if [[ $OSTYPE == linux* ]]; then
     # For the kernels' tests, and apart: DeepSpeed and torch import it wherever they find it.
     triton=$(release triton)
     if [[ $NEWEST || ! -e $VENV/triton/${triton/==/-}.dist-info ]]; then

@@ -4,20 +4,14 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 export CONSENSUS_OPT_NEWEST=1
+unset CONSENSUS_OPT_OLDEST
 unset TORCH_EXTENSIONS_DIR # an op that was compiled for another torch does not load
 source tools/lib.sh
 source tools/env.sh
 
-stamp=$VENV/stamps/newest
-wanted=$(date +%F; cat pyproject.toml tools/{install.sh,engines.sh,lib.sh,cxx17} | cksum)
-if ! [[ -e $stamp && $(<"$stamp") == "$wanted" ]]; then
-    tools/install.sh test
-    tools/engines.sh
-    mkdir -p "${stamp%/*}" && echo "$wanted" >"$stamp"
-fi
+install_for_tests "$(date +%F)"
 
-tools/kernels.sh
-releases=$(pip list --format freeze | grep -E '^(torch|deepspeed|transformers|accelerate|lightning)==' | xargs)
+releases=$(installed_releases)
 summary="with $releases"
 for release in $releases; do
     name=${release%==*} version=${release#*==}
@@ -29,7 +23,7 @@ for release in $releases; do
         summary+=$'\n'"  $name $version is NOT the newest release, which is $newest."
         summary+=" Unless it has only just appeared, a constraint has kept pip from it:"
         summary+=" look at 'pip config list' and PIP_CONSTRAINT, or at what the other packages require."
-        rm -f "$stamp" # the next run tries again
+        rm -f "$STAMP" # the next run tries again
     fi
 done
 trap 'say "tested $summary"' EXIT

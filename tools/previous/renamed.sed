@@ -1,0 +1,7 @@
+# Private names that the tests of earlier releases use, and today's names for them.
+# With these, such a test still checks the behaviour, and so do the others that share its job.
+s/^(from consensus_opt.integrations.autopatch import _switch)$/\1, _switch_job/
+s/\b_switch\.(process_groups|time)\b/_switch_job.\1/
+s/\)\._replica_size\(/).replica_size(/
+s/\)\._call_roll\(/).agree_on_replica_size(/
+s/^(\s*from consensus_opt)\.transports\.quantized import _/\1.quantized import _/
