@@ -69,7 +69,13 @@ class DDPWatch:
         parameters: Returns the optimizer's parameters.
         models: The optimizer's models.
         on_found: If given, it is called with each DDP and its number, and no DDP is limited.
+
+    Attributes:
+        on_construction: Until the first step, it is called inside the constructor of each DDP, with
+            that DDP's number of ranks and the parameters that it does not ignore.
     """
+
+    on_construction: Callable[[int, list[Tensor]], None] | None = None
 
     def __init__(
         self,
@@ -122,8 +128,13 @@ class DDPWatch:
         if isinstance(child, nn.ParameterList):  # replicate() makes its DDP in a forward pass
             for owner in _replicated():
                 self._expect(owner, owner, owner.register_forward_hook)
-        else:
-            self._expect(module, child, module.register_forward_pre_hook)
+            return
+        self._expect(module, child, module.register_forward_pre_hook)
+        is_new = not hasattr(module, "module")  # a script may also assign to an existing DDP
+        if self.on_construction is not None and is_new and not self._has_stepped:
+            ignored = module.parameters_to_ignore
+            held: list[Tensor] = [p for name, p in child.named_parameters() if name not in ignored]
+            self.on_construction(module.process_group.size(), held)
 
     def _expect(self, module: nn.Module, inside: nn.Module, register: Callable[..., Any]) -> None:
         """Hook a module with a DDP, if ``inside`` has parameters of this optimizer."""

@@ -75,9 +75,7 @@ class Replicas:
 
     def wrap(self, optimizer: Any, method: Any, options: Mapping[str, Any]) -> ConsensusOptimizer:
         """Wrap an optimizer in a ConsensusOptimizer over these workers; collective."""
-        # A DDP over the whole job broadcasts the tensors that it keeps identical.
-        defaults = {"engine": _FrameworkEngine(optimizer), "broadcast": not self._ddp_spans_job}
-        options = {**defaults, **options, "replica_size": None}
+        options = {"engine": _FrameworkEngine(optimizer), **options, "replica_size": None}
         is_wrapped = isinstance(optimizer, ConsensusOptimizer)
         if self.group is None:
             return optimizer if is_wrapped else ConsensusOptimizer(optimizer, method, **options)

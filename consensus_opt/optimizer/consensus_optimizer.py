@@ -34,6 +34,7 @@ from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
 from consensus_opt.quantized._steps import GradientSteps
+from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
@@ -66,8 +67,9 @@ class ConsensusOptimizer(Collectives):
         shards: How to reach the ranks that hold the other shards of this replica; ``transport``
             then reaches the same shard of the other replicas.
         total_steps: Number of steps that training will take, for methods with a schedule.
-        broadcast: Start all workers from rank 0's parameters and buffers; False keeps their own.
-            ``quantized_gradients()`` leaves alone what DDP, FSDP or DeepSpeed would.
+        broadcast: True starts all workers from rank 0's parameters and buffers; False keeps their
+            own. The default is like True, except that ``quantized_gradients()`` leaves alone the
+            parameters outside of DDP, and the buffers under DDP, FSDP and DeepSpeed.
         telemetry: Called with a ``RoundRecord`` after each round; one callable or several.
         timeout: Seconds to wait for a peer, if ``transport`` is not given. By default the job's
             own, as given to ``init_process_group``; 600 where it has none.
@@ -95,7 +97,7 @@ class ConsensusOptimizer(Collectives):
         transport: Transport | None = None,
         shards: Transport | None = None,
         total_steps: int | None = None,
-        broadcast: bool = True,
+        broadcast: bool | Broadcast = Broadcast.DEFAULT,
         telemetry: Sink | Sequence[Sink] | None = None,
         timeout: float | None = None,
         engine: Engine | None = None,
@@ -116,7 +118,7 @@ class ConsensusOptimizer(Collectives):
             self.total_steps = total_steps
         self._timeout = None if timeout is None else seconds(timeout)
         self._replica_size = replica_size
-        self._broadcast = broadcast
+        self._keeper.broadcast = Broadcast.of(broadcast)
         self._keeper.monitor.sinks = as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards, is_default=transport is None)
         self._follow_earlier_method()
@@ -138,8 +140,14 @@ class ConsensusOptimizer(Collectives):
             self._keeper.load(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._keeper)
             warn_of_lost_state(self._keeper.context, carried["worker"])
-        start = self._keeper.start_values(self._untrained(self.models))
-        self._keeper.checks.start(start if broadcast else [])
+        self._start()
+
+    def _start(self) -> None:
+        """Compare the ranks, and give them rank 0's values; collective."""
+        keeper = self._keeper
+        untrained = self._untrained(self.models)
+        keeper.checks.start(keeper.start_values(untrained) if keeper.broadcast else [])
+        keeper.start_local([*keeper.context.engine.start_values(), *untrained])
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
@@ -171,10 +179,12 @@ class ConsensusOptimizer(Collectives):
         if self._keeper.ddp is not None:
             self._keeper.ddp.add(nn.ModuleList(models))
         has_peers = context.transport.size * context.ranks_per_node > 1
-        if self._broadcast and self._last is None and has_peers:
+        if self._keeper.broadcast and self._last is None and has_peers:
             tensors = self._untrained(models)
             with self._overwritten.keeping(tensors):
                 self._keeper.checks.start(tensors, if_resumed=False)
+                if self.clock == 0:
+                    self._keeper.start_local(tensors)
 
     @property
     def models(self) -> list[nn.Module]:
@@ -316,13 +326,13 @@ class ConsensusOptimizer(Collectives):
 
         The next round broadcasts its parameters from rank 0. ``quantized_gradients()`` has no
         rounds, so this call broadcasts them. Under DistributedDataParallel, each rank keeps those
-        that lie outside of it.
+        that lie outside of it, unless you have passed ``broadcast=True``.
         """
         if "_inner" in vars(self):
             known = {id(p) for p in self._keeper.context.engine.start_values()}
             self._inner.add_param_group(param_group)
             new = [p for p in self._keeper.context.engine.start_values() if id(p) not in known]
-            if self._broadcast:
+            if self._keeper.broadcast:
                 self._keeper.add_parameters(new)
 
     # ------------------------------------------------------------------ checkpoints and copies
@@ -388,7 +398,7 @@ class ConsensusOptimizer(Collectives):
         context = self._keeper.context
         return {
             "held": (self._inner, self.method, list(self.models)),
-            "settings": (self._timeout, self._replica_size, self._broadcast),
+            "settings": (self._timeout, self._replica_size, int(self._keeper.broadcast)),
             "rounds": self._keeper.save(),
             "workers": (context.total_steps, self._shards),
             "agreed": {"order": context.order, "whole": context.replicated},
@@ -397,7 +407,8 @@ class ConsensusOptimizer(Collectives):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._set_up(*state["held"])
-        self._timeout, self._replica_size, self._broadcast = state["settings"]
+        self._timeout, self._replica_size, broadcast = state["settings"]
+        self._keeper.broadcast = Broadcast(broadcast or 0)
         total_steps, self._shards = state["workers"]
         self._keeper.configure(total_steps=total_steps)
         if agreed := state.get("agreed"):

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.methods import Method
+from consensus_opt.patching import WeakHook
 from consensus_opt.quantized import _identical
 from consensus_opt.quantized._buckets import hook_optimizer
 from consensus_opt.quantized._exchange import Exchange
@@ -22,7 +23,9 @@ from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._limits import check_job
 from consensus_opt.quantized._records import StepRecorder
 from consensus_opt.quantized._self_check import has_kernels
+from consensus_opt.quantized._start import Postponed, broadcast_matching
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
@@ -32,7 +35,7 @@ from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, to_dict
 from consensus_opt.rounds.state_dict.upgrades import upgrade
-from consensus_opt.transports.tensors import without_autocast
+from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
 
 
@@ -52,6 +55,7 @@ class GradientSteps(Keeper):
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
+        self._postponed = Postponed()
         self.exchange = Exchange.of(method)
         self.exchange.timing = self.context.timer.waiting
         self.are_identical = True  # unless an earlier method has left the workers apart
@@ -87,6 +91,7 @@ class GradientSteps(Keeper):
 
             hook = partial(hook_ddp, self.exchange)
             self.ddp = DDPWatch(None, engine.parameters, self.context.inventory.models, hook)
+            self.ddp.on_construction = WeakHook(self._start_inside)
             self.begin_call()
 
     def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
@@ -97,12 +102,39 @@ class GradientSteps(Keeper):
             untrained = [each for each in untrained if hasattr(each, "placements")]  # FSDP's
         return super().start_values(untrained)
 
+    def start_local(self, tensors: list[Tensor]) -> None:
+        """Broadcast them under ``broadcast=True``; otherwise a later DDP may show which to send."""
+        if self.ddp is not None:
+            self._postponed.add(self.ddp.parameters_outside())
+        may_be_local = self.ddp is not None or isinstance(self.context.engine, ReducingEngine)
+        if may_be_local and self.broadcast is Broadcast.ALL:
+            self.context.inventory.keep_local([])
+            broadcast_matching(self.context, tensors)
+            self.begin_call()
+
+    def _start_inside(self, ranks: int, parameters: list[Tensor]) -> None:
+        """Broadcast the parameters of a new DDP, which may have ``init_sync=False``; collective.
+
+        Their copies in appended models, such as a moving average, have waited for that DDP too.
+        """
+        if self.ddp is None or not self.broadcast or ranks != self.exchange.ranks:
+            return
+        postponed = self._postponed.take(parameters)
+        if not postponed:
+            return
+        inventory = self.context.inventory
+        inside = set(map(id, parameters))
+        inventory.keep_local(p for p in self.ddp.parameters_outside() if id(p) not in inside)
+        appended = [p for model in inventory.models[1:] for p in model.parameters()]
+        self.checks.start(filter(can_be_averaged, [*postponed, *appended]))
+
     def add_parameters(self, parameters: list[Tensor]) -> None:
         """Broadcast those that differ: the script may have reset them since DDP's broadcast."""
         self.begin_call()
         shared = self.context.inventory.named(parameters)
         if shared or self.ddp is None:  # a rank may add parameters outside of DDP by itself
             self.checks.start(parameters)
+        self.start_local(parameters)
 
     def begin_call(self) -> None:
         """Let each rank keep the parameters outside of DDP, such as its shard of a classifier."""

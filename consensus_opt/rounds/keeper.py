@@ -20,6 +20,7 @@ from torch import Tensor
 from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.agree import Checks
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
@@ -48,9 +49,11 @@ class Keeper(ABC):
         monitor: Writes records, log lines and warnings.
         ddp: Finds the DistributedDataParallel around the parameters, if there may be one.
         are_identical: Whether all workers are known to hold the same parameters and state.
+        broadcast: Which tensors the workers take from rank 0.
     """
 
     are_identical = False
+    broadcast = Broadcast.DEFAULT
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         solo = SoloTransport()
@@ -105,6 +108,9 @@ class Keeper(ABC):
     def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
         """Return what all ranks take from rank 0, given the tensors that the engine lacks."""
         return [*self.context.engine.start_values(), *untrained]
+
+    def start_local(self, tensors: list[Tensor]) -> None:
+        """Handle those of these new tensors that the plain library would leave rank-local."""
 
     # ------------------------------------------------------------------ no-ops without rounds
 

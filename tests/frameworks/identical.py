@@ -54,6 +54,20 @@ def own_tensors_stay(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
+def layers_reset_after_ddp(folder: Path) -> Tensor:
+    """Each rank rewrites the weights that DDP has broadcast; return what the optimizer leaves."""
+    accelerator = Accelerator(cpu=True, **OURS)
+    model = accelerator.prepare(mlp())
+    first, *others = model.parameters()
+    first.data.fill_(dist.get_rank())
+    accelerator.prepare(torch.optim.SGD([first]))
+    for parameter in others:
+        parameter.data.fill_(dist.get_rank())
+    accelerator.consensus_optimizers[0].add_param_group({"params": others})
+    return flat(model)
+
+
+@CHECKS.add
 def released_residuals(folder: Path) -> dict[str, Any]:
     """Resume from ``0.4.0.tar.xz``: that release ran ``loops.py`` with this method."""
     if dist.get_rank() == 0:

@@ -125,6 +125,12 @@ def test_with_identical_workers_tensors_that_ddp_ignores_stay_and_resume(two: Re
         )
 
 
+@needs("layers_reset_after_ddp")
+def test_with_identical_workers_layers_reset_after_ddp_start_from_rank_0(two: Results) -> None:
+    for weights in results(two, "layers_reset_after_ddp"):
+        assert not weights.any()
+
+
 @needs("rank_0_saves_alone")
 def test_with_identical_workers_rank_0_may_save_alone_over_older_files(two: Results) -> None:
     ranks = results(two, "rank_0_saves_alone")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import inspect
 import logging
 import os
@@ -458,6 +459,49 @@ def each_rank_keeps_what_ddp_leaves_alone(rank: int) -> None:
             checkpoint.load(folder, model, optimizer)
         assert torch.cat([centres, added]).eq(rank).all()
         assert_identical(flat(model))
+
+
+def with_rank_local_tensors(rank: int) -> nn.Module:
+    """Return a network whose further tensors hold the rank; DDP is told to ignore ``expert``."""
+    model = network()
+    model.register_buffer("queue", torch.full((2,), float(rank)))
+    model.frozen = nn.Parameter(model.queue.clone(), requires_grad=False)
+    model.expert = nn.Parameter(model.queue.clone())
+    model._ddp_params_and_buffers_to_ignore = ["expert"]
+    model[3].bias.data.fill_(rank)
+    return model
+
+
+@CHECKS.add
+def an_explicit_broadcast_covers_what_ddp_leaves_alone(rank: int) -> None:
+    model = with_rank_local_tensors(rank)
+    head, added, centres = (nn.Parameter(torch.full((n,), float(rank))) for n in (2, 2, rank + 1))
+    inner = torch.optim.SGD([*model.parameters(), head, centres])
+    ddp = DDP(model, broadcast_buffers=False, init_sync=False)
+    optimizer = ConsensusOptimizer(inner, FOUR_BITS, model=ddp, replica_size=2, broadcast=True)
+    optimizer.add_param_group({"params": [added]})
+    assert not torch.cat([head, added, model.queue, model.frozen, model[3].bias]).any()
+    step(ddp, optimizer, rank, 0)
+    optimizer.synchronize()
+    assert torch.cat([centres, model.expert]).eq(rank).all()
+
+
+@CHECKS.add
+def a_later_ddp_without_init_sync_starts_from_rank_0(rank: int) -> None:
+    for options, source in ({}, 0), ({"broadcast": False}, rank):
+        model = with_rank_local_tensors(rank)
+        average = copy.deepcopy(model)
+        inner = torch.optim.SGD(model.parameters())
+        discarded = [ConsensusOptimizer(inner, FOUR_BITS)]
+        optimizer = ConsensusOptimizer(inner, FOUR_BITS, model=model, timeout=30, **options)
+        optimizer.models.append(average)
+        if rank == 1:
+            discarded.clear()
+            gc.collect()
+        DDP(model, init_sync=False)
+        for each in model, average:
+            assert torch.cat([each.frozen, each[3].bias]).eq(source).all()
+            assert each.expert.eq(rank).all()
 
 
 @CHECKS.add

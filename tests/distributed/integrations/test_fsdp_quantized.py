@@ -215,6 +215,15 @@ def fsdp_may_reduce_after_the_backward_pass(rank: int) -> None:
 
 
 @CHECKS.add
+def an_explicit_broadcast_covers_the_buffers(rank: int) -> None:
+    model = Layers()
+    model.register_buffer("queue", torch.full((2,), float(rank)))
+    of_first_replica = of_replicas(model.queue)[0].clone()
+    wrap(model, broadcast=True)
+    assert torch.equal(model.queue, of_first_replica)
+
+
+@CHECKS.add
 def each_rank_keeps_its_buffers(rank: int) -> None:
     model = Layers()
     model.register_buffer("queue", torch.full((rank + 1,), float(rank)))

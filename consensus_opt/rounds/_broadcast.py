@@ -1,0 +1,25 @@
+"""The meanings of the argument ``broadcast``."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+
+class Broadcast(IntEnum):
+    """Which tensors all workers take from rank 0.
+
+    The default equals True, which is what the signatures and pickles of earlier releases hold.
+    """
+
+    NONE = 0
+    DEFAULT = 1
+    """Identical workers keep the tensors that are rank-local under DDP, FSDP or DeepSpeed."""
+    ALL = 2
+    """The script has passed True, so a rank keeps only what is marked as its own."""
+
+    @classmethod
+    def of(cls, given: object) -> Broadcast:
+        """Return the meaning of the argument; like False, None turns the broadcast off."""
+        if isinstance(given, cls):
+            return given
+        return cls.ALL if given else cls.NONE
