@@ -18,6 +18,8 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - ``DistributedDataParallel.__init__`` and ``__setstate__`` register a communication hook, to which
   torch's ``_register_comm_hook`` and ``_register_builtin_comm_hook`` then hand the script's.
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
+- Horovod's collectives, ``join`` and ``shutdown`` then act like our adapter's, also in ``mpi_ops``
+  and ``functions``. Otherwise a rank that skips ``backward()`` would deadlock with the others.
 - torch's global hook for an optimizer's step says why nothing is quantized.
 
 Using an adapter or backend changes more:

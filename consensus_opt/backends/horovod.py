@@ -23,8 +23,10 @@ import torch
 from torch import Tensor
 from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
+from consensus_opt.backends._horovod_guards import BACKEND
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
+from consensus_opt.backends.gradients.coordinator import unguarded
 from consensus_opt.backends.stores import meet
 from consensus_opt.errors import PeerError
 from consensus_opt.patching import require
@@ -83,7 +85,7 @@ class HorovodTransport(BackendTransport):
         PeerError: If the other ranks do not create theirs.
     """
 
-    backend = "Horovod"
+    backend = BACKEND
     peer_error = HorovodPeerError
     local_headers = False
     takes_threads = True
@@ -229,7 +231,7 @@ class HorovodTransport(BackendTransport):
             _THREAD.initialization = initialization()
         if not is_running(_THREAD.initialization):
             raise RuntimeError(SHUT_DOWN)
-        with self.naming():
+        with self.naming(), unguarded():
             handle = call(tensor, *arguments, name=name, process_set=self.process_set, **options)
         _hold_tensors(handle, name)
         self._names[name] = _THREAD.initialization
@@ -300,7 +302,8 @@ def meet_in_join(
     while meanwhile is not None and not hvd.poll(handle):
         meanwhile()
     hvd.synchronize(handle)
-    ports = hvd.allgather(torch.tensor([port], device="cpu"), name="consensus_opt join")
+    with unguarded():
+        ports = hvd.allgather(torch.tensor([port], device="cpu"), name="consensus_opt join")
     return int(last), int(ports.max())
 
 

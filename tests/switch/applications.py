@@ -183,6 +183,52 @@ def horovod() -> None:
     hvd.join()
 
 
+def uneven_horovod() -> None:
+    """Rank 1 skips ``backward()`` before each kind of collective, however that was imported."""
+    import horovod.torch as hvd
+    from horovod.torch import allgather, join, shutdown
+    from horovod.torch.functions import broadcast_object, broadcast_parameters
+    from horovod.torch.mpi_ops import allreduce_async, barrier
+
+    hvd.init()
+    rank = hvd.rank()
+    own = torch.tensor([rank + 1.0])
+    model = network()
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+    calls = [
+        (lambda: hvd.allreduce(own, op=hvd.Sum).item(), 3),
+        (lambda: hvd.allreduce(own, op=hvd.Max).item(), 2),
+        (lambda: hvd.allreduce(own).item(), 1.5),
+        (lambda: hvd.broadcast(own, 0).item(), 1),
+        (lambda: hvd.broadcast(own, 1).item(), 2),
+        (lambda: sum(hvd.grouped_allreduce([own, own])).item(), 3),
+        (lambda: sum(hvd.grouped_allreduce([own, own, own])).item(), 4.5),
+        (lambda: hvd.synchronize(allreduce_async(own)).item(), 1.5),
+        (lambda: hvd.sparse_allreduce_async(own.to_sparse(), "sparse", hvd.Sum)().sum().item(), 3),
+        (lambda: allgather(own).tolist(), [1, 2]),
+        (lambda: broadcast_object(rank, 1), 1),
+        (lambda: broadcast_parameters([own.clone()], 0), None),
+        (lambda: hvd.broadcast_optimizer_state(optimizer, 0), None),
+        (barrier, None),
+    ]
+    train(model, optimizer, rank)
+    for step, (call, expected) in enumerate(calls):
+        optimizer.zero_grad()
+        if rank == 0:
+            loss_of(model, rank, step).backward()
+        assert call() == expected, step
+        optimizer.step()
+    allgather(loss_of(model, rank, 0)[None]).sum().backward()  # its gradient is a collective too
+    optimizer.step()
+    hvd.DistributedOptimizer(torch.optim.SGD(network().parameters()))
+    assert hvd.allgather_object(weights(model)) == [weights(model)] * 2
+    for _ in range(1 + 2 * rank):
+        train(model, optimizer, rank, steps=1)
+        hvd.allreduce(own)
+    assert join() == 1
+    shutdown()
+
+
 def deepspeed() -> None:
     from deepspeed import initialize
 

@@ -97,6 +97,12 @@ def test_horovodrun_takes_it_to_another_node(
     assert not names_the_package(tmp_path / "optimizer.pt")
 
 
+@pytest.mark.horovod
+def test_a_rank_may_skip_backward_before_any_collective_of_horovod(tmp_path: Path) -> None:
+    launcher = BIN / "horovodrun", "--gloo", "-np", 2, "-H", "localhost:2"
+    assert START in output_of(*RUN, *launcher, *PYTHON, "uneven_horovod", tmp_path)
+
+
 @pytest.mark.deepspeed
 def test_deepspeed_takes_it_to_another_node(
     on_first_node: Callable[..., str], tmp_path: Path

@@ -22,6 +22,7 @@ import zlib
 from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import ContextVar
 from enum import IntEnum
 from itertools import count
 from typing import Any, NamedTuple, Protocol
@@ -36,6 +37,7 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_t
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
 """By the ranks of the worker. All optimizers share one, since a pass may reach any of them."""
+_IS_UNGUARDED = ContextVar("is_unguarded", default=False)
 
 
 class Call(IntEnum):
@@ -299,10 +301,29 @@ def add_zeros() -> None:
 def in_scripts_call(call: Call) -> Iterator[None]:
     """Wrap a call that the script makes on all ranks: see :meth:`Coordinator.in_call`."""
     with ExitStack() as stack:
-        if threading.current_thread() is threading.main_thread():
+        if threading.current_thread() is threading.main_thread() and not is_unguarded():
             for coordinator in _COORDINATORS.values():
                 stack.enter_context(coordinator.in_call(call))
+        with unguarded():
+            yield
+
+
+@contextmanager
+def unguarded() -> Iterator[None]:
+    """Mark this thread's calls as the package's own, or as parts of one call of the script.
+
+    Under ``consensus-opt run`` they go through the same patched functions as the script's calls.
+    """
+    token = _IS_UNGUARDED.set(True)
+    try:
         yield
+    finally:
+        _IS_UNGUARDED.reset(token)
+
+
+def is_unguarded() -> bool:
+    """Tell whether this thread is inside :func:`unguarded`."""
+    return _IS_UNGUARDED.get()
 
 
 def _header(call: Call, text: str = "") -> Tensor:

@@ -1,21 +1,28 @@
 """``consensus-opt run`` under Horovod: ``hvd.DistributedOptimizer`` returns our optimizer.
 
-The adapter imports Horovod, so it is imported only when the script creates an optimizer.
+From then on, Horovod's collectives act like those of our adapter. They are wrapped as soon as
+Horovod is imported, because a script may import them by name. The adapter imports Horovod, so it is
+imported only when the script creates an optimizer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from inspect import signature
+from inspect import getmodule, signature
 from typing import Any
 
+from consensus_opt.backends._horovod_guards import guarded, needs_guard
+from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.autopatch._switch_job import LACKS_COMMAND, Job
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.quantized._limits import check_fixed_size
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
+
+_REPLACED = ("broadcast_parameters", "join", "shutdown")
+"""The functions of which the adapter has its own versions."""
 
 
 def install(job: Job) -> None:
@@ -24,12 +31,44 @@ def install(job: Job) -> None:
 
 
 def _patch(job: Job, horovod: Any) -> None:
-    if hasattr(horovod, "DistributedOptimizer"):  # unless Horovod's compiled library is missing
-        wrap(horovod, "DistributedOptimizer", partial(_create_optimizer, job))
-        horovod.optimizer.DistributedOptimizer = horovod.DistributedOptimizer
+    if not hasattr(horovod, "DistributedOptimizer"):  # Horovod's compiled library is missing
+        return
+    guards = _Guards()
+    _wrap_everywhere(horovod, "DistributedOptimizer", partial(_create_optimizer, job, guards))
+    for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
+        _wrap_everywhere(horovod, name, partial(guards.call, name))
 
 
-def _create_optimizer(job: Job, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> None:
+    """Wrap a function in ``horovod.torch``, and in the submodule that defines it."""
+    submodule = getmodule(getattr(horovod, name))
+    wrap(horovod, name, around)
+    setattr(submodule, name, getattr(horovod, name))
+
+
+class _Guards:
+    """Guards the script's collectives, from our first optimizer until Horovod shuts down."""
+
+    def __init__(self) -> None:
+        self._is_active: Callable[[], bool] = lambda: False
+
+    def activate(self) -> None:
+        from consensus_opt.backends.horovod import initialization, is_running
+
+        self._is_active = partial(is_running, initialization())
+
+    def call(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if is_unguarded() or not self._is_active():
+            return original(*args, **kwargs)
+        from consensus_opt.integrations import horovod as hvd
+
+        ours = getattr(hvd, name) if name in _REPLACED else guarded(name, original)
+        return ours(*args, **kwargs)
+
+
+def _create_optimizer(
+    job: Job, guards: _Guards, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
     """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
     from consensus_opt.integrations import horovod as hvd
     from consensus_opt.integrations.horovod._options import refuse_gradient_options
@@ -61,6 +100,7 @@ def _create_optimizer(job: Job, original: Callable[..., Any], /, *args: Any, **k
     )
     # The script's checkpoints hold the same state as without the command.
     optimizer.register_state_dict_post_hook(lambda *_: optimizer.inner.state_dict())
+    guards.activate()
     return optimizer
 
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import wraps
-from inspect import signature
 from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
+from consensus_opt.backends._horovod_guards import guarded, needs_guard
+from consensus_opt.backends.gradients.coordinator import unguarded
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.backends.horovod_gloo import BesideHorovod
 from consensus_opt.backends.horovod_join import join
@@ -36,10 +34,6 @@ __all__ = [
     "join",
     "shutdown",
 ]
-_COLLECTIVE = re.compile(
-    r"(grouped_)?(allreduce|allgather|broadcast|alltoall|reducescatter)(_async)?_?"
-)
-_OF_OBJECTS = ("barrier", "broadcast_object", "allgather_object")
 
 # With replica_size, HorovodTransport adds process sets, which need this variable in hvd.init().
 # It costs an allgather in each cycle, so it stays unset where replica_size is of no use.
@@ -52,55 +46,15 @@ def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
     found = getattr(hvd, name)
-    if _COLLECTIVE.fullmatch(name):
-        return _beside_rounds(_beside_passes(found))
-    return _beside_passes(found) if name in _OF_OBJECTS else found
+    return guarded(name, found) if needs_guard(name) else found
 
 
 def shutdown() -> None:
     """Complete the rounds in flight, then shut Horovod down, which ends it for all ranks."""
     finish_rounds(HorovodTransport.backend)
     finish_rounds(BesideHorovod.backend)
-    hvd.shutdown()
-
-
-def _beside_passes(collective: Callable[..., Any]) -> Callable[..., Any]:
-    """A rank with fewer backward passes may wait for this call, while the others wait for it.
-
-    All ranks start an asynchronous call, so that tells them too; one may synchronize it alone.
-    """
-
-    @wraps(collective)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        ranks = signature(collective).bind(*args, **kwargs).arguments.get("process_set")
-        is_global = ranks is None or ranks.process_set_id == 0
-        with in_scripts_call(Call.COLLECTIVE) if is_global else nullcontext():
-            return collective(*args, **kwargs)
-
-    return call
-
-
-def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
-    """Horovod names an unnamed call by a count of all calls, also those of ``HorovodTransport``.
-
-    A blocking call gets a fixed name. The others, and those of a backward pass, cannot have one.
-    They wait for the round in flight, after which the count is the same on all ranks.
-    """
-    is_async = "_async" in collective.__name__
-
-    @wraps(collective)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        bound = signature(collective).bind(*args, **kwargs)
-        name, given = bound.arguments.get("name"), bound.args[0]
-        if not is_async:
-            bound.arguments["name"] = name or "unnamed"
-        tensors = [given] if isinstance(given, Tensor) else given
-        has_backward = torch.is_grad_enabled() and any(each.requires_grad for each in tensors)
-        if not name if is_async else has_backward:
-            finish_rounds(HorovodTransport.backend)
-        return collective(*bound.args, **bound.kwargs)
-
-    return call
+    with unguarded():
+        hvd.shutdown()
 
 
 class DistributedOptimizer(ConsensusOptimizer):
