@@ -172,6 +172,15 @@ def horovod() -> None:
     saved = optimizer.state_dict()
     assert ([*saved], saved["param_groups"]) == (["state", "param_groups"], keys)
 
+    case("sparse_as_dense", hvd.rank())
+    for kind in torch.optim.SGD, torch.optim.Adam:
+        table = nn.Embedding(4, 4, sparse=True)
+        optimizer = DistributedOptimizer(kind(table.parameters()), sparse_as_dense=True)
+        table(torch.tensor(hvd.rank())).sum().backward()
+        optimizer.synchronize()
+        assert table.weight.grad.is_sparse == (kind is torch.optim.SGD)
+        optimizer.step()
+
     model, optimizer = start("resume")
     if hvd.rank() == 0:
         torch.save(saved, FOLDER / "optimizer.pt")

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt.backends.gradients._sparse import dense_before_step, make_sparse
 from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
@@ -120,6 +121,7 @@ class GradientAverager:
     def _begin_step(self, *_: Any) -> None:
         self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
         self._reached = Counter[Tensor]()  # passes per parameter since the last synchronize()
+        self._made_dense: dict[Tensor, int] = {}  # with the sparse dimensions that they had
         self._passes = 0
         self._is_pending = True
         self._is_synchronized = False  # whether the script has synchronized since the last pass
@@ -211,6 +213,8 @@ class GradientAverager:
             )
         if optimizer.mean_model.in_place is None:  # otherwise step() raises
             self._wait(Call.STEP)
+            if self._made_dense:
+                make_sparse(optimizer.inner, self._made_dense)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _wait(self, call: Call) -> None:
@@ -333,8 +337,8 @@ class GradientAverager:
             self._start(bucket)
         for buckets, is_sent in (started, True), (missed, False):
             sparse_dims = {p: c.sparse_dim for p, c in differing.items() if c.is_sent == is_sent}
-            if self._reduction is not None and getattr(self._optimizer, "sparse_as_dense", False):
-                sparse_dims = dict.fromkeys(sparse_dims, 0)
+            if self._reduction is not None and any(sparse_dims.values()):
+                self._keep_dense(sparse_dims)
             for bucket in buckets:
                 bucket.assign(sparse_dims)
         for p, change in changed.items():
@@ -342,6 +346,13 @@ class GradientAverager:
             is_final = change.is_reached or self._call is not None
             self._averaged[p] = Averaged(p.grad, is_final, is_final and p in had_own)
         return changed
+
+    def _keep_dense(self, sparse_dims: dict[Tensor, int]) -> None:
+        """Zero the entries of the gradients that ``sparse_as_dense`` leaves dense for now."""
+        for p in dense_before_step(self._optimizer):
+            if sparse_dims.get(p):
+                self._made_dense[p] = sparse_dims[p]
+                sparse_dims[p] = 0
 
     def _identical(self, edited: list[Tensor]) -> set[Tensor]:
         """Return the gradients that all ranks have edited identically; this waits for the GPU."""

@@ -71,7 +71,9 @@ class DistributedOptimizer(ConsensusOptimizer):
         named_parameters: Ranks match parameters by these names, in whatever order they hold them.
         backward_passes_per_step: Gradients are averaged only after this many backward passes.
             ``num_groups`` and ``groups`` are ignored.
-        sparse_as_dense: Under ``quantized_gradients()``, sparse gradients become dense.
+        sparse_as_dense: Under ``quantized_gradients()``, the mean of a sparse gradient is dense
+            until ``step()``, which makes it sparse again for SGD and Adagrad, unless they are fused
+            or have weight decay. For SparseAdam it is always sparse.
         compression: Only ``Compression.none``; ``quantized_gradients()`` also accepts ``fp16``.
         op: Only ``Average``.
         gradient_predivide_factor: Only 1. ``quantized_gradients()`` takes any: its sums cannot

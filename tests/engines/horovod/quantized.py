@@ -62,6 +62,33 @@ def test_sparse_as_dense_lets_adam_train_a_sparse_embedding() -> None:
 
 
 @on_ranks(FOUR)
+def test_sparse_as_dense_gives_the_update_a_sparse_gradient_again() -> None:
+    def trained(kind: Any, sparse_as_dense: bool) -> torch.Tensor:
+        model = embedding()
+        _, optimizer = quantizing(model, kind(model.parameters()), sparse_as_dense=sparse_as_dense)
+        for number in range(3):
+            checks.step(model, optimizer, hvd.rank(), number)
+            assert model[0].weight.grad.is_sparse
+        return flat(model)
+
+    for kind in partial(torch.optim.SGD, momentum=0.9), torch.optim.Adagrad, torch.optim.SparseAdam:
+        assert same(trained(kind, sparse_as_dense=True), trained(kind, sparse_as_dense=False))
+
+
+@on_ranks(FOUR)
+def test_sparse_as_dense_lets_a_script_clip_and_decay_a_sparse_embedding() -> None:
+    for decay in 0.0, 0.5:
+        model = embedding()
+        inner = torch.optim.SGD(model.parameters(), lr=1, weight_decay=decay)
+        _, optimizer = quantizing(model, inner, sparse_as_dense=True)
+        loss_of(model, hvd.rank(), 0).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+        optimizer.step()
+        update = flat(model) - (1 - decay) * flat(embedding())
+        assert update.norm().item() == pytest.approx(0.01, rel=1e-3)
+
+
+@on_ranks(FOUR)
 def test_a_running_script_may_change_from_quantized_gradients_and_back() -> None:
     model, _, optimizer = checks.start(quantizing)
     checks.step(model, optimizer, hvd.rank(), 0)
