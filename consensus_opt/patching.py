@@ -20,6 +20,8 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
 - Horovod's collectives, ``join`` and ``shutdown`` then act like our adapter's, also in ``mpi_ops``
   and ``functions``. Otherwise a rank that skips ``backward()`` would deadlock with the others.
+- In DeepSpeed's launcher, ``DS_ENV_FILE`` names a temporary copy of ``.deepspeed_env``. Accelerate
+  would otherwise leave our variables in that file for later jobs.
 - torch's global hook for an optimizer's step says why nothing is quantized.
 
 Using an adapter or backend changes more:

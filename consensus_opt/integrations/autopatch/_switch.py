@@ -12,7 +12,12 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from consensus_opt.integrations.autopatch import _switch_ddp, _switch_deepspeed, _switch_horovod
+from consensus_opt.integrations.autopatch import (
+    _switch_ddp,
+    _switch_deepspeed,
+    _switch_env_file,
+    _switch_horovod,
+)
 from consensus_opt.integrations.autopatch._switch_job import Job, Options, place
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.rounds.engine import Engine
@@ -39,6 +44,7 @@ def start(options: str) -> Job:
     _switch_ddp.install(job)
     _switch_horovod.install(job)
     _switch_deepspeed.install(job)
+    _switch_env_file.install()
 
     def after_step(optimizer: Any, *_: Any) -> None:
         _report_unhandled(job, optimizer)
