@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import json
 import socket
+from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
-from torch.torch_version import TorchVersion
 
 from consensus_opt import __version__
+from consensus_opt.backends import launch_order
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.launch_order import is_ordered
 from consensus_opt.backends.launcher import disagreement, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
@@ -38,6 +38,7 @@ class Rank(NamedTuple):
     nccl: str = ""
     cuda: str = ""
     settings: tcp.Settings | None = None
+    driver: str = ""
 
 
 class Findings(NamedTuple):
@@ -86,24 +87,13 @@ class Findings(NamedTuple):
         if len({*gpus}) < len(gpus):
             yield "ranks share a GPU; start one rank for each GPU."
         if self.backend == "nccl" and 1 < len(self.nodes) < len(ranks):
-            yield from dict.fromkeys(filter(None, map(_nccl_fault, ranks)))
+            for fault in launch_order.describe(Counter(map(_nccl_fault, ranks))):
+                yield f"if you use replica_size: {fault}."
 
 
 def _nccl_fault(rank: Rank) -> str:
-    """Say why this rank cannot safely overlap a round with the collectives inside its node."""
-    if rank.nccl and TorchVersion(rank.nccl) < "2.26":
-        return (
-            f"with replica_size NCCL may hang: NCCL {rank.nccl} ignores "
-            "NCCL_LAUNCH_ORDER_IMPLICIT; install torch 2.7 or newer, which has NCCL 2.26."
-        )
-    if not rank.ordered_nccl:
-        return "with replica_size NCCL may hang; set NCCL_LAUNCH_ORDER_IMPLICIT=1 on all ranks."
-    if rank.cuda and TorchVersion(rank.cuda) < "12.3":
-        return (
-            f"with CUDA {rank.cuda}, the model's NCCL calls wait until a round has ended; install "
-            "a torch and a driver for CUDA 12.3 or newer."
-        )
-    return ""
+    versions = launch_order.Versions(rank.nccl, rank.cuda, rank.driver)
+    return launch_order.fault_of(rank.ordered_nccl, versions)
 
 
 def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | None:
@@ -139,14 +129,17 @@ def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | Non
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     gpu = torch.cuda.get_device_properties("cuda").uuid if torch.cuda.is_available() else ""
-    has_nccl = gpu and torch.distributed.is_nccl_available()
-    nccl = ".".join(map(str, torch.cuda.nccl.version()[:3])) if has_nccl else ""  # type: ignore[no-untyped-call]
-    cuda = (torch.version.cuda or "") if gpu else ""
-    named = {"torch": torch.__version__, "NCCL": nccl, "CUDA": cuda, "consensus-opt": __version__}
+    found = launch_order.installed_versions() if gpu else launch_order.Versions()
+    named = {
+        "torch": torch.__version__,
+        "NCCL": found.nccl,
+        "CUDA": found.cuda,
+        "consensus-opt": __version__,
+    }
     versions = ", ".join(f"{name} {version}" for name, version in named.items() if version)
     host = socket.gethostname()
-    own = Rank(transport.rank, host, machine(), str(gpu), versions, is_ordered(), nccl, cuda)
-    own = own._replace(settings=tcp.settings())
+    own = Rank(transport.rank, host, machine(), str(gpu), versions, launch_order.is_ordered())
+    own = own._replace(settings=tcp.settings(), **found._asdict())
     nodes: dict[str, list[Rank]] = {}
     for text in gather_texts(transport, json.dumps(own)):
         each = Rank(*json.loads(text))

@@ -205,6 +205,7 @@ def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> No
         ([[0, 1], [2, 3]], {"ordered_nccl": False}, "set NCCL_LAUNCH_ORDER_IMPLICIT"),
         ([[0, 1], [2, 3]], {"nccl": "2.21.5"}, "NCCL 2.21.5 ignores"),
         ([[0, 1], [2, 3]], {"cuda": "11.8"}, "CUDA 12.3 or newer"),
+        ([[0, 1], [2, 3]], {"driver": "12.2"}, "driver is for CUDA 12.2 on 1 of"),
     ],
 )
 def test_each_fault_gets_its_own_warning(layout: list[list[int]], last: dict, warning: str) -> None:
