@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.ddp import between_workers
+from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.errors import RankMismatchError, integer
@@ -168,6 +169,7 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
         compare_options(dict(zip(ranks.job_ranks, all_options, strict=True)))
         workers = between_workers(None, replica_size, None)  # None if each rank is a worker
         transport = workers or ranks
+        warn_of_unordered_nccl(transport, SoloTransport(), ddp.parameters())
         log = RunLog()
         Finalize(None, log.finish, exitpriority=0)  # this prints the summary when Python ends
         job = Job.of(method, transport, shards=SoloTransport())

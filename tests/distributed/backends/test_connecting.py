@@ -17,7 +17,7 @@ from torch import Tensor
 
 from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from consensus_opt import ConsensusOptimizer, PeerError, local_sgd
+from consensus_opt import ConsensusOptimizer, PeerError, QuantizedState, local_sgd, quantized_hook
 from consensus_opt.backends import failure_detection, launch_order, node, process_groups, stores
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.patching import patched
@@ -204,3 +204,22 @@ def test_rank_0_tells_of_an_old_nccl_and_an_old_driver_although_the_variable_is_
         "the installed driver is for CUDA 12.2 on 1 of the job's ranks",
     ]
     assert run_ranks(4, the_second_node_is_outdated) == [expected, [], [], []]
+
+
+def warnings_of_the_hook(rank: int) -> list[int]:
+    """The transports and the DDP claim to be on GPUs, but the gradients go over gloo."""
+    os.environ.pop(ORDER, None)
+    TorchTransport.waits_on_device = property(lambda _: True, lambda *_: None)
+    counts = []
+    for replica_size in 1, 2:
+        ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+        ddp.register_comm_hook(QuantizedState(replica_size=replica_size), quantized_hook)
+        ddp.parameters = lambda: [SimpleNamespace(is_cuda=True)]
+        with warnings.catch_warnings(record=True) as said:
+            ddp(torch.ones(4)).sum().backward()
+        counts.append(sum(f"{ORDER} is not 1 on 4" in str(each.message) for each in said))
+    return counts
+
+
+def test_the_hook_tells_of_the_variable_if_a_worker_has_several_ranks() -> None:
+    assert run_ranks(4, warnings_of_the_hook) == [[0, 1], [0, 0], [0, 0], [0, 0]]
