@@ -45,6 +45,7 @@ CHECKS = (
     "bin_file",
     "sharded_experts",
     "saving_alone",
+    "layers_reset_after_ddp",
     "own_tensors_stay",
     "released_residuals",
     "rank_0_saves_alone",

@@ -227,13 +227,14 @@ def uneven_horovod() -> None:
             loss_of(model, rank, step).backward()
         assert call() == expected, step
         optimizer.step()
-    allgather(loss_of(model, rank, 0)[None]).sum().backward()  # its gradient is a collective too
+    allgather(loss_of(model, rank, 0)[None]).norm().backward()  # its gradient is a collective too
     optimizer.step()
     hvd.DistributedOptimizer(torch.optim.SGD(network().parameters()))
     assert hvd.allgather_object(weights(model)) == [weights(model)] * 2
     for _ in range(1 + 2 * rank):
         train(model, optimizer, rank, steps=1)
         hvd.allreduce(own)
+        hvd.allreduce(own.repeat(3))
     assert join() == 1
     shutdown()
 

@@ -219,7 +219,7 @@ def an_explicit_broadcast_covers_the_buffers(rank: int) -> None:
     model = Layers()
     model.register_buffer("queue", torch.full((2,), float(rank)))
     of_first_replica = of_replicas(model.queue)[0].clone()
-    wrap(model, broadcast=True)
+    fsdp.consensus(model, torch.optim.SGD(model.parameters()), FOUR_BITS, pairs(), broadcast=True)
     assert torch.equal(model.queue, of_first_replica)
 
 
