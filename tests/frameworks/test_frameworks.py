@@ -45,6 +45,7 @@ CHECKS = (
     "bin_file",
     "sharded_experts",
     "saving_alone",
+    "layers_reset_after_ddp",
     "own_tensors_stay",
     "released_residuals",
     "rank_0_saves_alone",
@@ -123,6 +124,12 @@ def test_with_identical_workers_tensors_that_ddp_ignores_stay_and_resume(two: Re
         assert all(
             each == [rank, rank] for each in (*found["seen"], found["end"], found["resumed"])
         )
+
+
+@needs("layers_reset_after_ddp")
+def test_with_identical_workers_layers_reset_after_ddp_start_from_rank_0(two: Results) -> None:
+    for weights in results(two, "layers_reset_after_ddp"):
+        assert not weights.any()
 
 
 @needs("rank_0_saves_alone")
