@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 
 from consensus_opt.errors import integer_field, switch_fields
 from consensus_opt.methods.averaging import (
@@ -62,6 +62,7 @@ class Method:
             There are no rounds then, so all other fields keep their defaults.
         column_scales: False turns off the scale that 4 bits give each column of a matrix. Only that
             is stored, and otherwise None, so that ``replace`` can change the bits.
+        check_identical: False turns off the check that quantized gradients keep workers identical.
     """
 
     timing: Timing = Every(1)
@@ -78,6 +79,7 @@ class Method:
     translate: bool = False
     gradient_bits: int | None = None
     column_scales: bool | None = None
+    check_identical: bool = field(default=True, repr=False)  # it changes no result
 
     @property
     def takes_plain_mean(self) -> bool:
@@ -217,12 +219,22 @@ class Method:
         self._check_parts()
         self._check_gradient_bits()
         self._check_column_scales()
+        self._check_identical_switch()
 
     def __setstate__(self, state: dict[str, object]) -> None:
         """Unpickle; a method from a release without column scales goes on without them."""
         if state.get("gradient_bits") == 4:
             vars(self)["column_scales"] = False  # a newer state overrides this
         vars(self).update(state)
+        vars(self).setdefault("check_identical", True)
+
+    def _check_identical_switch(self) -> None:
+        if self.check_identical not in (True, False):
+            raise TypeError(
+                f"check_identical is {self.check_identical!r}; it must be True or False; write "
+                "quantized_gradients(check_identical=False)"
+            )
+        switch_fields(self, "check_identical")
 
     def _check_column_scales(self) -> None:
         given = self.column_scales
@@ -248,7 +260,8 @@ class Method:
                 f"bits is {bits!r}; it must be 4 or 8; write quantized_gradients(bits=4)"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
-        others = (f.name for f in fields(self) if f.name not in ("gradient_bits", "column_scales"))
+        own = ("gradient_bits", "column_scales", "check_identical")
+        others = (f.name for f in fields(self) if f.name not in own)
         if given := [name for name in others if getattr(self, name) != getattr(Method, name)]:
             raise ValueError(
                 f"{given[0]} is {getattr(self, given[0])!r}, which describes rounds, and with "

@@ -235,6 +235,7 @@ class ConsensusOptimizer(Collectives):
         - ``wait_share``: the fraction of the time spent waiting for rounds
         - the latest ``distance``, ``target``, ``push`` and ``quantization_error``, if the method
           has them
+        - ``differed_at_step``, only if ``quantized_gradients()`` has found that its workers differ
         """
         return self._keeper.monitor.log.figures()
 

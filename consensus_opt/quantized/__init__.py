@@ -11,6 +11,9 @@ hold bitwise identical gradients. ``_reference`` has this in plain arithmetic. F
 - ``_limits``: rejects the jobs in which the method cannot work.
 - ``_records``: the record of each step, for the log and for telemetry.
 - ``_ddp`` and ``_buckets``: take the gradients from DDP, and from Horovod, MPI, FSDP and DeepSpeed.
+- ``_comparison``: checks from time to time that the workers are identical. It sends the
+  ``_checksums`` of the parameters, in which ``_differences`` finds the workers that differ.
+  ``_checker`` connects it to the optimizer or the hook.
 - ``_exchange``: starts and counts the buckets, and saves their residuals.
 - ``_messages``: encodes, sends, averages and decodes one bucket.
 - ``_stages``: the threads and streams on which that runs beside the backward pass.

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods import Method
+from consensus_opt.quantized._checker import Checker
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
@@ -49,6 +50,7 @@ class Exchange:
         sums: Set it to a list to measure the quantization error. Each bucket then appends a tensor
             with the squared norms of its error and of its gradients. None measures nothing.
         timing: Returns a context manager that times how long a device waits.
+        checker: Sets up the check that the workers are identical, which is off at first.
     """
 
     def __init__(self, bits: int, column_scales: bool = True) -> None:
@@ -61,6 +63,7 @@ class Exchange:
         self.wait_seconds = 0.0
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+        self.checker = Checker()
         self._captured: dict[str, BucketMessages] = {}
         self.connect(SoloTransport())
         self.load(None)
@@ -158,15 +161,33 @@ class Exchange:
     @torch.no_grad()
     @without_autocast()
     def _finish(self, pending: Pending, bucket: BucketMessages) -> None:
-        """Wait for a bucket. After a failure, close the transports so that the peers fail too."""
+        with self.waiting(bucket.flat.device):
+            pending.wait()
+            if self._place.ranks > 1:  # only the training thread may call the node's NCCL
+                bucket.decode_shards(self._inside)
+
+    def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
+        """Start to all-gather a few CPU values between the workers, behind the started buckets."""
+        rows[self._place.worker] = own
+        if self._place.workers == 1:
+            return Done()
+        stages = _STAGES[self._transport]
+        if stages.first.waits_on_device:  # gloo carries them, beside the buckets of NCCL
+            return stages.first.start_gather(own, rows)
+        sends = [own.view(torch.uint8)] * len(rows)
+        send = partial(stages.first.start_all_to_all, sends, rows.view(torch.uint8).unbind())
+        return stages.start(send, lambda sent: sent, own.device)
+
+    @contextmanager
+    def waiting(self, device: torch.device) -> Iterator[None]:
+        """Time a wait. After a failure, close the transports so that the peers fail too."""
         begun = time.perf_counter()
         try:
-            with self.timing(bucket.flat.device):
-                pending.wait()
-                if self._place.ranks > 1:  # only the training thread may call the node's NCCL
-                    bucket.decode_shards(self._inside)
+            with self.timing(device):
+                yield
         except RuntimeError:
-            _STAGES[self._transport].abandon()
+            if self._transport in _STAGES:
+                _STAGES[self._transport].abandon()
             self._transport.abandon()
             raise
         self.wait_seconds += time.perf_counter() - begun

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
+from consensus_opt.quantized._checksums import HostCopy
 from consensus_opt.quantized._codec import BLOCK, row_bytes
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
@@ -28,16 +28,6 @@ class _Totals(NamedTuple):
     plain_bytes: int = 0
 
 
-class _HostCopy(NamedTuple):
-    """The squared norms of the error and of the gradients, on their way to the CPU."""
-
-    sums: Tensor
-    event: Any  # marks the end of a copy from a GPU; otherwise None
-
-    def has_arrived(self) -> bool:
-        return self.event is None or bool(self.event.query())
-
-
 class StepRecorder:
     """Records what an exchange does in each step, and tells it when to measure its error."""
 
@@ -45,7 +35,7 @@ class StepRecorder:
         self._exchange = exchange
         self._before = _Totals()
         self._steps = 0
-        self._copy: _HostCopy | None = None
+        self._copy: HostCopy | None = None  # the squared norms of the error and of the gradients
         self._error: float | None = None
         exchange.sums = []  # the first step measures the error
 
@@ -89,15 +79,13 @@ class StepRecorder:
             return
         device = sums[0].device
         total = torch.stack([each.to(device) for each in sums]).sum(0)
-        on_host = total.to("cpu", non_blocking=True)
-        event = torch.cuda.current_stream(device).record_event() if total.is_cuda else None
-        self._copy = _HostCopy(on_host, event)
+        self._copy = HostCopy.start(total)
 
     def _read_error(self) -> None:
         """Read the copy if it has arrived. Otherwise a later step does, so the host never waits."""
         if self._copy is None or not self._copy.has_arrived():
             return
-        error, gradient = self._copy.sums.tolist()
+        error, gradient = self._copy.values.tolist()
         if gradient:
             self._error = math.sqrt(error / gradient)
         self._copy = None

@@ -11,6 +11,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass, replace
+from typing import NamedTuple
 
 from quantiphy import Quantity
 from torch import Tensor
@@ -26,6 +27,20 @@ ADVICE = (
     "train() afterwards"
 )
 _SPARSE_INTERVAL = 16
+_CAUSES = (
+    "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "
+    "optimizer state that differs between ranks (also after join()), a step that only some ranks "
+    "have skipped, and code that changes weights or averaged gradients differently on each rank. "
+    "If none applies, suspect the hardware or this package, and run consensus-opt verify. "
+    "Training goes on, but nothing pulls the workers together again."
+)
+
+
+class Difference(NamedTuple):
+    """The step in which a check has found that workers differ, and sentences that say how."""
+
+    step: int
+    text: str
 
 
 class _Stderr(logging.Handler):
@@ -44,7 +59,8 @@ LOG.setLevel(LOG.level or logging.INFO)
 class RunLog:
     """Totals of this process since its first step. It outlives the optimizer, and holds no tensor.
 
-    ``bytes_sent`` counts the payload of all rounds.
+    ``bytes_sent`` counts the payload of all rounds. ``unread_checks`` has a function for each
+    comparison of identical workers that is in flight, so that the summary can still report it.
     """
 
     _mean_formed_at = 0.0
@@ -69,6 +85,8 @@ class RunLog:
         self._finished_at = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
+        self.unread_checks: set[Callable[[], Difference | None]] = set()
+        self._difference: Difference | None = None  # the first one
         # Bytes.
         self.bytes_sent = 0
         self._ddp_bytes = 0
@@ -125,11 +143,25 @@ class RunLog:
         self._trainer = trainer
         self._print(logging.INFO, f"{_start_line(job, trainer)} {advice}".rstrip())
 
+    def set_rank(self, job: Job) -> None:
+        """Decide whether this process prints."""
+        self._is_rank_0 = job.is_rank_0
+
+    def read_check(self, find_difference: Callable[[], Difference | None]) -> None:
+        """Read one of the ``unread_checks``, and warn if it is the first to find a difference."""
+        self.unread_checks.discard(find_difference)
+        if self._difference is not None:
+            return
+        self._difference = find_difference()
+        if self._difference is not None:
+            text = f"The workers are not identical. {self._difference.text} {_CAUSES}"
+            self._print(logging.WARNING, text)
+
     def _update_sizes(self, job: Job, dense_bytes: int) -> None:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = job.workers
         self._workers = n
-        self._is_rank_0 = job.is_rank_0
+        self.set_rank(job)
         dense = dense_bytes - self._sparse_as_dense
         self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
 
@@ -228,6 +260,8 @@ class RunLog:
             found["push"] = self._last.push
         if self._last is not None:
             found["quantization_error"] = self._last.quantization_error
+        if self._difference is not None:
+            found["differed_at_step"] = self._difference.step
         return {name: value for name, value in found.items() if value is not None}
 
     @property
@@ -250,6 +284,8 @@ class RunLog:
 
     def finish(self) -> None:
         """Print the final summary; warn if there was no round, no push or no mean model."""
+        for check in list(self.unread_checks):
+            self.read_check(check)
         if self._steps == self._finished_at:
             return
         self._finished_at = self._steps
@@ -280,6 +316,8 @@ class RunLog:
             text += f" The last push was {found['push']:.3g}."
         if (error := found.get("quantization_error")) is not None:
             text += f" The quantization error was {error:.1%} of the gradient's norm."
+        if self._difference is not None:
+            text += f" {self._difference.text}"
         return text
 
     def _final_warnings(self) -> list[str]:

@@ -1,0 +1,67 @@
+"""Connects an optimizer or a hook to the comparisons of identical workers in ``_comparison``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
+from weakref import WeakSet
+
+from torch import Tensor
+
+from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.transports.transport import SoloTransport, Transport
+
+
+class _Comparison(Protocol):
+    """What an optimizer's step needs of a ``Comparison``."""
+
+    number: int
+
+    @property
+    def awaited(self) -> Sequence[Tensor]: ...
+
+    def stand_in_for_replay(self) -> None: ...
+
+    def compute(self) -> None: ...
+
+
+class Checker:
+    """What an optimizer or a hook tells the comparisons of its exchange.
+
+    Attributes:
+        is_on: Whether there are checks. All ranks must agree on it.
+        expects_identical: False while another method has left the workers apart.
+        step: The number of the current step.
+        loads: How often the optimizer has loaded a state.
+        names: The names of parameters by their ``id``, in the order of the model.
+        stored_values: Returns the tensors that hold a parameter's values on this rank, for those
+            parameters that an engine shards itself, or for which it keeps master weights.
+        comparisons: One for each source of buckets, such as each DDP.
+    """
+
+    def __init__(self) -> None:
+        self.is_on = False
+        self.expects_identical = True
+        self.step = 1
+        self.loads = 0
+        self.names: dict[int, str] = {}
+        self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
+        self.comparisons: WeakSet[_Comparison] = WeakSet()
+
+    def turn_on(self, log: RunLog, transport: Transport, shards: Transport) -> None:
+        """Compare the ranks that these transports connect, and report to this log."""
+        *inside, across = transport.levels()
+        self.log = log
+        self.shards = shards
+        self.inside = inside[0] if inside else SoloTransport()
+        self.across = across
+        self.is_on = self.inside.size * across.size > 1
+
+    def note_load(self, *_: object) -> None:
+        self.loads += 1
+
+    def before_update(self) -> None:
+        """Compute the checksums that are due; every rank's optimizer calls this in its step."""
+        for comparison in sorted(self.comparisons, key=lambda each: each.number):
+            comparison.stand_in_for_replay()
+            comparison.compute()
