@@ -28,6 +28,7 @@ from consensus_opt.patching import patched
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import checksum
+from consensus_opt.transports.transport import Done
 
 _HOOKS: Any = WeakIdKeyDictionary()
 """Our hook on each parameter: a newer optimizer takes the parameter over."""
@@ -47,10 +48,13 @@ class Reduction(NamedTuple):
         start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
         bucket_values: Returns the maximum size of an overlapped bucket, given the size of the
             model. Both are numbers of values.
+        compare: Starts to check that the workers are identical. It gets the parameters by name,
+            and whether this rank still has data.
     """
 
     start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
     bucket_values: Callable[[int], int]
+    compare: Callable[[dict[str, Tensor], bool], Pending] = lambda *_: Done()
 
 
 class Change(NamedTuple):
@@ -90,6 +94,7 @@ class GradientAverager:
         self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
         self._call: Call | None = None  # the call in which this rank waits for the others
         self._skips_synchronize = False
+        self._has_data = True  # False while this rank has joined
         self._begin_step()
         self._parameters()
         optimizer.register_step_pre_hook(self._before_step)
@@ -267,7 +272,12 @@ class GradientAverager:
         """Average the gradients that have changed on any rank; collective."""
         self._start_remaining_buckets()
         self._is_synchronized &= self._call is not Call.STEP  # that call was in a skipped step
+        compared: Pending = Done()
+        if self._reduction is not None:
+            named = self._optimizer.workers.inventory.shared()
+            compared = self._reduction.compare(named, self._has_data)
         changed = self._average(self._buckets)
+        compared.wait()
         self._predict({p: change for p, change in changed.items() if change.is_new})
         self._is_pending = False
 
@@ -290,7 +300,8 @@ class GradientAverager:
         for p in held:
             p.grad = None
         self._begin_step()
-        yield
+        with patched(self, _has_data=False):
+            yield
         self._begin_step()
         for p, gradient in held.items():
             p.grad = gradient
