@@ -28,6 +28,8 @@ Using an adapter or backend changes more:
 - DDP: from the optimizer's construction to its first step, torch's global hook for the registration
   of submodules tells of a DistributedDataParallel that is made later (``backends/ddp_watch.py``).
   Under ``quantized_gradients()`` it stays for as long as the optimizer lives.
+- ``quantized_hook`` has no optimizer, so torch's global hook for an optimizer's step tells it when
+  to compute checksums. In a backward pass the ranks' weights may differ on purpose, as under SAM.
 - MPI: ``sys.excepthook`` aborts the job, or the failed rank would wait in ``MPI_Finalize``.
   A handler of ``SIGURG``, if there is none, shows whether a rank still runs after another's exit.
 - DeepSpeed: methods of the engine that we create (``_patches.py``), which treats one worker as the

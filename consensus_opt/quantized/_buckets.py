@@ -23,6 +23,7 @@ from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.patching import WeakHook
+from consensus_opt.quantized._comparison import Comparison
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
 from consensus_opt.transports import Pending, Transport
@@ -74,6 +75,12 @@ def _exchange(
     return [pending]
 
 
+def _compare(exchange: Exchange, comparison: Comparison, named: Named, has_data: bool) -> Pending:
+    """Compare parameters by name, because the ranks' optimizers may list them in any order."""
+    exchange.checker.names |= {id(p): name for name, p in named.items()}
+    return comparison.start([named[name] for name in sorted(named)], has_data)
+
+
 def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> None:
     """Average an optimizer's gradients without DDP; collective, once for each transport."""
     if transport not in _NEGOTIATIONS:
@@ -81,7 +88,8 @@ def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> 
         coordinator, keys = Coordinator.connect(requests, spans_workers=True)
         _NEGOTIATIONS[transport] = _Negotiation(requests, coordinator, keys)
     known = _NEGOTIATIONS[transport]
-    reduction = Reduction(partial(_exchange, exchange), bucket_values)
+    compare = partial(_compare, exchange, Comparison(exchange))
+    reduction = Reduction(partial(_exchange, exchange), bucket_values, compare)
     averager_of(optimizer).use(known.requests, known.coordinator, known.keys, reduction)
 
 
@@ -106,6 +114,7 @@ class HookedAverager:
     def __init__(self, parameters: Iterable[Any], exchange: Exchange, transport: Transport) -> None:
         self._exchange = exchange
         self._transport = transport
+        self._comparison = Comparison(exchange)
         self._parameters = {str(i): p for i, p in enumerate(parameters) if p.is_floating_point()}
         self._names = {id(p): name for name, p in self._parameters.items()}
         self._order = list(reversed(self._parameters))
@@ -182,6 +191,7 @@ class HookedAverager:
         for names in self._plan[len(started) :]:
             bucket = self._start(names)
             started.append(bucket)
+        compared = self._comparison.start([*self._parameters.values()])
         repeated = self._agree()
         for names, bucket in zip(self._plan, started, strict=True):
             if repeated.intersection(names):  # its copy may lack what has arrived later
@@ -189,6 +199,7 @@ class HookedAverager:
                 bucket = self._start(names)
             gradients = self._gradients(names)
             bucket.finish([gradients.get(name) for name in names])
+        compared.wait()
 
     def _agree(self) -> set[str]:
         """Compare the replicas' passes, and return the gradients that any of them reduced twice.

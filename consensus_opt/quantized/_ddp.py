@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.deprecation import moved
+from consensus_opt.quantized._comparison import Comparison
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.transports import Pending
@@ -82,6 +83,8 @@ class _Started(NamedTuple):
 class BucketHook:
     """The state of the communication hook, which hands the buckets of one DDP to an exchange."""
 
+    exchange: Exchange
+
     def __init__(self) -> None:
         self.ddp: Any = lambda: None  # a weak reference, once it serves a DDP
         self._started: list[_Started] = []
@@ -90,6 +93,10 @@ class BucketHook:
     def serve(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
         """From now on, give this exchange the buckets of its ``number``-th DDP."""
         exchange.is_under_ddp = True
+        exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}
+        if self.ddp() is not ddp or self.exchange is not exchange:
+            self._comparison = Comparison(exchange, number)
+            self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
         self.ddp = ref(ddp)
         self.exchange = exchange
         self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
@@ -97,6 +104,8 @@ class BucketHook:
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
         flat = bucket.buffer()
+        parameters = bucket.parameters()
+        self._averaged.update(map(id, parameters))
         ddp = self.ddp()
         if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
             share = _share_with_data(ddp, flat.device)
@@ -105,15 +114,23 @@ class BucketHook:
             future = allreduce_hook(ddp.process_group, bucket)
         else:
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
-            chunks = self._start(flat, bucket.parameters())
+            chunks = self._start(flat, parameters)
             self._started.append(_Started(chunks, future, flat))
         # In the first pass of a static graph all buckets have the index 0, and so none is the last.
-        may_be_last = bucket.index() <= self._index
-        may_be_last |= getattr(ddp, "skip_all_reduce_unused_params", False)
+        may_be_last = bucket.is_last() or bucket.index() <= self._index
         self._index = -1 if bucket.is_last() else bucket.index()
-        if bucket.is_last() or may_be_last:
+        if may_be_last:
+            self._end_pass(ddp)
+        elif getattr(ddp, "skip_all_reduce_unused_params", False):
             self._finish()
         return future
+
+    def _end_pass(self, ddp: DDP) -> None:
+        averaged = [p for p in ddp._module_parameters if id(p) in self._averaged]
+        has_data = is_in_backward() or not ddp._join_config.enable
+        compared = self._comparison.start(averaged, has_data)
+        self._finish()
+        compared.wait()
 
     def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> list[Pending]:
         """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.

@@ -6,14 +6,17 @@ strings.
 
 import warnings
 from collections.abc import Iterator
+from functools import cache
 from itertools import count
 from multiprocessing.util import Finalize
 from typing import Any, NamedTuple, cast
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from consensus_opt.backends.ddp import between_workers
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -22,6 +25,7 @@ from consensus_opt.errors import RankMismatchError, integer
 from consensus_opt.methods import Method
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.patching import instances
+from consensus_opt.quantized._checker import Checker
 from consensus_opt.quantized._ddp import BucketHook, advice_on_buffers
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._limits import check_fixed_size
@@ -49,24 +53,34 @@ class _Connection(NamedTuple):
 
 _CONNECTIONS: dict[tuple[Any, str], _Connection] = {}
 """The connections, by process group and options."""
+_CHECKERS: WeakSet[Checker] = WeakSet()
 
 
 class QuantizedState:
     """The state of :func:`quantized_hook`, for one DistributedDataParallel at a time.
 
-    ``bits`` and ``column_scales`` are as for :func:`quantized_gradients`, and ``replica_size`` is
-    as for ``ConsensusOptimizer``. A DDP over a part of the job takes only a size of 1.
+    ``bits``, ``column_scales`` and ``check_identical`` are as for :func:`quantized_gradients`, and
+    ``replica_size`` is as for ``ConsensusOptimizer``. A DDP over a part of the job takes only a
+    size of 1.
 
     The ranks connect in the first backward pass, so the state may be made before the process group.
     Pickle it to save this rank's residuals. Without them, a resume loses one step's rounding error.
     """
 
     def __init__(
-        self, *, bits: int = 4, column_scales: bool | None = None, replica_size: ReplicaSize = None
+        self,
+        *,
+        bits: int = 4,
+        column_scales: bool | None = None,
+        replica_size: ReplicaSize = None,
+        check_identical: bool = True,
     ) -> None:
         if replica_size not in (None, "node"):
             replica_size = integer(replica_size, "replica_size", 'replica_size=8 or "node"')
-        self._set_up(quantized_gradients(bits, column_scales=column_scales), replica_size or 1)
+        method = quantized_gradients(
+            bits, column_scales=column_scales, check_identical=check_identical
+        )
+        self._set_up(method, replica_size or 1)
 
     def _set_up(self, method: Method, replica_size: ReplicaSize) -> None:
         self._method = method
@@ -96,6 +110,11 @@ class QuantizedState:
         self._hook.serve(ddp, self._exchange)
         self._announcer.is_announced = False
         self._start_log(ddp)
+        if self._method.check_identical:
+            checker = self._exchange.checker
+            checker.turn_on(self._connection.log, self._connection.transport, SoloTransport())
+            _CHECKERS.add(checker)
+            _watch_optimizers()
 
     def _start_log(self, ddp: DDP) -> None:
         job = self._connection.job
@@ -115,6 +134,7 @@ class QuantizedState:
         connection = self._connection
         self._clock = next(connection.step_numbers)
         connection.log.count_step(self._clock)
+        self._exchange.checker.step = self._clock + 1
         if connection.job.workers > 1:
             record = self._recorder.end_step(self._clock)
             idle_seconds = self._timer.take_idle_seconds(device, record.wait_seconds)
@@ -152,6 +172,22 @@ def quantized_hook(
     return future
 
 
+@cache
+def _watch_optimizers() -> None:
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def _before_step(optimizer: Any, *_: Any) -> None:
+    """Compute the checksums that are due, before an optimizer updates their parameters."""
+    if torch.compiler.is_compiling():  # the next backward pass computes them instead
+        return
+    due = [each for checker in _CHECKERS for each in checker.comparisons if each.awaited]
+    for comparison in due:
+        held = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        if held.intersection(map(id, comparison.awaited)):
+            comparison.compute()
+
+
 def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection:
     """Return the connection for these options; collective the first time."""
     is_whole_job = ddp.process_group.size() == dist.get_world_size()
@@ -175,9 +211,11 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
     return _CONNECTIONS[group, options]
 
 
-def connected_state(ddp: DDP, bits: int, replica_size: ReplicaSize) -> QuantizedState:
+def connected_state(
+    ddp: DDP, bits: int, replica_size: ReplicaSize, check_identical: bool = True
+) -> QuantizedState:
     """Return a state for a DDP whose ``register_comm_hook`` is not called with it; collective."""
-    state = QuantizedState(bits=bits, replica_size=replica_size)
+    state = QuantizedState(bits=bits, replica_size=replica_size, check_identical=check_identical)
     state._serve(ddp)
     return state
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.methods import Method
+from consensus_opt.patching import WeakHook
 from consensus_opt.quantized import _identical
 from consensus_opt.quantized._buckets import hook_optimizer
 from consensus_opt.quantized._exchange import Exchange
@@ -54,8 +55,16 @@ class GradientSteps(Keeper):
         super().__init__(inventory, method)
         self.exchange = Exchange.of(method)
         self.exchange.timing = self.context.timer.waiting
-        self.are_identical = True  # unless an earlier method has left the workers apart
         self._recorder = StepRecorder(self.exchange)
+
+    @property
+    def are_identical(self) -> bool:
+        """True, unless an earlier method has left the workers apart."""
+        return self.exchange.checker.expects_identical
+
+    @are_identical.setter
+    def are_identical(self, value: bool) -> None:
+        self.exchange.checker.expects_identical = value
 
     # ------------------------------------------------------------------ the start
 
@@ -88,6 +97,17 @@ class GradientSteps(Keeper):
             hook = partial(hook_ddp, self.exchange)
             self.ddp = DDPWatch(None, engine.parameters, self.context.inventory.models, hook)
             self.begin_call()
+        if self.context.method.check_identical:
+            self._turn_on_check(optimizer)
+
+    def _turn_on_check(self, optimizer: Any) -> None:
+        context = self.context
+        checker = self.exchange.checker
+        checker.turn_on(self.monitor.log, context.transport, context.shards)
+        self.monitor.log.set_rank(context.job)  # a rank without data never starts its log
+        parameters = (p for model in context.inventory.models for p in model.parameters())
+        checker.names |= {id(p): name for name, p in context.inventory.named(parameters).items()}
+        optimizer.register_load_state_dict_post_hook(WeakHook(checker.note_load))
 
     def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
         """Return the tensors to broadcast, without those that the plain library keeps local."""
@@ -140,6 +160,7 @@ class GradientSteps(Keeper):
         self.exchange.load(saved["history"].get(RESIDUALS))
         self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
         self._resume(State(BufferStore(), saved["clock"]))
+        self.exchange.checker.step = self.state.clock + 1
 
     # ------------------------------------------------------------------ a step
 
@@ -156,6 +177,7 @@ class GradientSteps(Keeper):
             context.engine.before_update()
         elif context.transport.batch:
             self._average_stacked()
+        self.exchange.checker.before_update()
 
     def _advice(self) -> str:
         if self.ddp is None or self.context.transport.size == 1:
@@ -181,6 +203,7 @@ class GradientSteps(Keeper):
         """Count the step, and record what its backward passes have sent."""
         self._mark_moved()
         self.skip_step()
+        self.exchange.checker.step = self.state.clock + 1
         if self.context.transport.size > 1:
             record = self._recorder.end_step(self.state.clock)
             self.monitor.report_step(self.context, self.state, record)
