@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.integrations.deepspeed import _gradients
+from consensus_opt.integrations.deepspeed._stored_values import stored_values
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.integrations.from_json import spell
 from consensus_opt.patching import patched
@@ -208,6 +209,7 @@ class DeepSpeedEngine(ReducingEngine):
 
     def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
         masters = self.optimizer
+        exchange.checker.stored_values = partial(stored_values, masters.engine)
         if masters.shards is not None:  # all ranks of the job have to agree on the buckets
             transport = HierarchicalTransport(masters.shards, transport)
         masters.averager = _gradients.prepare(masters.engine, exchange, transport)

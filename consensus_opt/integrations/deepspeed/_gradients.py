@@ -282,12 +282,14 @@ class ShardAverager(HookedAverager):
         with self._on_stream():
             while self._plan:
                 self._send_next(self._slice_in_shard)
+            compared = self._comparison.start([*self._parameters.values()])
             repeated = self._agree()  # collective over all ranks of the job
             if repeated:  # an overlapped bucket could be sent before the second gradient arrives
                 self._may_overlap = False
             self._overlaps = self._may_overlap
             while self._in_flight:
                 self._finish_oldest_bucket()
+            compared.wait()
         self._mark(is_averaged=True)
         self._make_plan()
 
