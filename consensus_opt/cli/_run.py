@@ -25,8 +25,15 @@ _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
     metavar="N",
     help="Ranks that average in full precision.  [default: those of a node; 1 on a single node]",
 )
+@click.option(
+    "--check-identical/--no-check-identical",
+    default=True,
+    help="Warn if the workers' parameters differ.  [default: on]",
+)
 @click.argument("command", nargs=-1, required=True)
-def run(bits: str, replica_size: int | None, command: tuple[str, ...]) -> None:
+def run(
+    bits: str, replica_size: int | None, check_identical: bool, command: tuple[str, ...]
+) -> None:
     """Run COMMAND with quantized gradients under DDP, Horovod and DeepSpeed.
 
     Write it before a launcher or an application, or before python after mpirun and srun:
@@ -34,6 +41,8 @@ def run(bits: str, replica_size: int | None, command: tuple[str, ...]) -> None:
     consensus-opt run -- torchrun --nproc-per-node 8 train.py
     """
     variables = _variables(bits, replica_size)
+    if not check_identical:
+        variables[_OPTIONS] += ",check-identical=no"
     program, *arguments = command
     if _ISOLATED.match(" ".join([Path(program).name, *arguments])):
         click.echo("consensus-opt: Nothing is quantized under python -E, -I or -S.", err=True)

@@ -79,7 +79,9 @@ class _Placeholder:
             job.report_unquantized(f"in a DDP with a hook of its own; do not register {name}")
             return self._requested
         replica_size = job.agree_on_replica_size(self._have_met)
-        quantized = connected_state(self._ddp(), job.options.bits, replica_size)
+        quantized = connected_state(
+            self._ddp(), job.options.bits, replica_size, job.options.check_identical
+        )
         return _CommHook(quantized, quantized_hook)
 
 

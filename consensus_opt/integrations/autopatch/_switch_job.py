@@ -39,22 +39,25 @@ class Options:
         text: All options as the command passes them on, such as ``"bits=4,replica-size=auto"``.
         bits: The bits per value of a gradient.
         replica_size: The number of ranks per worker, or None to derive it from the nodes.
+        check_identical: Whether the workers compare checksums of their parameters.
     """
 
     text: str
     bits: int
     replica_size: int | None
+    check_identical: bool
 
     @classmethod
     def parse(cls, text: str) -> Options:
         """Read the text that ``cli/_run.py`` has put into the environment."""
         values = dict(option.split("=", 1) for option in text.split(","))
         size = values["replica-size"]
-        return cls(text, int(values["bits"]), None if size == "auto" else int(size))
+        checks = values.get("check-identical") != "no"
+        return cls(text, int(values["bits"]), None if size == "auto" else int(size), checks)
 
     def method(self) -> Method:
         """Return the method that these options ask for."""
-        return quantized_gradients(self.bits)
+        return quantized_gradients(self.bits, check_identical=self.check_identical)
 
 
 class _Description(NamedTuple):
