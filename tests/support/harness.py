@@ -10,6 +10,7 @@ from typing import Any
 
 from benchmarks.common import ranks
 from benchmarks.common.ranks import RankFailed as RankFailed
+from tests.support.differences import without_differences
 from tests.support.thoroughness import seed_generators
 
 multiprocessing.set_forkserver_preload(
@@ -22,8 +23,15 @@ multiprocessing.set_forkserver_preload(
     ]
 )
 
-run_ranks = partial(ranks.run_ranks, setup=seed_generators)
-run_ranks_loosely = partial(ranks.run_ranks_loosely, setup=seed_generators)
+
+def _run(runner: Any, n: int, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Run a job, and fail a rank that warns unexpectedly that identical workers differ."""
+    watched = partial(without_differences, function)
+    return runner(n, watched, *args, **options)
+
+
+run_ranks = partial(_run, ranks.run_ranks, setup=seed_generators)
+run_ranks_loosely = partial(_run, ranks.run_ranks_loosely, setup=seed_generators)
 
 
 def side_by_side(job: Callable[[Any], Any], cases: Iterable[Any]) -> dict[Any, Future[Any]]:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import launchers
+from tests.support.differences import WARNING, without_differences
 
 RARE_CYCLES = {"HOROVOD_CYCLE_TIME": "8"}
 """For jobs that seldom call Horovod: with its default of 1 ms, polling takes much of their time."""
@@ -80,6 +81,8 @@ def launch_loosely(
     with tempfile.TemporaryDirectory() as folder:
         run = launchers.run(kind, n, target, args, timeout, {**(env or {}), _FOLDER: folder})
         reports = [_read(Path(folder, str(rank))) for rank in range(n)]
+    unexpected = [line for line in run.output.splitlines() if WARNING in line]
+    assert not unexpected, unexpected
     return Job(run.status, run.output, run.seconds, reports)
 
 
@@ -95,7 +98,7 @@ def attempt(function: Callable[[], Any]) -> tuple[bool, Any]:
     """Whether it returned, and what; the traceback where it raised."""
     gc.collect()  # the process groups of earlier optimizers have threads that poll
     try:
-        return True, function()
+        return True, without_differences(function)
     except Exception:
         return False, traceback.format_exc()
 

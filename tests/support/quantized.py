@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import nn
 
 from consensus_opt.quantized._reference import Reference
+from tests.support.differences import catching_differences
 from tests.support.problems import embedding, flat, loss_of, same
 
 Wrap = Callable[[nn.Module, torch.optim.Optimizer], tuple[nn.Module, Any]]
@@ -115,3 +117,27 @@ def keeps_habits(wrap: Wrap, rank: int, gather: Callable[[Any], list[Any]]) -> N
     step(model, optimizer, rank, 4)
     assert head.bias.all()
     assert_identical(model)
+
+
+def flip_a_bit(tensor: torch.Tensor) -> None:
+    """Change the lowest bit of the first value, and leave the version counter as it is."""
+    tensor.data.view(-1).view(torch.uint8)[0] ^= 1
+
+
+@contextmanager
+def warning_of(rank: int, *parts: str) -> Iterator[None]:
+    """Expect one warning that the workers differ, from rank 0 and with all of these parts."""
+    with catching_differences() as caught:
+        yield
+    assert len(caught) == (rank == 0), caught
+    assert all(part in text for text in caught for part in parts), caught
+
+
+def finds_a_load_on_one_rank(wrap: Wrap, rank: int, found_in: int = 8) -> None:
+    """Rank 3, a worker by itself, loads a layer before step 7. No check is due until step 16."""
+    model, called, optimizer = start(wrap)
+    with warning_of(rank, f"step {found_in} found that worker 3 differs", "first is '2.weight'"):
+        for number in range(found_in + 1):
+            if (number, rank) == (6, 3):
+                model[2].load_state_dict(network()[2].state_dict())
+            step(called, optimizer, rank, number)

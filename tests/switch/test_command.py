@@ -45,6 +45,11 @@ def test_the_inner_of_two_prefixes_wins() -> None:
     assert shown.stdout == f"bits=4,replica-size=2 {_run._SITE}:/own\n"
 
 
+def test_the_check_of_identical_workers_can_be_turned_off() -> None:
+    shown = run("--no-check-identical", "printenv", "PYTHON_CONSENSUS_OPT")
+    assert shown.stdout == "bits=4,replica-size=auto,check-identical=no\n"
+
+
 def test_the_launch_order_of_nccl_is_set_unless_the_user_has() -> None:
     name = "NCCL_LAUNCH_ORDER_IMPLICIT"
     assert run("printenv", name).stdout == "1\n"

@@ -26,6 +26,7 @@ from tests.distributed.integrations.test_fsdp import groups_of, loss, mesh_of_fo
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import batch
+from tests.support.quantized import flip_a_bit, warning_of
 from tests.support.shared_jobs import selected
 
 CHECKS = Checks()
@@ -72,6 +73,21 @@ def follows_the_reference(
         optimizer.step()
     assert torch.equal(*of_replicas(shards_of(model), mesh)[-2:])
     return optimizer
+
+
+@CHECKS.add
+def one_bit_in_a_loaded_shard_is_found(rank: int) -> None:
+    model = sharded(pairs())
+    optimizer = wrap(model)
+    with warning_of(rank, "step 8 found that worker 1 differs", "'first.weight'"):
+        for step in range(8):
+            if (step, rank) == (6, 3):
+                saved = {name: each.clone() for name, each in model.state_dict().items()}
+                flip_a_bit(saved["first.weight"].to_local())
+                model.load_state_dict(saved)
+            optimizer.zero_grad()
+            loss(model, rank, step).backward()
+            optimizer.step()
 
 
 @CHECKS.add

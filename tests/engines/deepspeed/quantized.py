@@ -26,6 +26,7 @@ from tests.engines.deepspeed.rank import config, loss_of, overflow, sgd, train, 
 from tests.support.engines import freeing
 from tests.support.launchers import Checks
 from tests.support.problems import embedding, flat, gradient, mlp
+from tests.support.quantized import flip_a_bit, warning_of
 
 CHECKS = Checks()
 PAIRS = {"method": "quantized_gradients", "replica_size": 2}
@@ -113,6 +114,33 @@ def quantized_overlaps_without_zero(folder: Path) -> None:
         engine.step()
     assert started[0] == 0 < started[1] < sent == exchange.count
     assert_equal_on_all_ranks(gradients)
+
+
+@CHECKS.add
+def quantized_finds_one_bit_of_a_master_weight(folder: Path) -> None:
+    """Half precision hides the bit, and under ZeRO it lies in a shard that rank 0 does not hold."""
+    rank = dist.get_rank()
+    for stage in freeing(range(4)):
+        engine = make(stage, "bf16" if stage else "fp16")
+        name, last = list(engine.module.named_parameters())[-1]
+        if rank == 3 and stage == 3:
+            flip_a_bit(engine.optimizer.get_local_fp32_param(last))
+        elif rank == 3 and stage:
+            flip_a_bit(last._hp_mapping.get_hp_fragment())
+        elif rank >= 2 and not stage:
+            flip_a_bit(engine.optimizer.param_groups[-1]["params"][-1])
+        with warning_of(rank, "step 2 found that worker 1 differs", "concerns 1 of", repr(name)):
+            train(engine, range(2))
+
+
+@CHECKS.add
+def quantized_finds_a_load_on_one_worker(folder: Path) -> None:
+    rank = dist.get_rank()
+    engine = train(make(2), range(6))
+    if rank >= 2:
+        engine.module.load_state_dict(mlp().state_dict())
+    with warning_of(rank, "step 8 found that worker 1 differs"):
+        train(engine, range(6, 8))
 
 
 def _mask(parameter: Tensor) -> None:

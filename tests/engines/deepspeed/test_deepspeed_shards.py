@@ -37,6 +37,7 @@ METHODS: dict[str, Method] = {
     "by_gradients": mgrawa(period=2),
 }
 QUANTIZED = ["follows_the_reference", "overflow_reaches_all", "resumes", "refuses"]
+QUANTIZED += ["finds_one_bit_of_a_master_weight", "finds_a_load_on_one_worker"]
 QUANTIZED += ["sums_where_deepspeed_would", "scales_the_columns_of_flat_shards"]
 WITHOUT_ZERO = ["overlaps_without_zero", "takes_uneven_passes"]
 UNDER_ZERO = ["overlaps_under_zero", "shows_zero_the_mean", "takes_uneven_nodes_under_zero"]

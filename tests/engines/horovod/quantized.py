@@ -86,6 +86,15 @@ def test_quantized_gradients_take_the_options_that_only_change_how_a_mean_is_sen
             checks.start(partial(quantizing, **wrong))
 
 
+@on_ranks(FOUR)
+def test_quantized_gradients_find_a_load_on_one_rank() -> None:
+    def with_names(model: Any, inner: Any, **options: Any) -> Any:
+        return quantizing(model, inner, named_parameters=model.named_parameters(), **options)
+
+    checks.finds_a_load_on_one_rank(partial(with_names, transport="horovod"), hvd.rank())
+    checks.finds_a_load_on_one_rank(with_names, hvd.rank())
+
+
 def train_until_joined(ranks: int, steps: list[int]) -> tuple[Any, Any]:
     """Each rank takes its number of steps, and has the reference's mean with zeros for the rest."""
     model, _, optimizer = checks.start(partial(quantizing, replica_size=ranks))

@@ -215,12 +215,13 @@ def workers_of_two_ranks() -> None:
 
 @CHECKS.add
 def quantized_gradients_follow_their_reference() -> None:
-    def wrap(model: Any, inner: Any, **options: Any) -> Any:
+    def wrap(model: Any, inner: Any, /, **options: Any) -> Any:
         return model, ConsensusOptimizer(inner, quantized_gradients(), timeout=TIMEOUT, **options)
 
     quantized.follows_the_reference(wrap, RANK, 4, 1)
     quantized.follows_the_reference(partial(wrap, replica_size=2), RANK, 2, 2)
     quantized.resumes_bitwise(wrap, RANK)
+    quantized.finds_a_load_on_one_rank(lambda model, inner: wrap(model, inner, model=model), RANK)
     quantized.keeps_habits(wrap, RANK, WORLD.allgather)
 
 

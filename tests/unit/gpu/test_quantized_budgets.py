@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 import torch
 
 from benchmarks.common.shapes import resnet50, values
 from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
-from benchmarks.simulated_gpu.device import SimulatedGPU
+from benchmarks.simulated_gpu.device import LAUNCH_SECONDS, SimulatedGPU
 from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.quantized._checksums import Checksums
+from consensus_opt.quantized._comparison import INTERVAL, Comparison
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient, bucket_values
+from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.transports import SoloTransport
 from tests.support.harness import run_ranks
 
 STEP = 0.07
@@ -62,3 +68,35 @@ def test_through_host_memory_only_the_threads_of_the_exchange_wait_for_the_gpu(
     assert steps.most("host wait", "training") == 0
     assert steps.counts("NCCL call") == steps.counts("NCCL call", "training")
     assert not steps.races
+
+
+def simulate_checks(rank: int) -> tuple[Steps, int]:
+    """Take the passes after the early checks, up to the end of the first regular one."""
+    gpu = SimulatedGPU()
+    transport = Cluster(gpu, 8).by_node()  # with a latency of 50 ms
+    model, _ = model_and_optimizer(gpu, resnet50())
+    parameters = list(model)
+    exchange = Exchange(4)
+    exchange.connect(transport)
+    exchange.checker.turn_on(RunLog(), transport, SoloTransport())
+    comparison = Comparison(exchange)
+
+    def passes() -> None:
+        gpu.host.time = gpu.compute_stream.time  # the script reads its loss, so no wait is hidden
+        gpu.run(STEP)
+        comparison.start(parameters).wait()
+        exchange.checker.before_update()
+
+    with mock.patch.object(Checksums, "read", autospec=True, side_effect=Checksums.read) as read:
+        return train(gpu, passes, [], warm_up=20, steps=INTERVAL), read.call_count
+
+
+def test_the_check_of_identical_workers_waits_for_nothing_and_costs_little() -> None:
+    ((steps, checks),) = run_ranks(1, simulate_checks)
+    assert checks == 5
+    assert steps.most("host wait") == steps.most("NCCL call") == 0
+    assert not steps.races
+    launches = sum(steps.counts("launch"))
+    assert 0 < launches * LAUNCH_SECONDS < 0.001 * INTERVAL * STEP
+    assert sum(steps.counts("byte")) < 40 * values(resnet50())
+    assert steps.seconds < 1.001 * STEP  # of the simulated clock
