@@ -261,7 +261,7 @@ INLINE void decode_block(
 
 /* Encode all runs. Those of a gradient follow each other, so the gradient is still in the cache
    from the search for its exponents. */
-KERNEL encode(
+CLONED encode_runs(
     const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
     uint8_t *message, double *sums
 ) {
@@ -302,7 +302,7 @@ KERNEL encode(
     }
 }
 
-KERNEL average(
+CLONED average_runs(
     const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
     float before, float after, float *residual, uint8_t *message
 ) {
@@ -335,7 +335,7 @@ KERNEL average(
     }
 }
 
-KERNEL decode(
+CLONED decode_runs(
     const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
     float before, float after, void *flat, int64_t kind
 ) {
@@ -353,4 +353,25 @@ KERNEL decode(
             if (mean == copy) store(copy, flat, kind, run->start + at, count);
         }
     }
+}
+
+KERNEL encode(
+    const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
+    uint8_t *message, double *sums
+) {
+    encode_runs(layout, scratch, flat, kind, residual, message, sums);
+}
+
+KERNEL average(
+    const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
+    float before, float after, float *residual, uint8_t *message
+) {
+    average_runs(layout, scratch, received, senders, stride, before, after, residual, message);
+}
+
+KERNEL decode(
+    const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
+    float before, float after, void *flat, int64_t kind
+) {
+    decode_runs(layout, scratch, received, senders, stride, before, after, flat, kind);
 }

@@ -24,13 +24,18 @@ needs_kernels = pytest.mark.skipif(
 
 def build_portable(source: Path, folder: Path) -> Path:
     """Return a copy of a C file with a library that has no variant for newer CPUs."""
+    return build(source, folder, "cc", "-DPORTABLE")
+
+
+def build(source: Path, folder: Path, *compiler: str) -> Path:
+    """Return a copy of a C file with a library that this command has built as setup.py does."""
     assignments = [
         n for n in ast.parse((ROOT / "setup.py").read_text()).body if hasattr(n, "targets")
     ]
     (flags,) = (ast.literal_eval(n.value) for n in assignments if n.targets[0].id == "FLAGS")
     copy = Path(shutil.copy(source, folder))
-    options = "-DPORTABLE", f"-I{Path(_cpu.__file__).parent}", "-shared", "-fPIC", *flags
-    subprocess.run(["cc", *options, copy, "-o", _cpu._library(copy)], check=True)
+    options = f"-I{Path(_cpu.__file__).parent}", "-shared", "-fPIC", *flags
+    subprocess.run([*compiler, *options, copy, "-o", _cpu._library(copy)], check=True)
     return copy
 
 

@@ -3,12 +3,14 @@
 #include <stdint.h>
 #include <string.h>
 
-/* The dynamic loader chooses the variant for this CPU. */
+/* The dynamic loader chooses the variant of a CLONED function for this CPU. Some releases of Clang
+   give such a function another name, so ctypes calls it through an ordinary one: a KERNEL. */
 #if defined(__x86_64__) && defined(__GLIBC__) && !defined(PORTABLE)
-#define KERNEL __attribute__((target_clones("avx2", "default"))) void
+#define CLONED static __attribute__((target_clones("avx2", "default"))) void
 #else
-#define KERNEL void
+#define CLONED static void
 #endif
+#define KERNEL void
 #define INLINE static inline __attribute__((always_inline))
 #define EACH(i, count) for (int64_t i = 0; i < (count); i++)
 #define MIN(a, b) ({ __auto_type a_ = (a); __auto_type b_ = (b); a_ < b_ ? a_ : b_; })

@@ -64,7 +64,7 @@ INLINE void encode_row(const float *values, float length, float gain, int is_den
     memcpy(row + BLOCK / 8, &code, 2);
 }
 
-KERNEL encode(
+CLONED encode_blocks(
     const float *values, const float *lengths, float gain, uint8_t *message,
     const uint8_t *is_dense, int64_t blocks, int64_t bits
 ) {
@@ -81,7 +81,9 @@ KERNEL encode(
     }
 }
 
-KERNEL decode(const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits) {
+CLONED decode_blocks(
+    const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits
+) {
     EACH(_, count) {
         EACH(b, blocks) decode_block(message + b * BLOCK_BYTES, blocks, bits, values + b * BLOCK);
         message += bits * blocks * BLOCK_BYTES;
@@ -89,7 +91,7 @@ KERNEL decode(const uint8_t *message, float *values, int64_t count, int64_t bloc
     }
 }
 
-KERNEL advance(
+CLONED advance_blocks(
     float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
     float factor, float *restrict change, int64_t blocks, int64_t bits
 ) {
@@ -102,4 +104,22 @@ KERNEL advance(
         if (is_pair) EACH(i, BLOCK) mean[i] += ours[i];
         EACH(i, BLOCK) reference[i] += mean[i] * factor;
     }
+}
+
+KERNEL encode(
+    const float *values, const float *lengths, float gain, uint8_t *message,
+    const uint8_t *is_dense, int64_t blocks, int64_t bits
+) {
+    encode_blocks(values, lengths, gain, message, is_dense, blocks, bits);
+}
+
+KERNEL decode(const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits) {
+    decode_blocks(message, values, count, blocks, bits);
+}
+
+KERNEL advance(
+    float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
+    float factor, float *restrict change, int64_t blocks, int64_t bits
+) {
+    advance_blocks(reference, own, theirs, is_pair, factor, change, blocks, bits);
 }

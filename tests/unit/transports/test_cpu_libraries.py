@@ -1,0 +1,37 @@
+"""The C libraries export their kernels in a way that works with every compiler."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+
+from consensus_opt.quantized import _cpu_codec, _self_check
+from consensus_opt.transports.compressors import _cpu, _cpu_signs, self_check
+from tests.support.cpu_kernels import build, needs_kernels
+
+pytestmark = needs_kernels
+COMPILERS = ["cc", *filter(shutil.which, ("clang", "clang-14", "clang-16"))]
+
+
+@pytest.mark.parametrize("source", [_cpu_codec.SOURCE, _cpu_signs.SOURCE], ids=["codec", "signs"])
+def test_each_kernel_is_an_ordinary_function(source: Path) -> None:
+    """GCC exports a function with clones as an indirect one, and Clang 14 under another name."""
+    symbols = subprocess.check_output(["nm", "-D", _cpu._library(source)], text=True)
+    kernels = re.findall(r"^KERNEL (\w+)", source.read_text(), re.MULTILINE)
+    assert kernels
+    assert set(kernels) <= set(re.findall(r" T (\S+)", symbols))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compiler", COMPILERS)
+def test_the_kernels_of_each_installed_compiler_pass_the_self_checks(
+    compiler: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for kernels, check in (_cpu_codec, _self_check), (_cpu_signs, self_check):
+        monkeypatch.setattr(kernels, "SOURCE", build(kernels.SOURCE, tmp_path, compiler))
+        assert not check._difference(torch.device("cpu"))
