@@ -85,9 +85,15 @@ def _columns_of(entry, first, ROWS: tl.constexpr):
 
 
 @triton.jit
+def _only_if(condition, mask):
+    """Return ``mask & condition`` for a scalar; in Triton 3.9's interpreter ``&`` gives no mask."""
+    return tl.where(condition, mask, False)
+
+
+@triton.jit
 def _read(flat, kind, at, held):
-    full = tl.load(flat.to(tl.pointer_type(tl.float32)) + at, held & (kind == FP32), 0.0)
-    return widened(kind, full, tl.load(flat + at, held & (kind != FP32), 0))
+    full = tl.load(flat.to(tl.pointer_type(tl.float32)) + at, _only_if(kind == FP32, held), 0.0)
+    return widened(kind, full, tl.load(flat + at, _only_if(kind != FP32, held), 0))
 
 
 @triton.jit
@@ -119,7 +125,8 @@ def _mean(
         # Read this sender's column scales.
         header = message + tl.load(entry + HEADER) * (WORDS + 1)
         at = header + column // BLOCK * (WORDS + 1) + column % BLOCK // 4
-        shifts = tl.load(at, exists & has_header, 0).to(tl.int32) >> (column % 4 * 4) & 0xF
+        packed = tl.load(at, _only_if(has_header, exists), 0).to(tl.int32)
+        shifts = packed >> (column % 4 * 4) & 0xF
         top = tl.load(header + WORDS, has_header, 0).to(tl.int32)
         exponents = tl.maximum(exponents, top - shifts)
         largest_top = tl.maximum(largest_top, top)
@@ -240,7 +247,9 @@ def encode(
     exponents += tl.load(entry + TOP)
     top = tl.load(exponents, has_shifts, 0)
     column = _columns_of(entry, tl.load(entry + COLUMN), ROWS)
-    shifts = tl.minimum(top - tl.load(exponents + 1 + column, has_shifts, 0), MAX_SHIFT)
+    _, exists = _blocks(entry, ROWS)
+    of_columns = tl.load(exponents + 1 + column, _only_if(has_shifts, exists), 0)
+    shifts = tl.minimum(top - of_columns, MAX_SHIFT)
     values = _read(flat, kind, at, held)
     used = shifts * shifted
     error, levels, scale = _encode(values, used, top, residual, message, entry, shifted, BITS, ROWS)
@@ -291,5 +300,5 @@ def decode(
     at, held = _in_flat(entry, ROWS)
     mean, _, _ = _mean(received, senders, stride, before, after, entry, shifted, BITS, ROWS)
     mean = tl.where((kind == FP16) & (mean == mean), _clamp(mean, -MAX_FP16, MAX_FP16), mean)
-    tl.store(flat.to(tl.pointer_type(tl.float32)) + at, mean, held & (kind == FP32))
-    tl.store(flat + at, narrowed(kind, mean), held & (kind != FP32))
+    tl.store(flat.to(tl.pointer_type(tl.float32)) + at, mean, _only_if(kind == FP32, held))
+    tl.store(flat + at, narrowed(kind, mean), _only_if(kind != FP32, held))
