@@ -60,7 +60,7 @@ def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = N
     described = []
     for name, each in gradients.items():
         whole = torch.empty((shapes or {}).get(name, each.shape), device="meta")
-        described.append(Gradient.of(name, whole)._replace(size=each.numel()))
+        described.append(Gradient.of(name, whole, each.numel()))
     bucket = Bucket([each.contiguous() for each in gradients.values()])
     bucket.start([*gradients.values()], lambda flat, _: [exchange.start(flat, described)])
     return bucket

@@ -9,99 +9,116 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._columns import BLOCK, Run, ceil_div, repeated
+from consensus_opt.quantized._columns import BLOCK, Run, ceil_div
+from consensus_opt.quantized._tables import Table
 
 
-class _Piece(NamedTuple):
+class _Segment(NamedTuple):
     """The part of a run that lies in one chunk."""
 
-    in_flat: slice  # its values in the flat tensor
-    in_blocks: slice  # the same values in the chunk's flattened blocks
-    shifts: slice  # its run's shifts in the flattened header
-    offset: int  # the position of its first value in its run
+    run: Run
+    offset: int  # the number of its first value in the run
+    size: int
+    row: int  # its first block in the chunk
 
 
-class Chunk(NamedTuple):
-    """Consecutive blocks of a message."""
+class _Span(NamedTuple):
+    """Contiguous values in the flat tensor, and the same ones in a chunk's flattened blocks."""
 
-    rows: slice
-    pieces: list[_Piece]
+    in_flat: slice
+    in_blocks: slice
+
+
+class Chunk:
+    """Consecutive blocks of a message, which are copied in spans, or by index in a strided run."""
+
+    def __init__(self, rows: slice, segments: list[_Segment], device: torch.device) -> None:
+        self.rows = rows
+        self._spans: list[_Span] = []
+        strided = []  # each whole block's row in the chunk, and its start in the flat tensor
+        for run, offset, size, row in segments:
+            whole = size // BLOCK if run.gap else 0
+            if whole:
+                blocks = np.arange(whole)
+                strided.append([row + blocks, run.position(offset + blocks * BLOCK)])
+            rest = size - whole * BLOCK
+            if rest:
+                start = run.position(offset + whole * BLOCK)
+                first = (row + whole) * BLOCK
+                self._spans.append(_Span(slice(start, start + rest), slice(first, first + rest)))
+        self._strided = Table(np.concatenate(strided, 1), device) if strided else None
 
     def view(self, flat: Tensor) -> Tensor | None:
         """Return the blocks without a copy, if they are whole and follow each other."""
-        start = self.pieces[0].in_flat.start
-        stop = self.pieces[-1].in_flat.stop
-        for piece in self.pieces:
-            if piece.in_blocks.stop % BLOCK or piece.in_flat.start != start + piece.in_blocks.start:
+        if self._strided is not None:
+            return None
+        start = self._spans[0].in_flat.start
+        stop = self._spans[-1].in_flat.stop
+        for span in self._spans:
+            if span.in_blocks.stop % BLOCK or span.in_flat.start != start + span.in_blocks.start:
                 return None
         return flat[start:stop].view(-1, BLOCK)
 
     def read(self, flat: Tensor) -> Tensor:
         """Return the blocks, as a view or else as a copy that is padded with zeros."""
-        blocks = self.view(flat)
-        if blocks is None:
-            blocks = flat.new_zeros(self.rows.stop - self.rows.start, BLOCK)
+        view = self.view(flat)
+        if view is not None:
+            return view
+        blocks = flat.new_zeros(self.rows.stop - self.rows.start, BLOCK)
+        if self._spans:
             torch._foreach_copy_(self._in_blocks(blocks), self._in_flat(flat))
+        if self._strided is not None:
+            rows, starts = self._strided.on_device().unbind()
+            values = flat.index_select(0, _positions(starts))
+            blocks.index_copy_(0, rows, values.view(-1, BLOCK))
         return blocks
 
     def write(self, blocks: Tensor, flat: Tensor) -> None:
         """Copy the blocks to their places in ``flat``, without their padding."""
         view = self.view(flat)
-        if view is None:
-            torch._foreach_copy_(self._in_flat(flat), self._in_blocks(blocks.to(flat.dtype)))
-        else:
+        if view is not None:
             view.copy_(blocks)
-
-    def spread(self, factors: Tensor | None) -> Tensor | None:
-        """Return the factor ``2^-shift`` of each value, in the shape of the blocks.
-
-        The last axis of ``factors`` has those of a whole header. An axis of senders may precede it.
-        """
-        if factors is None:
-            return None
-        senders = factors.shape[:-1]
-        parts = []
-        for piece in self.pieces:
-            padded = ceil_div(piece.in_blocks.stop - piece.in_blocks.start, BLOCK) * BLOCK
-            if piece.shifts.start == piece.shifts.stop:  # its run has no columns
-                parts.append(factors.new_ones(*senders, padded))
-            else:
-                parts.append(repeated(factors[..., piece.shifts], piece.offset, padded))
-        joined = torch.cat(parts, -1) if len(parts) > 1 else parts[0]
-        return joined.view(*senders, -1, BLOCK)
+            return
+        blocks = blocks.to(flat.dtype)
+        if self._spans:
+            torch._foreach_copy_(self._in_flat(flat), self._in_blocks(blocks))
+        if self._strided is not None:
+            rows, starts = self._strided.on_device().unbind()
+            flat.index_copy_(0, _positions(starts), blocks.index_select(0, rows).view(-1))
 
     def _in_flat(self, flat: Tensor) -> list[Tensor]:
-        return [flat[piece.in_flat] for piece in self.pieces]
+        return [flat[span.in_flat] for span in self._spans]
 
     def _in_blocks(self, blocks: Tensor) -> list[Tensor]:
         values = blocks.view(-1)
-        return [values[piece.in_blocks] for piece in self.pieces]
+        return [values[span.in_blocks] for span in self._spans]
 
 
-def chunks_of(runs: Sequence[Run], most: int) -> Iterator[Chunk]:
+def chunks_of(runs: Sequence[Run], most: int, device: torch.device) -> Iterator[Chunk]:
     """Cut the runs into chunks of ``most`` blocks, and a smaller last one."""
     first = 0  # the first block of the current chunk
     filled = 0  # its number of blocks so far
-    pieces: list[_Piece] = []
-    first_shift = 0
+    segments: list[_Segment] = []
     for run in runs:
-        shifts = slice(first_shift, first_shift + run.width)
-        first_shift += run.header_rows * BLOCK
         offset = 0
         while offset < run.length:
             size = min(run.length - offset, (most - filled) * BLOCK)
-            in_flat = slice(run.start + offset, run.start + offset + size)
-            in_blocks = slice(filled * BLOCK, filled * BLOCK + size)
-            pieces.append(_Piece(in_flat, in_blocks, shifts, offset))
+            segments.append(_Segment(run, offset, size, filled))
             offset += size
             filled += ceil_div(size, BLOCK)
             if filled == most:
-                yield Chunk(slice(first, first + most), pieces)
+                yield Chunk(slice(first, first + most), segments, device)
                 first += most
                 filled = 0
-                pieces = []
-    if pieces:
-        yield Chunk(slice(first, first + filled), pieces)
+                segments = []
+    if segments:
+        yield Chunk(slice(first, first + filled), segments, device)
+
+
+def _positions(starts: Tensor) -> Tensor:
+    """Return the positions of all values in the blocks that begin at ``starts``."""
+    return (starts.unsqueeze(1) + torch.arange(BLOCK, device=starts.device)).view(-1)

@@ -28,6 +28,7 @@ bitwise identical values, with or without fused multiply-adds.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
 
@@ -35,16 +36,10 @@ import torch
 from torch import Tensor
 from torch.nn.functional import hardshrink
 
-from consensus_opt.quantized._chunks import chunks_of
+from consensus_opt.quantized._chunks import Chunk, chunks_of
 from consensus_opt.quantized._columns import BLOCK as BLOCK
-from consensus_opt.quantized._columns import (
-    KEPT_LEVELS,
-    MAX_SHIFT,
-    Header,
-    Run,
-    merged,
-    shifts_of,
-)
+from consensus_opt.quantized._columns import KEPT_LEVELS, MAX_SHIFT, Header, Run, merged
+from consensus_opt.quantized._headers import ColumnFactors, ColumnShifts
 
 MIN_STEP = 2.0**-116
 """The smallest distance between two levels.
@@ -118,7 +113,20 @@ class Codec:
         self._block_rows = [run.blocks for run in self.runs]
         self.blocks = sum(self._block_rows)
         self.rows = self.blocks + sum(run.sent_header_rows(column_scales) for run in self.runs)
-        self._chunks = list(chunks_of(self.runs, _CPU_ROWS if device.type == "cpu" else _GPU_ROWS))
+        self._device = device
+
+    @cached_property
+    def _chunks(self) -> list[Chunk]:
+        most = _CPU_ROWS if self._device.type == "cpu" else _GPU_ROWS
+        return list(chunks_of(self.runs, most, self._device))
+
+    @cached_property
+    def _shifts(self) -> ColumnShifts:
+        return ColumnShifts(self.runs, self._device)
+
+    @cached_property
+    def _factors(self) -> ColumnFactors:
+        return ColumnFactors(self.runs, self._device)
 
     @torch.no_grad()
     def encode(
@@ -130,40 +138,57 @@ class Codec:
         gradient, over the finite blocks. Both are taken after the shifts, whether those are used or
         not, so that all columns count alike. A value's error counts at most as much as the value.
         """
-        needs_shifts = (self.column_scales or sums is not None) and any(self._header_rows)
-        header = shifts_of(flat, self.runs) if needs_shifts else None
-        factors = _factors(header)
+        header = self._header(flat, is_needed=self.column_scales or sums is not None)
+        factors = self._windows(header)
         blocks = self._room_for_blocks(message)
         for chunk in self._chunks:
             values = _in_fp32(chunk.read(flat))
             rows = chunk.rows
-            self._encode(values, chunk.spread(factors), residual[rows], blocks[rows], sums)
+            self._encode(values, self._spread(chunk, factors), residual[rows], blocks[rows], sums)
         self._join(header, blocks, message)
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
         """Encode the mean of the messages that are stacked in ``received``, with merged shifts."""
         headers, sent = self._split(received)
         header = None if headers is None else merged(headers)
-        theirs = _factors(headers)
-        ours = _factors(header)
+        theirs = self._windows(headers)
+        ours = self._windows(header)
         blocks = self._room_for_blocks(message)
         for chunk in self._chunks:
-            mean = _mean(sent[:, chunk.rows], self.bits, chunk.spread(theirs))
-            self._encode(mean, chunk.spread(ours), residual[chunk.rows], blocks[chunk.rows])
+            mean = _mean(sent[:, chunk.rows], self.bits, self._spread(chunk, theirs))
+            self._encode(mean, self._spread(chunk, ours), residual[chunk.rows], blocks[chunk.rows])
         self._join(header, blocks, message)
 
     @torch.no_grad()
     def decode(self, received: Tensor, flat: Tensor) -> None:
         """Write the mean of the messages that are stacked in ``received`` to the runs."""
         headers, sent = self._split(received)
-        factors = _factors(headers)
+        factors = self._windows(headers)
         for chunk in self._chunks:
             in_place = chunk.view(flat) if flat.dtype == torch.float32 else None
-            mean = _mean(sent[:, chunk.rows], self.bits, chunk.spread(factors), in_place)
+            mean = _mean(sent[:, chunk.rows], self.bits, self._spread(chunk, factors), in_place)
             if flat.dtype == torch.float16:  # a scale was rounded up
                 mean.clamp_(torch.finfo(flat.dtype).min, torch.finfo(flat.dtype).max)
             if in_place is None:
                 chunk.write(mean, flat)
+
+    def _header(self, flat: Tensor, is_needed: bool) -> Header | None:
+        """Return the column scales, if they are needed and any run has columns."""
+        if not any(self._header_rows):
+            return None
+        if is_needed:
+            return self._shifts.header(flat)
+        if flat.is_cuda:  # a CUDA graph will measure the error, and cannot copy the tables
+            for table in self._shifts.tables + self._factors.tables:
+                table.on_device()
+        return None
+
+    def _windows(self, header: Header | None) -> Tensor | None:
+        return None if header is None else self._factors.windows(header)
+
+    def _spread(self, chunk: Chunk, windows: Tensor | None) -> Tensor | None:
+        """Return the factor ``2^-shift`` of each value in a chunk."""
+        return None if windows is None else self._factors.of_blocks(windows, chunk.rows)
 
     def _room_for_blocks(self, message: Tensor) -> Tensor:
         """Return where to encode the blocks: in the message itself, unless it has headers."""
@@ -230,14 +255,6 @@ class Codec:
         residual.addcmul_(residual, is_sent, value=-1)  # this clears it where a value is sent
         residual.add_(error.add_(kept).mul_(step))
         _pack(codes, sent_scale.view(torch.int32) >> 16, self.bits, blocks)
-
-
-def _factors(header: Header | None) -> Tensor | None:
-    """Return ``2^-shift`` for all rows of a header, one after the other."""
-    if header is None:
-        return None
-    bits = (127 - header.shifts) << 23  # the exponent field of an fp32 number
-    return bits.view(torch.float32).flatten(-2)
 
 
 def _in_fp32(values: Tensor) -> Tensor:

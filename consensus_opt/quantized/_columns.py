@@ -13,11 +13,12 @@ ranks cannot disagree about them. The limit of 253 keeps each shifted value fini
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-import torch
+from numpy.typing import NDArray
 from torch import Tensor
+
+Offset = TypeVar("Offset", int, NDArray[Any])
 
 BLOCK = 64
 """Number of values that share one scale."""
@@ -49,15 +50,8 @@ class Header(NamedTuple):
     tops: Tensor
 
 
-class _GradientShifts(NamedTuple):
-    """The shift of each column of one gradient, and the gradient's largest exponent."""
-
-    of_columns: Tensor
-    top: Tensor
-
-
 class Run(NamedTuple):
-    """Consecutive values of one gradient in a flat tensor.
+    """Values of one gradient in a flat tensor: contiguous ones, or a strip of some of its rows.
 
     Attributes:
         start: Where they begin in the flat tensor.
@@ -65,6 +59,7 @@ class Run(NamedTuple):
         columns: The length of the gradient's rows, at most ``size``; 0 if it has no column scales.
         origin: Where the gradient begins, and with it the first row.
         size: The gradient's number of values; its last row may be incomplete.
+        gap: The values that a strip skips between its rows, in which it has only whole blocks.
     """
 
     start: int
@@ -72,6 +67,18 @@ class Run(NamedTuple):
     columns: int = 0
     origin: int = 0
     size: int = 0
+    gap: int = 0
+
+    def position(self, offset: Offset) -> Offset:
+        """Return where the run's value with this number lies in the flat tensor."""
+        if not self.gap:
+            return self.start + offset
+        return self.start + offset + offset // (self.columns - self.gap) * self.gap
+
+    @property
+    def stop(self) -> int:
+        """The position after its last value."""
+        return self.position(self.length - 1) + 1
 
     @property
     def blocks(self) -> int:
@@ -81,7 +88,7 @@ class Run(NamedTuple):
     @property
     def width(self) -> int:
         """The number of columns that it touches; value ``i`` has the shift ``i % width``."""
-        return min(self.columns, self.length)
+        return min(self.columns - self.gap, self.length)
 
     @property
     def header_rows(self) -> int:
@@ -93,43 +100,8 @@ class Run(NamedTuple):
         return self.header_rows if column_scales else 0
 
 
-def shifts_of(flat: Tensor, runs: Sequence[Run]) -> Header:
-    """Return the column scales of these runs, at least one of which must have columns."""
-    known: dict[int, _GradientShifts] = {}  # by origin, because a gradient may have several runs
-    shifts = []
-    tops = []
-    for run in (each for each in runs if each.width):
-        if run.origin not in known:
-            known[run.origin] = _shifts(flat[run.origin : run.origin + run.size], run.columns)
-        of_columns, top = known[run.origin]
-        shifts.append(repeated(of_columns, run.start - run.origin, run.header_rows * BLOCK))
-        tops.append(top.expand(run.header_rows, 1))
-    return Header(torch.cat(shifts).view(-1, BLOCK), torch.cat(tops))
-
-
 def merged(headers: Header) -> Header:
     """Return the header for the mean of several messages; each column has its largest exponent."""
     tops = headers.tops.amax(0)
     exponents = (headers.tops - headers.shifts).amax(0)
     return Header(tops - exponents, tops)
-
-
-def repeated(values: Tensor, first: int, count: int) -> Tensor:
-    """Return ``count`` values from ``first`` on, as if the last dimension went on cyclically."""
-    width = values.shape[-1]
-    first %= width
-    if first + count > width:
-        values = values.tile(ceil_div(first + count, width))
-    return values[..., first : first + count]
-
-
-def _shifts(gradient: Tensor, columns: int) -> _GradientShifts:
-    whole = len(gradient) - len(gradient) % columns
-    rows = gradient[:whole].view(-1, columns)
-    rest = gradient[whole:]
-    largest = torch.maximum(rows.amax(0), rows.amin(0).neg_())
-    if len(rest):
-        largest[: len(rest)] = torch.maximum(largest[: len(rest)], rest.abs())
-    exponents = (largest.float().view(torch.int32) >> 23 & 0xFF).clamp_(max=MAX_EXPONENT)
-    top = exponents.amax()
-    return _GradientShifts((top - exponents).clamp_(max=MAX_SHIFT), top)

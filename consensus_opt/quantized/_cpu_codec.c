@@ -11,6 +11,7 @@ typedef struct {
     int64_t columns;
     int64_t origin;
     int64_t size;
+    int64_t gap;
     int64_t width;
     int64_t header_rows;
     int64_t header;
@@ -92,6 +93,11 @@ INLINE void store(const float *values, void *flat, int kind, int64_t at, int cou
     if (kind == FP32) memcpy((float *)flat + at, values, count * sizeof *values);
     if (kind == BF16) EACH(i, count) half[i] = to_bf16(values[i]);
     if (kind == FP16) EACH(i, count) half[i] = to_fp16(values[i]);
+}
+
+/* Return where a run's value number `at` lies in the flat tensor. */
+INLINE int64_t position(const Run *run, int64_t at) {
+    return run->start + at + (run->gap ? at / run->width * run->gap : 0);
 }
 
 INLINE int64_t row_at(const Layout *layout, const Run *run, int64_t at) {
@@ -289,9 +295,9 @@ CLONED encode_runs(
             int64_t left = run->length - at;
             int64_t last = at - BLOCK;
             float *copy = copies[at / BLOCK % 2];
-            prefetch(flat, kind, run->start + run->size + at); /* for the next exponents */
+            prefetch(flat, kind, position(run, at) + run->size); /* for the next exponents */
             if (left > 0) {
-                const float *values = load(flat, kind, run->start + at, left, copy);
+                const float *values = load(flat, kind, position(run, at), left, copy);
                 next = scaled(layout, values, factors + column);
             }
             if (last >= 0)
@@ -348,9 +354,9 @@ CLONED decode_runs(
         }
         EACH_BLOCK(run->length, run->width) {
             int count = MIN(run->length - at, BLOCK);
-            float *mean = kind == FP32 && count == BLOCK ? (float *)flat + run->start + at : copy;
+            float *mean = kind == FP32 && count == BLOCK ? (float *)flat + position(run, at) : copy;
             decode_block(layout, from, row_at(layout, run, at), scratch + column, mean);
-            if (mean == copy) store(copy, flat, kind, run->start + at, count);
+            if (mean == copy) store(copy, flat, kind, position(run, at), count);
         }
     }
 }

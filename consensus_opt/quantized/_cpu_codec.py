@@ -78,7 +78,7 @@ class CpuCodec(Codec):
         """The range from the smallest to the largest offset or size in any run."""
         edges = [0]
         for run in self.runs:
-            edges += [*run, run.start + run.length, run.origin + run.size]
+            edges += [*run, run.stop, run.origin + run.size]
         return range(min(edges), max(edges))
 
     @cached_property

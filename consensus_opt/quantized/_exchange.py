@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -21,6 +21,7 @@ from torch import Tensor
 from consensus_opt.methods import Method
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
+from consensus_opt.quantized._resharding import Resharding
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports.point_to_point import PointToPoint
@@ -62,6 +63,7 @@ class Exchange:
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
         self._captured: dict[str, BucketMessages] = {}
+        self._resharding = Resharding()
         self.connect(SoloTransport())
         self.load(None)
 
@@ -76,6 +78,7 @@ class Exchange:
         *inside, across = transport.levels()
         self._transport = transport
         self._inside = inside[0] if inside else SoloTransport()
+        self._across = across
         worker = None if across.batch else across.rank
         self._place = Place(across.size, worker, self._inside.size, self._inside.rank)
         self._layouts: dict[str, Layout] = {}
@@ -105,7 +108,8 @@ class Exchange:
         if place.workers == 1:
             return reduced
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
-            self.load(None)
+            self._residuals_of = self._key
+            self._residuals = ErrorFeedback(Residuals(), Residuals())
         layout = self._layout(tuple(gradients), flat.device)
         bucket = BucketMessages(flat, layout, place, self._residuals, self._zero_sums(layout))
         if is_capturing(flat.device):
@@ -116,11 +120,13 @@ class Exchange:
         if place.worker is None:
             bucket.simulate()
             return Done()
+        with self._failing_together():
+            vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
         stages = _STAGES[self._transport]
         send = partial(bucket.send, reduced, stages.first)
         receive = partial(bucket.receive, stages.second)
         pending = stages.start(send, receive, flat.device)
-        return Then(Done(), partial(self._finish, pending, bucket))
+        return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
 
     def _zero_sums(self, layout: Layout) -> Tensor | None:
         """Return the zeros to which a bucket adds its squared norms, or None if it measures none.
@@ -158,18 +164,23 @@ class Exchange:
     @torch.no_grad()
     @without_autocast()
     def _finish(self, pending: Pending, bucket: BucketMessages) -> None:
-        """Wait for a bucket. After a failure, close the transports so that the peers fail too."""
+        """Wait for a bucket."""
         begun = time.perf_counter()
+        with self._failing_together(), self.timing(bucket.flat.device):
+            pending.wait()
+            if self._place.ranks > 1:  # only the training thread may call the node's NCCL
+                bucket.decode_shards(self._inside)
+        self.wait_seconds += time.perf_counter() - begun
+
+    @contextmanager
+    def _failing_together(self) -> Iterator[None]:
+        """After a failure, close the transports so that the peers fail too."""
         try:
-            with self.timing(bucket.flat.device):
-                pending.wait()
-                if self._place.ranks > 1:  # only the training thread may call the node's NCCL
-                    bucket.decode_shards(self._inside)
+            yield
         except RuntimeError:
             _STAGES[self._transport].abandon()
             self._transport.abandon()
             raise
-        self.wait_seconds += time.perf_counter() - begun
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -190,3 +201,4 @@ class Exchange:
         saved = saved or {"of": self._key, "sent": [], "means": []}
         self._residuals_of = saved["of"]
         self._residuals = ErrorFeedback(Residuals(saved["sent"]), Residuals(saved["means"]))
+        self._resharding.loaded = self._residuals.sent.names()

@@ -9,15 +9,14 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK, Codec, mean_factors
 from consensus_opt.quantized._columns import ceil_div
+from consensus_opt.quantized._tables import Table
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.fused import OPTIONS
-from consensus_opt.transports.tensors import is_capturing, start_copy_to_device
 
 ROWS = 16
 """The number of blocks in the tile of a Triton program; each of its 128 threads has 8 values."""
@@ -40,9 +39,10 @@ class _RunEntry(NamedTuple):
     residual: int  # its first row in the residual
     header: int  # the row of a message at which its header begins
     codes: int  # the row at which its blocks begin
-    columns: int
+    columns: int  # those of its gradient, without the gap
     column: int  # that of its first value
     top: int  # the index of its gradient's top among the exponents
+    gap: int
 
 
 class FusedCodec(Codec):
@@ -61,11 +61,10 @@ class FusedCodec(Codec):
         column_scales: bool = False,
     ) -> None:
         super().__init__(bits, runs, device, column_scales)
-        self._device = device
-        self._runs = _Table(device)
-        self._gradients = _Table(device)
+        self._runs = _TileTable(device)
+        self._gradients = _TileTable(device)
         self._exponents = 0  # the number of tops and columns in all gradients
-        ends = (max(run.start + run.length, run.origin + run.size) for run in self.runs)
+        ends = (max(run.stop, run.origin + run.size) for run in self.runs)
         self._stop = max(ends, default=0)
         self._fill_tables()
         self._no_sums = torch.empty(0, dtype=torch.float64, device=device)
@@ -87,9 +86,10 @@ class FusedCodec(Codec):
                 residual=residual_row,
                 header=header_row,
                 codes=header_row + run.sent_header_rows(self.column_scales),
-                columns=run.columns,
+                columns=run.columns - run.gap,
                 column=(run.start - run.origin) % max(run.columns, 1),
                 top=tops.get(run.origin, 0),
+                gap=run.gap,
             )
             self._runs.add(ceil_div(run.blocks, ROWS), entry)
             residual_row += run.blocks
@@ -106,7 +106,7 @@ class FusedCodec(Codec):
             if count:
                 self._gradients.launch("find_exponents", inputs)
             else:
-                self._gradients.copy()  # a CUDA graph will need it, and cannot make it
+                self._gradients.on_device()  # a CUDA graph will need it, and cannot make it
             sums = self._no_sums if sums is None else sums
             outputs = {"residual": residual, "message": message, "sums": sums}
             self._launch("encode", **inputs, **outputs, count=len(sums))
@@ -132,7 +132,7 @@ class FusedCodec(Codec):
         self._runs.launch(name, arguments | {"shifted": int(self.column_scales), "BITS": self.bits})
 
 
-class _Table:
+class _TileTable(Table):
     """A table on the device, in which each program of a kernel looks up its run or its gradient.
 
     A program works on one tile, and each entry begins with the number of its first tile.
@@ -141,8 +141,7 @@ class _Table:
     def __init__(self, device: torch.device) -> None:
         self.entries: list[tuple[int, ...]] = []
         self._tiles = 0
-        self._device = device
-        self._copies: dict[object, Tensor] = {}
+        super().__init__(self.entries, device)
 
     def add(self, tiles: int, fields: _RunEntry | _GradientEntry) -> None:
         self.entries.append((self._tiles, *fields))
@@ -150,21 +149,8 @@ class _Table:
 
     def launch(self, name: str, arguments: dict[str, Any]) -> None:
         if self._tiles:
-            table = {"table": self.copy(), "runs": len(self.entries)}
+            table = {"table": self.on_device(), "runs": len(self.entries)}
             launch(name, self._tiles, table | arguments)
-
-    def copy(self) -> Tensor:
-        """Return the table on the device.
-
-        Each stream has its own copy, so that none reads one that is unwritten or has been freed.
-        """
-        stream = torch.get_device_module(self._device).current_stream(self._device)
-        if is_capturing(self._device):  # a capture begins when all copies are written
-            stream = next(iter(self._copies))
-        if stream not in self._copies:
-            entries = np.array(self.entries, np.int64)
-            self._copies[stream] = start_copy_to_device(entries, self._device)
-        return self._copies[stream]
 
 
 def launch(name: str, programs: int, arguments: dict[str, Any]) -> None:

@@ -41,7 +41,8 @@ CODES = tl.constexpr(5)
 COLUMNS = tl.constexpr(6)
 COLUMN = tl.constexpr(7)
 TOP = tl.constexpr(8)
-FIELDS = tl.constexpr(9)
+GAP = tl.constexpr(9)
+FIELDS = tl.constexpr(10)
 
 MAX_FP16 = tl.constexpr(65504.0)
 ROUNDER = tl.constexpr(1.5 * 2**23)
@@ -69,7 +70,9 @@ def _in_flat(entry, ROWS: tl.constexpr):
     """Return the places of this tile's values in ``flat``, and which of them the run holds."""
     blocks, _ = _blocks(entry, ROWS)
     in_run = blocks * BLOCK + tl.arange(0, BLOCK)[None, :]
-    return tl.load(entry + START) + in_run, in_run < tl.load(entry + LENGTH)
+    row_blocks = tl.maximum(tl.load(entry + COLUMNS) // BLOCK, 1).to(tl.int32)
+    skipped = (blocks.to(tl.int32) // row_blocks).to(tl.int64) * tl.load(entry + GAP)
+    return tl.load(entry + START) + skipped + in_run, in_run < tl.load(entry + LENGTH)
 
 
 @triton.jit
@@ -246,7 +249,9 @@ def encode(
     has_shifts = (shifted + count != 0) & (tl.load(entry + COLUMNS) != 0)
     exponents += tl.load(entry + TOP)
     top = tl.load(exponents, has_shifts, 0)
-    column = _columns_of(entry, tl.load(entry + COLUMN), ROWS)
+    first = tl.load(entry + COLUMN)
+    leftmost = tl.where(tl.load(entry + GAP) != 0, first, 0)  # each row of a strip begins there
+    column = leftmost + _columns_of(entry, first - leftmost, ROWS)
     _, exists = _blocks(entry, ROWS)
     of_columns = tl.load(exponents + 1 + column, _only_if(has_shifts, exists), 0)
     shifts = tl.minimum(top - of_columns, MAX_SHIFT)

@@ -6,7 +6,7 @@ change, as DDP's do after the first step, and the result does not depend on the 
 
 from __future__ import annotations
 
-import zlib
+import math
 from collections.abc import Iterator
 from itertools import chain
 from typing import NamedTuple
@@ -14,13 +14,17 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._columns import BLOCK, Run, ceil_div
+from consensus_opt.quantized._columns import BLOCK, Run
+from consensus_opt.quantized._partition import MIN_ROWS, Partition, grid_for
 from consensus_opt.quantized._self_check import codec_for
 
 BUCKET_VALUES = 25 << 18
 """The most values in a bucket of several gradients. As under DDP, they take 25 MB in fp32."""
 _ONE_ROW = 4096
 """A vector or narrow matrix up to this size counts as one row, which costs at most 2 kB more."""
+_KERNEL_SIDE = 32
+_FAN_IN = 1 << 16
+"""Usual convolutions stay within these sizes, so a larger tensor is taken for a stack of layers."""
 
 
 class Gradient(NamedTuple):
@@ -34,24 +38,27 @@ class Gradient(NamedTuple):
     columns: int = 0
 
     @classmethod
-    def of(cls, name: str, like: Tensor) -> Gradient:
+    def of(cls, name: str, like: Tensor, held: int | None = None) -> Gradient:
         """Describe a gradient that lies in its bucket with the shape and strides of ``like``.
 
         In a narrow matrix one block spans many rows, whose magnitudes may differ as much as those
         of columns. So a small one is treated as a single row. That gives each value a scale of its
-        own, and doubles the bytes.
+        own, and doubles the bytes. In a stack of a few layers, such as experts, the rows are those
+        of the layers. If the bucket has only a flat shard, ``held`` is its number of values.
         """
         reals = 2 if like.is_complex() else 1
         size = like.numel()
-        axes = [(like.stride(dim), n) for dim, n in enumerate(like.shape) if n > 1]
-        columns = 0
-        if len(axes) > 1:
-            _, rows = max(axes)  # the axis with the largest stride
-            columns = size // rows
+        held = size if held is None else held
+        axes = sorted((like.stride(dim), n) for dim, n in enumerate(like.shape) if n > 1)
+        row = [n for _, n in axes[:-1]]  # without the axis that has the largest stride
+        if _is_stack(like.shape):
+            while len(row) > 1 and held < MIN_ROWS * math.prod(row):
+                row.pop()
+        columns = math.prod(row) if row and size else 0
         is_row = like.dim() > 1 and like.shape[-1] == size
         if is_row or (columns < BLOCK // 2 and size <= _ONE_ROW):
             columns = size
-        return cls(name, reals * size, reals * columns)
+        return cls(name, reals * held, reals * columns)
 
 
 class Place(NamedTuple):
@@ -70,6 +77,13 @@ class Place(NamedTuple):
     rank: int
 
 
+class Recut(NamedTuple):
+    """The two partitions of a gradient that is cut differently with and without column scales."""
+
+    used: Partition
+    other: Partition
+
+
 class Layout:
     """How a bucket is divided between the ranks and the nodes.
 
@@ -82,6 +96,8 @@ class Layout:
         of_slice: The codec for the slice of that shard which this node averages.
         rows: The number of blocks in each run of this rank's shard, by owner.
         slices: The number of rows in this rank's message to each owner.
+        residual_names: The name of each gradient's residuals.
+        recuts: The gradients whose residuals may have been saved for another partition.
     """
 
     def __init__(
@@ -95,8 +111,14 @@ class Layout:
         self.gradients = gradients
         self.device = device
         owners = place.workers if place.workers > 2 and place.worker is not None else 1
+        in_grids = list(_partitions(gradients, place.ranks, owners))
+        contiguous = [each._replace(grid=None) for each in in_grids]
+        used, other = (in_grids, contiguous) if column_scales else (contiguous, in_grids)
+        self.residual_names = [each.residual_name for each in used]
+        pairs = map(Recut, used, other)
+        self.recuts = [each for each in pairs if bits == 4 and each.used != each.other]
         shards = [
-            [list(_runs(gradients, rank, place.ranks, owner, owners)) for owner in range(owners)]
+            list(zip(*(each.runs(rank) for each in used), strict=True))
             for rank in range(place.ranks)
         ]
         self.codecs = [codec_for(bits, [*chain(*each)], device, column_scales) for each in shards]
@@ -120,22 +142,18 @@ def bucket_values(total: int) -> int:
     return max(total // 12, 1 << 16)
 
 
-def _runs(
-    gradients: tuple[Gradient, ...], rank: int, ranks: int, owner: int, owners: int
-) -> Iterator[Run]:
-    """Yield the values that a rank sends to an owner, by gradient."""
-    offset = 0
+def _is_stack(shape: torch.Size) -> bool:
+    """Tell whether a tensor holds the weights of several layers, and not of one convolution."""
+    if len(shape) < 3:
+        return False
+    has_matrices = shape[-1] >= _KERNEL_SIDE and shape[-2] * shape[-1] > _KERNEL_SIDE**2
+    return has_matrices or math.prod(shape[1:]) >= _FAN_IN
+
+
+def _partitions(gradients: tuple[Gradient, ...], ranks: int, owners: int) -> Iterator[Partition]:
+    """Yield the partition that each gradient has with column scales."""
+    origin = 0
     for name, size, columns in gradients:
-        turn = zlib.crc32(name.encode())  # so that small gradients do not all go to one rank
-        shard = _part(range(ceil_div(size, BLOCK)), rank + turn, ranks)
-        blocks = _part(shard, owner + turn // ranks, owners)
-        start = min(size, blocks.start * BLOCK)
-        stop = min(size, blocks.stop * BLOCK)
-        yield Run(offset + start, stop - start, min(columns, size), offset, size)
-        offset += size
-
-
-def _part(blocks: range, number: int, count: int) -> range:
-    """Cut the blocks into ``count`` nearly equal parts, and return part ``number % count``."""
-    number %= count
-    return blocks[len(blocks) * number // count : len(blocks) * (number + 1) // count]
+        whole = Run(origin, size, min(columns, size), origin, size)
+        yield Partition(name, whole, ranks, owners, grid_for(size, columns, ranks * owners))
+        origin += size

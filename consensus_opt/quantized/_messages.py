@@ -57,8 +57,7 @@ class BucketMessages:
         return self.flat.new_empty((*shape, row_bytes(self._layout.codec.bits)), dtype=torch.uint8)
 
     def _residual(self, residuals: Residuals, rows: list[list[int]]) -> Tensor:
-        names = [each.name for each in self._layout.gradients]
-        residual = residuals.of_bucket(names, rows, self.flat.device)
+        residual = residuals.of_bucket(self._layout.residual_names, rows, self.flat.device)
         self._used.append(residual)
         return residual
 

@@ -31,7 +31,7 @@ class _Buffer:
 
 
 class Residuals:
-    """The residuals of one quantization on this rank; one thread at a time may use them."""
+    """The residuals of one quantization on this rank; threads must not share a gradient."""
 
     def __init__(self, saved: Sequence[Any] = ()) -> None:
         self._buffers: dict[str, _Buffer] = {}
@@ -63,11 +63,23 @@ class Residuals:
             self._buffers[name] = buffer
         return values
 
+    def names(self) -> set[str]:
+        return set(self._buffers)
+
+    def take(self, name: str) -> Sequence[Tensor]:
+        """Remove a gradient's residuals, and return those of each slice; none if it has none."""
+        buffer = self._buffers.pop(name, None)
+        return () if buffer is None else buffer.by_name()[name]
+
+    def put(self, name: str, slices: list[Tensor]) -> None:
+        """Keep a gradient's residuals for its next bucket."""
+        self._buffers[name] = _Buffer([name], [[len(each)] for each in slices], torch.cat(slices))
+
     def save(self) -> list[Any]:
         """Return copies on the CPU, each with a text that says which gradients it holds."""
         saved = []
         for each in dict.fromkeys(self._buffers.values()):
-            held = [name for name in each.names if self._buffers[name] is each]
+            held = [name for name in each.names if self._buffers.get(name) is each]
             text = json.dumps([each.names, each.rows, held])
             saved.append([text, each.values.to("cpu", copy=True)])
         return saved

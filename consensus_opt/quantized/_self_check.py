@@ -36,6 +36,7 @@ _RUNS = (
     Run(19 * BLOCK + 3, 7),
     Run(8 * BLOCK + 5, 10 * BLOCK + 9, columns=70, origin=7 * BLOCK, size=12 * BLOCK),
     Run(0, 7 * BLOCK, columns=6 * BLOCK, origin=0, size=7 * BLOCK),
+    Run(21 * BLOCK, 4 * BLOCK + 9, 3 * BLOCK, origin=20 * BLOCK, size=7 * BLOCK + 9, gap=BLOCK),
 )
 _FORMATS = _Format(4, True), _Format(4, False), _Format(8, False)
 
@@ -97,7 +98,7 @@ def _results(codec: Codec, dtype: torch.dtype, device: torch.device) -> _Results
 
 def _gradient(random: np.random.RandomState, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a gradient at an unaligned address, with zeros, inf, NaN, and huge and tiny values."""
-    flat = noise(random, device, 20 * BLOCK + 1).to(dtype)[1:]
+    flat = noise(random, device, 28 * BLOCK + 1).to(dtype)[1:]
     blocks = flat.view(-1, BLOCK)
     limits = torch.finfo(dtype)
     blocks[0, ::5] = 0

@@ -6,10 +6,12 @@ import copy
 import warnings
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import nn
 
+from consensus_opt.quantized import _layout
 from consensus_opt.quantized._reference import Reference
 from tests.support.problems import embedding, flat, loss_of, same
 
@@ -51,18 +53,30 @@ def follows_the_reference(wrap: Wrap, rank: int, nodes: int, ranks: int, bits: i
     return optimizer
 
 
+def cutting_as_in_0_5_0() -> Any:
+    """Return a context in which each gradient is cut into equal contiguous runs."""
+    return mock.patch.object(_layout, "grid_for", return_value=None)
+
+
 def resumes_bitwise(wrap: Wrap, rank: int) -> None:
-    model, called, optimizer = start(wrap)
-    for number in range(3):
-        step(called, optimizer, rank, number)
-    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
-    resumed, other_called, other = start(wrap)
-    resumed.load_state_dict(saved[0])
-    other.load_state_dict(saved[1])
-    for number in range(3, 6):
-        step(called, optimizer, rank, number)
-        step(other_called, other, rank, number)
-    assert torch.equal(flat(resumed), flat(model))
+    """Resume from a state with the residuals of release 0.5.0, and from that run's state again."""
+
+    def train(numbers: range, saved: Any = None) -> list[Any]:
+        model, called, optimizer = start(wrap)
+        if saved:
+            model.load_state_dict(saved[0])
+            optimizer.load_state_dict(saved[1])
+        states = []
+        for number in numbers:
+            step(called, optimizer, rank, number)
+            states.append(copy.deepcopy((model.state_dict(), optimizer.state_dict())))
+        return states
+
+    with cutting_as_in_0_5_0():
+        unbroken = train(range(8))
+    resumed = train(range(3, 5), unbroken[2])
+    resumed = train(range(5, 8), resumed[-1])
+    assert same(resumed[-1][0], unbroken[-1][0])
 
 
 def keeps_habits(wrap: Wrap, rank: int, gather: Callable[[Any], list[Any]]) -> None:

@@ -80,7 +80,7 @@ def four_nodes_of_one_rank_follow_the_reference(rank: int) -> None:
     follows_the_reference(partial(wrap, method=quantized_gradients(8)), rank, 4, 1, bits=8)
     summary = follows_the_reference(wrap, rank, 4, 1).summary()
     dist.all_reduce(sent := torch.tensor(summary["bytes_sent"]))
-    blocks, headers = 9 + 2 + 57 + 1 + 2 + 1, 9 + 2 + 4 * 2 + 1 + 2 + 1  # Linear(6, 90) is one row
+    blocks, headers = 9 + 2 + 57 + 1 + 2 + 1, 9 + 2 + 2 + 1 + 2 + 1  # Linear(6, 90) is one row
     assert sent == 4 * 2 * 3 * (blocks + headers) * 34  # steps, phases, peers, rows and their bytes
 
 

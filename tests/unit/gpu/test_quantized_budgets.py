@@ -16,8 +16,12 @@ from tests.support.harness import run_ranks
 STEP = 0.07
 
 
-def simulate(rank: int, nodes: int, uses_nccl: bool, dtype: torch.dtype) -> Steps:
+def simulate(
+    rank: int, nodes: int, uses_nccl: bool, dtype: torch.dtype, has_kernels: bool = True
+) -> Steps:
     cluster = Cluster(gpu := SimulatedGPU(), nodes)
+    gpu.has_kernels = has_kernels
+    gpu.finds_races = has_kernels  # the search is slow among thousands of views
     transport = cluster.by_node()
     cluster.set_speed(transport.across, 10e9 / 8 / 8, 1e-4)
     if not uses_nccl:  # as under Horovod and MPI
@@ -51,6 +55,12 @@ def test_under_nccl_the_host_never_waits_and_the_exchange_is_hidden(nodes: int) 
     assert steps.most("host wait") == 0
     assert not steps.races
     assert steps.seconds < 1.1 * STEP  # of the simulated clock
+
+
+def test_plain_operations_launch_nothing_for_each_run_of_a_large_job() -> None:
+    (steps,) = run_ranks(1, simulate, 16, True, torch.float32, False, timeout=400)
+    assert steps.most("launch") < 3500  # the buckets have more than 6,000 runs
+    assert steps.most("host wait") == 0
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -34,10 +34,12 @@ MATRICES = (
     Run(6128, 70, columns=1000, origin=6000, size=2000),
     Run(8000, 3000, columns=3000, origin=8000, size=3000),
     Run(11000, 2000, columns=9, origin=11000, size=2000),
+    Run(13001 + 64, 2309, columns=256, origin=13001, size=3141, gap=64),
+    Run(13001 + 512, 640, columns=256, origin=13001, size=3141, gap=192),
     Run(17000, 900, columns=128, origin=17000, size=900),
     Run(18000, 1200, columns=130, origin=17900, size=1300),
 )
-"""Runs that begin and end inside rows, of wide and narrow gradients, and of one without columns."""
+"""Runs that begin and end inside rows, of wide, narrow and no columns, and two strips."""
 
 
 def assert_same_bits(found: Tensor, expected: Tensor) -> None:
@@ -109,7 +111,7 @@ def compare_far_offsets(folder: Path) -> None:
     received = zeros("received", torch.uint8, 2, row + 2, row_bytes(8))
     near = flat[start:].clone(), residual[row:].clone(), received[:, row:].clone()
     far = FusedCodec(8, [(start, 100)], CPU)
-    far._runs.entries = [(0, start, 100, row, row, row, 0, 0, 0)]  # as if a long run came first
+    far._runs.entries[0] = (0, start, 100, row, row, row, 0, 0, 0, 0)  # as if a long run came first
     for codec, (values, left, messages) in (
         (far, (flat, residual, received)),
         (Codec(8, [(0, 100)], CPU), near),

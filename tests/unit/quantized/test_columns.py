@@ -150,6 +150,14 @@ def test_tiny_gradients_decode_to_normal_numbers() -> None:
         (torch.empty(4097), 0),
         (torch.empty(5000, 1), 0),
         (torch.empty(0, 70), 0),
+        (torch.empty(3, 512, 7, 7), 512 * 49),
+        (torch.empty(4, 128, 15), 128 * 15),
+        (torch.empty(8, 3, 32, 32), 3 * 1024),
+        (torch.empty(8, 100, 70), 70),
+        (torch.empty(8, 100, 70).mT, 70),
+        (torch.empty(2, 4, 100, 70), 70),
+        (torch.empty(4, 128, 64, 3, 3), 64 * 9),
+        (torch.empty(16, 100, 70), 7000),
     ],
 )
 def test_columns_follow_the_memory_and_small_gradients_are_one_row(

@@ -22,7 +22,7 @@ from consensus_opt import (
 from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.quantized._buckets import divide
-from consensus_opt.quantized._layout import Gradient, _runs
+from consensus_opt.quantized._layout import Gradient, _partitions
 from consensus_opt.quantized._reference import Reference
 from consensus_opt.quantized._residuals import Residuals
 from consensus_opt.transports.transport import SoloTransport
@@ -148,7 +148,7 @@ def test_the_runs_of_all_ranks_and_owners_cover_each_value_once(ranks: int, owne
     bucket = tuple(Gradient(str(size), size) for size in (0, 1, 64, 65, 6400, 100_003))
     counts = torch.zeros(sum(each.size for each in bucket))
     for rank, owner in product(range(ranks), range(owners)):
-        runs = list(_runs(bucket, rank, ranks, owner, owners))
+        runs = [each.runs(rank)[owner] for each in _partitions(bucket, ranks, owners)]
         assert sum(length for _, length, *_ in runs) < 1.2 * len(counts) / (ranks * owners)
         for start, length, *_ in runs:
             counts[start : start + length] += 1
