@@ -14,6 +14,7 @@ from consensus_opt.cli import _prices as prices
 from consensus_opt.cli.planner import all_reduce_seconds
 from consensus_opt.quantized._codec import BLOCK, row_bytes
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
+from consensus_opt.quantized._partition import header_rows
 
 BASELINES = {
     "torch": "DDP",
@@ -48,7 +49,7 @@ LAST_BUCKET = 1 / 12
 """Fraction of that all-reduce that starts after the backward pass, and never overlaps."""
 QUANTIZED = "quantized_gradients()"
 QUANTIZED_BYTES = row_bytes(4) / BLOCK
-"""Of a gradient's value in 4 bits, with its share of a scale."""
+"""Of a gradient's value in 4 bits, with its share of a block's scale, but without column scales."""
 ENCODED, DECODED = 14, 5
 """Bytes of GPU memory moved for a value: by the rank that sends it, and by each that holds it."""
 COPIED = 16
@@ -203,10 +204,29 @@ class Cluster:
             return step + sending
         return step + max(LAST_BUCKET * sending, sending - HIDDEN * step)
 
+    def quantized_bytes(self, params: int) -> float:
+        """Return the size of a node's gradients in 4 bits, with their column scales.
+
+        Those depend on the model's shapes. We count them for a transformer of this size that has
+        a layer for every 64 of its width, as GPT-2 has.
+        """
+        layers = max(1, round((params / 12 / 64**2) ** (1 / 3)))
+        width = 64 * layers
+        owners = self.nodes if self.nodes > 2 else 1
+        runs = owners * self.gpus // self.shards
+        values = 0
+        shifts = 0
+        for outputs, inputs in (3, 1), (1, 1), (4, 1), (1, 4):  # a layer's matrices, in widths
+            columns = inputs * width
+            size = max(2, outputs * width // self.shards) * columns
+            values += size
+            shifts += BLOCK * header_rows(size, columns, runs)
+        return params * QUANTIZED_BYTES * (1 + shifts / values)
+
     def quantized(self, params: int, step: float) -> float:
         """Return the seconds of a step that exchanges its gradients in 4 bits, bucket by bucket."""
         stages = 1 if self.nodes == 2 else 2  # to the owners of the slices, and back
-        as_signs = params * QUANTIZED_BYTES / BYTES  # so many signs have the same bytes
+        as_signs = self.quantized_bytes(params) / BYTES  # so many signs have the same bytes
         sending = self.transfer(as_signs) + self.lost_to_pause(as_signs)
         kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / self.kernel_speed
         if self.engine in ("torch", "deepspeed"):  # NCCL sends one message after the other

@@ -154,16 +154,21 @@ def test_lars_never_streams() -> None:
     assert "Stay with DDP, and send" in said(replace(cluster(48), is_elastic=True), "LARS")
 
 
+def in_4_bits(runs: int) -> float:
+    """Return the share of fp32's bytes. A layer has 12 * 832^2 values in 7 * 832 columns."""
+    return 34 / 256 * (1 + runs * 7 / (12 * 832))
+
+
 @pytest.mark.parametrize(
     ("nodes", "link", "job", "added"),
     [
-        (2, 3, {}, 3 * 34 / 256 / 12),
-        (2, 16, {}, 16 * 34 / 256 - 0.5),
-        (4, 16, {}, 1.5 * 16 * 34 / 256 - 0.5),
-        (4, 16, {"is_sharded": True}, 1.5 * 16 * 34 / 256 - 0.5),
-        (2, 3, {"engine": "deepspeed"}, 3 * 34 / 256 / 12),
-        (2, 3, ZERO, 3 * 34 / 256 / 12),
-        (2, 16, {"engine": "mpi"}, 16 * 34 / 256 - 0.5 + 0.005),
+        (2, 3, {}, 3 * in_4_bits(8) / 12),
+        (2, 16, {}, 16 * in_4_bits(8) - 0.5),
+        (4, 16, {}, 1.5 * 16 * in_4_bits(32) - 0.5),
+        (4, 16, {"is_sharded": True}, 1.5 * 16 * in_4_bits(32) - 0.5),
+        (2, 3, {"engine": "deepspeed"}, 3 * in_4_bits(8) / 12),
+        (2, 3, ZERO, 3 * in_4_bits(8) / 12),
+        (2, 16, {"engine": "mpi"}, 16 * in_4_bits(8) - 0.5 + 0.005),
     ],
 )
 def test_the_backward_pass_hides_quantized_gradients_but_for_the_last_bucket(
