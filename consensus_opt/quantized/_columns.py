@@ -73,7 +73,9 @@ class Run(NamedTuple):
         """Return where the run's value with this number lies in the flat tensor."""
         if not self.gap:
             return self.start + offset
-        return self.start + offset + offset // (self.columns - self.gap) * self.gap
+        row = offset // (self.columns - self.gap)
+        position: Offset = self.start + offset + row * self.gap
+        return position
 
     @property
     def stop(self) -> int:

@@ -63,6 +63,7 @@ class Exchange:
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
         self._captured: dict[str, BucketMessages] = {}
+        self._residuals_of: str  # the key under which the residuals were made
         self._resharding = Resharding()
         self.connect(SoloTransport())
         self.load(None)
