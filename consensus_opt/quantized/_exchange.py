@@ -22,6 +22,7 @@ from consensus_opt.methods import Method
 from consensus_opt.quantized._checker import Checker
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
+from consensus_opt.quantized._resharding import Resharding
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.transports.point_to_point import PointToPoint
@@ -65,6 +66,8 @@ class Exchange:
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
         self.checker = Checker()
         self._captured: dict[str, BucketMessages] = {}
+        self._residuals_of: str  # the key under which the residuals were made
+        self._resharding = Resharding()
         self.connect(SoloTransport())
         self.load(None)
 
@@ -79,6 +82,7 @@ class Exchange:
         *inside, across = transport.levels()
         self._transport = transport
         self._inside = inside[0] if inside else SoloTransport()
+        self._across = across
         worker = None if across.batch else across.rank
         self._place = Place(across.size, worker, self._inside.size, self._inside.rank)
         self._layouts: dict[str, Layout] = {}
@@ -108,7 +112,8 @@ class Exchange:
         if place.workers == 1:
             return reduced
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
-            self.load(None)
+            self._residuals_of = self._key
+            self._residuals = ErrorFeedback(Residuals(), Residuals())
         layout = self._layout(tuple(gradients), flat.device)
         bucket = BucketMessages(flat, layout, place, self._residuals, self._zero_sums(layout))
         if is_capturing(flat.device):
@@ -119,11 +124,13 @@ class Exchange:
         if place.worker is None:
             bucket.simulate()
             return Done()
+        with self._failing_together():
+            vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
         stages = _STAGES[self._transport]
         send = partial(bucket.send, reduced, stages.first)
         receive = partial(bucket.receive, stages.second)
         pending = stages.start(send, receive, flat.device)
-        return Then(Done(), partial(self._finish, pending, bucket))
+        return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
 
     def _zero_sums(self, layout: Layout) -> Tensor | None:
         """Return the zeros to which a bucket adds its squared norms, or None if it measures none.
@@ -180,17 +187,22 @@ class Exchange:
 
     @contextmanager
     def waiting(self, device: torch.device) -> Iterator[None]:
-        """Time a wait. After a failure, close the transports so that the peers fail too."""
+        """Time a wait for messages."""
         begun = time.perf_counter()
+        with self._failing_together(), self.timing(device):
+            yield
+        self.wait_seconds += time.perf_counter() - begun
+
+    @contextmanager
+    def _failing_together(self) -> Iterator[None]:
+        """After a failure, close the transports so that the peers fail too."""
         try:
-            with self.timing(device):
-                yield
+            yield
         except RuntimeError:
             if self._transport in _STAGES:
                 _STAGES[self._transport].abandon()
             self._transport.abandon()
             raise
-        self.wait_seconds += time.perf_counter() - begun
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -211,3 +223,4 @@ class Exchange:
         saved = saved or {"of": self._key, "sent": [], "means": []}
         self._residuals_of = saved["of"]
         self._residuals = ErrorFeedback(Residuals(saved["sent"]), Residuals(saved["means"]))
+        self._resharding.loaded = self._residuals.sent.names()
