@@ -13,6 +13,7 @@ import click
 from consensus_opt import __version__
 from consensus_opt.cli import doctor, units
 from consensus_opt.cli._run import run
+from consensus_opt.cli._verify.command import verify
 from consensus_opt.cli.cluster_commands import show_check, show_plan
 from consensus_opt.cli.report.command import show_report
 from consensus_opt.errors import positive
@@ -33,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 2
 
 
-@click.group(commands=[run, show_check, show_plan, show_report], no_args_is_help=False)
+@click.group(commands=[run, show_check, show_plan, show_report, verify], no_args_is_help=False)
 @click.version_option(__version__, message="consensus-opt %(version)s")
 @click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:

@@ -1,6 +1,6 @@
 """The methods in plain loops, up to ``controlled_streaming()``: the package computes the same.
 
-A worker is one tensor, or one row of ``x``. Only the tests import this module, as their oracle.
+A worker is one tensor, or one row of ``x``. This is the oracle of the tests and of ``verify``.
 """
 
 import math

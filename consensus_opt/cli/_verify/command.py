@@ -1,0 +1,39 @@
+"""The command ``verify``."""
+
+from __future__ import annotations
+
+import click
+
+from consensus_opt.cli import units
+from consensus_opt.cli.estimates import BASELINES
+from consensus_opt.errors import positive
+
+
+@click.command("verify")
+@click.option(
+    "--engine",
+    type=click.Choice(list(BASELINES)),
+    help="What your script uses.  [default: all that the launch allows]",
+)
+@click.option("--only", multiple=True, metavar="TEXT", help="Run the rows with TEXT in their name.")
+@click.option("--timeout", default="60s", show_default=True, help="For each training of a row.")
+def verify(engine: str | None, only: tuple[str, ...], timeout: str) -> int:
+    """Check that training computes the right numbers on this cluster.
+
+    Start it with the launcher and the options of your training:
+
+    \b
+        torchrun ... -m consensus_opt verify
+        deepspeed ... --module consensus_opt verify
+        horovodrun ... python -m consensus_opt verify --engine horovod
+        mpirun ... python -m consensus_opt verify      (or srun)
+
+    The exit status is 1 if a row fails or hangs on any rank.
+    """  # noqa: D301
+    from consensus_opt.cli._verify import job, rows, table  # other commands start without these
+
+    seconds = positive(units.duration(timeout), "--timeout", "--timeout 60s")
+    selected = rows.select(only)
+    with job.connect(engine, seconds) as connected:
+        has_passed = table.run(connected, selected)
+    return 0 if has_passed else 1

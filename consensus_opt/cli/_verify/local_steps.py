@@ -1,0 +1,162 @@
+"""Compares a training with local steps with its simulation, and that with the plain reference.
+
+The simulation shares its formulas with a real job, so only the reference finds a fault in those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from consensus_opt import Method, controlled_streaming, dppf, gossip_sgd, streaming
+from consensus_opt.cli._verify.engines import Trainer
+from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
+from consensus_opt.methods.schedules import Constant
+from consensus_opt.rounds import reference
+
+_STEPS = 6
+_CONTROLLED_STEPS = 12
+"""In these, the controller goes from blocking for two bits to overlapped parts of the model."""
+_LAYERS = 6
+_BLOCKS = 320
+"""The blocks in a layer of all workers together. So a larger job simulates a smaller model."""
+_PERIOD = 2
+_PULL = 0.25
+_PUSH = 0.5
+_SKETCH_ERROR = 0.1
+"""DPPF divides its push by a distance that a sketch estimates, with an error of about 3 %."""
+_FLIPPED = 0.03
+"""The share of the weights that may differ on a GPU after one-bit messages.
+
+Its kernels may add in another order than the simulation. In rare cases that rounds a block's scale
+the other way, and the signs of that block differ from then on.
+"""
+
+
+def check(
+    job: Job,
+    train: Trainer,
+    method: Method,
+    dtype: torch.dtype = torch.float32,
+    *,
+    is_sharded: bool = False,
+    uses_adam: bool = False,
+) -> str:
+    """Train, and compare this rank's weights with those of its simulated worker; collective."""
+    rows = max(16, _BLOCKS // job.workers)
+    if is_sharded:  # each shard has whole blocks, which are then the simulation's blocks too
+        shapes = [(rows - rows % job.replica_size, reference.BLOCK)] * _LAYERS
+    else:
+        shapes = [(rows, reference.BLOCK + layer) for layer in range(_LAYERS - 1)] + [(1, 7)]
+    task = Task(method, dtype, shapes, _steps(method), job.replica_size)
+    if uses_adam:
+        task = replace(task, inner=partial(torch.optim.AdamW, lr=0.5, betas=(0.9, 0.95)))
+    trained = train(job, task)
+    simulated = simulate(task, job.workers, job.device)
+    expected = torch.cat([layer[:, job.worker] for layer in simulated], -1)
+    found = torch.cat(trained.history, -1)
+    if method.pushes and is_sharded:  # shards have other sketches than the simulation
+        fault = _beyond_sketch(found, expected, 2 * _SKETCH_ERROR)
+    else:
+        fault = _difference(job, task, found, expected)
+    return fault and f"the weights differ from the simulation {fault}"
+
+
+def _steps(method: Method) -> int:
+    return _CONTROLLED_STEPS if method == CONTROLLED.method else _STEPS
+
+
+def _difference(job: Job, task: Task, found: Tensor, expected: Tensor) -> str:
+    """Allow for the last bits, because a backend adds the workers in an order of its own."""
+    precision = torch.float16 if task.method.compress == "fp16" else task.dtype
+    last_bits = 32 if precision == torch.float32 else 4
+    tolerance = last_bits * torch.finfo(precision).eps * float(expected.abs().max())
+    may_flip = task.method.compress == "1bit" and job.device.type == "cuda"
+    return difference(found, expected, tolerance, _FLIPPED * may_flip)
+
+
+def _beyond_sketch(found: Tensor, expected: Tensor, error: float) -> str:
+    """Compare DPPF's weights, where the length of each push may be off by this relative error."""
+    for step, gaps in enumerate(found - expected):
+        distance = float(gaps.norm(dim=-1).max())
+        allowed = error * _PUSH * (step // _PERIOD)
+        if not distance <= allowed:
+            return f"after step {step} by a distance of {distance:.3g}"
+    return ""
+
+
+class Formula(NamedTuple):
+    """A method, and its plain reference.
+
+    That takes gradients of shape ``(steps, workers, size)``, and yields each step's weights.
+    """
+
+    method: Method
+    follow: Callable[[Tensor], Iterator[Tensor]]
+
+
+def check_simulation(job: Job, formula: Formula, workers: int) -> str:
+    """Compare stacked workers on this rank's device with the reference."""
+    task = Task(formula.method, torch.float32, [(100, 250)], _steps(formula.method), replica_size=1)
+    data = Data(task, 0, CPU)
+    gradients = torch.stack([data.of_workers(workers, step) for step in range(task.steps)])
+    (found,) = simulate(task, workers, job.device)
+    expected = torch.stack([torch.zeros_like(found[0]), *formula.follow(gradients.flatten(2))])
+    if formula.method.pushes:
+        fault = _beyond_sketch(found, expected, _SKETCH_ERROR)
+    else:
+        fault = _difference(job, task, found, expected)
+    return fault and f"the weights differ from the reference {fault}"
+
+
+def _controlled(gradients: Tensor) -> Iterator[Tensor]:
+    start = torch.zeros_like(gradients[0])
+    messages = reference.Messages(start, [start.shape[1]])
+    control = reference.DefaultControl(messages, normalizes=False)
+    remaining = iter(gradients)
+    rates = [1.0] * len(gradients)
+    steps = reference.controlled_streaming(
+        start, messages, control, lambda x, *_: x - next(remaining), rates, delay=2
+    )
+    return (weights for weights, *_ in steps)
+
+
+def _streamed(gradients: Tensor) -> Iterator[Tensor]:
+    def after(steps: int) -> Tensor:
+        start = list(torch.zeros_like(gradients[0]))
+        remaining = iter(gradients.flatten(0, 1))
+        workers = reference.streaming(start, lambda _, x, __: x - next(remaining), 2, 1.5, steps)
+        return torch.stack(workers)
+
+    return map(after, range(1, len(gradients) + 1))
+
+
+def _on_ring(gradients: Tensor) -> Iterator[Tensor]:
+    weights = torch.zeros_like(gradients[0])
+    own = torch.eye(len(weights))
+    neighbours = (own + own.roll(1, 0) + own.roll(-1, 0)).clamp(max=1)
+    mixing = (neighbours / neighbours.sum(1)).tolist()
+    for gradient in gradients:
+        weights = torch.stack(reference.gossip(list(weights - gradient), mixing))
+        yield weights
+
+
+def _pulled_and_pushed(gradients: Tensor) -> Iterator[Tensor]:
+    weights = torch.zeros_like(gradients[0])
+    for step, gradient in enumerate(gradients, 1):
+        weights = weights - gradient
+        if step % _PERIOD == 0:
+            weights = torch.stack(reference.dppf(list(weights), _PULL, _PUSH))
+        yield weights
+
+
+CONTROLLED = Formula(controlled_streaming(), _controlled)
+STREAMING = Formula(streaming(2, pull=1.5, compress=None), _streamed)
+GOSSIP = Formula(gossip_sgd("ring"), _on_ring)
+DPPF = Formula(dppf(_PERIOD, alpha=_PULL, lam=Constant(_PUSH)), _pulled_and_pushed)

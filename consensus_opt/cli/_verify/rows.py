@@ -1,0 +1,196 @@
+"""The rows of ``verify``, in the order in which they run, and what each of them needs."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+import torch
+
+from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
+from consensus_opt.cli._verify import engines, gradients, local_steps, zero
+from consensus_opt.cli._verify.engines import Trainer
+from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
+from consensus_opt.cli._verify.table import Check, Row
+from consensus_opt.quantized import _cpu_codec, _self_check
+from consensus_opt.transports.compressors import _cpu_signs, self_check
+from consensus_opt.transports.compressors._cpu import is_built
+
+_FP32 = torch.float32
+_BF16 = torch.bfloat16
+_WHOLE_MODEL = controlled_streaming(share=1, delay=1)
+"""It sends all parts in each step, so its result does not depend on how a job cuts them."""
+
+
+def select(texts: Sequence[str]) -> list[Row]:
+    """Return the rows that have one of these texts in their name; without texts, all rows."""
+    rows = [*_on_each_rank(), *_between_ranks()]
+    names = [row.name for row in rows]
+    selected = set() if texts else set(names)
+    for text in texts:
+        matches = {name for name in names if text.lower() in name.lower()}
+        if not matches:
+            raise ValueError(
+                f"--only is {text!r}, which is in no row's name; write a part of one of these: "
+                + "; ".join(names)
+            )
+        selected |= matches
+    return [row for row in rows if row.name in selected]
+
+
+def _on_each_rank() -> Iterator[Row]:
+    for name, source, has_kernels in (
+        ("quantized gradients", _cpu_codec.SOURCE, _self_check.has_kernels),
+        ("one-bit messages", _cpu_signs.SOURCE, self_check.has_kernels),
+    ):
+        compare = {"against plain operations": partial(_compare_kernels, has_kernels)}
+        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)], compiles=True)
+    quantized = {
+        "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
+        "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
+        "8 bits": partial(gradients.check_simulation, workers=4, dtype=_FP32, bits=8),
+    }
+    yield Row("simulation: quantized gradients", quantized, compiles=True)
+    for name, formula in (
+        ("controlled streaming", CONTROLLED),
+        ("streaming", STREAMING),
+        ("gossip", GOSSIP),
+        ("DPPF", DPPF),
+    ):
+        check = partial(local_steps.check_simulation, formula=formula)
+        checks = {f"{workers} workers": partial(check, workers=workers) for workers in (2, 4)}
+        yield Row(f"simulation: {name}", checks)
+
+
+def _between_ranks() -> Iterator[Row]:
+    needs_torch: list[Check] = [partial(Job.why_not, engine="torch")]
+    needs_deepspeed: list[Check] = [partial(Job.why_not, engine="deepspeed"), zero.start]
+    needs_mpi: list[Check] = [partial(Job.why_not, engine="mpi"), _start_mpi]
+    needs_horovod: list[Check] = [partial(Job.why_not, engine="horovod"), _start_horovod]
+
+    yield from _of_backend("DDP", engines.ddp, needs_torch)
+    yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
+    yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
+    yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
+    stages = [partial(zero.train, stage=stage) for stage in range(4)]
+    for stage, train in enumerate(stages):
+        checks = _quantized(train)
+        yield Row(f"ZeRO-{stage}: quantized gradients", checks, needs_deepspeed)
+    yield Row("ZeRO: local steps", _in_shards(stages[3], stages[2]), needs_deepspeed)
+    yield from _of_backend("MPI", engines.mpi, needs_mpi)
+    yield from _of_backend("Horovod", engines.horovod, needs_horovod)
+
+    # These come last, because their patches stay.
+    for name, unedited, needs in (
+        ("DDP", engines.unedited_ddp, needs_torch),
+        ("DeepSpeed", partial(zero.train, stage=2, is_unedited=True), needs_deepspeed),
+        ("Horovod", engines.unedited_horovod, needs_horovod),
+    ):
+        check = partial(gradients.check, train=unedited, dtype=_FP32)
+        yield Row(f"consensus-opt run: {name}", {"fp32": check}, [*needs, _is_under_run])
+
+
+def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
+    quantized = _quantized(train)
+    quantized["8 bits"] = partial(gradients.check, train=train, dtype=_FP32, bits=8)
+    by_rank = {key: partial(_with_each_rank_a_worker, check) for key, check in quantized.items()}
+    yield Row(f"{name}: quantized gradients", by_rank, needs)
+    yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
+
+    check = partial(local_steps.check, train=train)
+    controlled = partial(check, method=CONTROLLED.method)
+    with_adam = partial(controlled, uses_adam=True)
+    streamed = {
+        "SGD": partial(_with_simulated_parts, controlled),
+        "AdamW": partial(_with_simulated_parts, with_adam),
+        "blocking": partial(check, method=controlled_streaming(share=2)),
+        "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
+        "uncompressed": partial(check, method=STREAMING.method),
+        "fp16 messages": partial(check, method=streaming()),
+    }
+    yield Row(f"{name}: streaming", streamed, needs)
+    gossip = {
+        "fp32": partial(check, method=GOSSIP.method),
+        "bf16": partial(check, method=GOSSIP.method, dtype=_BF16),
+        "overlapped": partial(check, method=gossip_sgd("one_peer_exponential", overlap=True)),
+    }
+    yield Row(f"{name}: gossip", gossip, needs)
+    periodic = {
+        "fp32": partial(check, method=DPPF.method),
+        "bf16": partial(check, method=DPPF.method, dtype=_BF16),
+        "delayed local SGD": partial(check, method=local_sgd(2, delay=1)),
+    }
+    yield Row(f"{name}: DPPF and local SGD", periodic, needs)
+
+
+def _quantized(train: Trainer) -> dict[str, Check]:
+    check = partial(gradients.check, train=train)
+    return {"fp32": partial(check, dtype=_FP32), "bf16": partial(check, dtype=_BF16)}
+
+
+def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
+    check = partial(local_steps.check, is_sharded=True)
+    return {
+        "streaming": partial(check, train=streamed, method=_WHOLE_MODEL),
+        "DPPF": partial(check, train=periodic, method=DPPF.method),
+    }
+
+
+def _with_each_rank_a_worker(check: Check, job: Job) -> str:
+    return check(replace(job, replica_size=1))
+
+
+def _with_simulated_parts(check: Check, job: Job) -> str:
+    """Cut the model as the simulation does, which more than two nodes of several ranks do not."""
+    return check(job) if job.workers == 2 else _with_each_rank_a_worker(check, job)
+
+
+def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: Job) -> str:
+    """Return the warning with which a training would fall back to the plain operations."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        if has_kernels(job.device):
+            return ""
+    return " ".join(str(caught[-1].message).split()) if caught else "they do not work"
+
+
+def _lacks_kernels(source: Path, job: Job) -> str:
+    if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
+        return "CONSENSUS_OPT_KERNELS is 0"
+    if job.device.type == "cuda":
+        return "" if find_spec("triton") else "Triton is not installed"
+    return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
+
+
+def _lacks_nodes(job: Job) -> str:
+    if job.replica_size > 1:
+        return ""
+    return "it needs equal nodes of several consecutive ranks, or 4 ranks on one node"
+
+
+def _is_under_run(_: Job) -> str:
+    is_patched = os.environ.get("PYTHON_CONSENSUS_OPT")
+    return "start verify without consensus-opt run for this row" if is_patched else ""
+
+
+def _start_mpi(job: Job) -> str:
+    from consensus_opt.backends.mpi.runtime import MPI
+
+    return _is_of_another_mpi("mpi4py", MPI.COMM_WORLD.size, job)
+
+
+def _start_horovod(job: Job) -> str:
+    from consensus_opt.backends.horovod import hvd
+
+    hvd.init()
+    return _is_of_another_mpi("Horovod", hvd.size(), job)
+
+
+def _is_of_another_mpi(name: str, size: int, job: Job) -> str:
+    return "" if size == job.world.size else f"{name} was built for another MPI than the launcher's"
