@@ -51,9 +51,9 @@ format: $(STAMPS)/lint ## rewrite the code as ruff formats it
 bench: $(STAMPS)/report $(STAMPS)/kernels ## time the codecs against a pass through memory, and rounds against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
 	@$(IN_ENV) python -m benchmarks.rounds --json runs/rounds.json $(ARGS)
 
-gpu: ## check on GPUs that controlled_streaming() is right, and what its step costs under each launcher (at most 20 minutes); does nothing without one
+gpu: ## run consensus-opt verify and further checks on GPUs, then time a step under each launcher (at most 20 minutes); does nothing without one
 	@if ! test -e /dev/nvidiactl; then echo "There is no GPU here: nothing was checked."; \
-	elif python3 -c 'import networkx, numpy, sklearn, torch; assert torch.__version__ >= (2, 6) and torch.cuda.is_available()' 2>/dev/null; then \
+	elif python3 -c 'import click, networkx, numpy, quantiphy, sklearn, torch; assert torch.__version__ >= (2, 6) and torch.cuda.is_available()' 2>/dev/null; then \
 		python3 -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); \
 	else $(MAKE) --no-print-directory $(STAMPS)/report && $(IN_ENV) \
 		python -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); fi

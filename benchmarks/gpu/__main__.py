@@ -2,6 +2,7 @@
 
     make gpu
 
+It runs `consensus-opt verify` first, then the checks that verify lacks, and then the timings.
 There are four ranks, or two on a single GPU. Each check has its own processes and a time limit;
 one that fails is reported, and the others go on. ``--device cpu`` runs them over gloo.
 The last lines are a table for a report: what a step costs under each launcher, and without kernels.
@@ -28,101 +29,23 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.nn.utils import parameters_to_vector
 from torch.optim import SGD
 
 import consensus_opt as co
-from benchmarks.common import data
-from benchmarks.common.evaluate import accuracy
 from benchmarks.common.measuring import among_ranks, command_line, medians, write_json
 from benchmarks.common.shapes import resnet50
-from benchmarks.gpu import example, hidden
-from benchmarks.parity import runs as parity
-from benchmarks.parity.runs import IN_FEW_BITS, QUANTIZED, SETUPS, Setup
+from benchmarks.gpu import example, hidden, verify
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.elastic import store
 from consensus_opt.integrations import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.quantized import _self_check as quantized
-from consensus_opt.transports.compressors.self_check import has_kernels
 
 TIME = 1200.0
 """Seconds for all checks together."""
 LIMIT = 180.0
-APART = 0.01
-"""How far a parameter may be from that of stacked workers, relative to the largest one."""
-APART_IN_FEW_BITS = 0.2
-"""The same for the norm of all differences, relative to the way that the worker has come.
-
-A GPU may round differently for stacked workers. That turns a few codes, and those turn others.
-"""
 Findings = dict[str, Any]
-
-
-def methods(worker: Worker) -> Findings:
-    """Compare each method with the same training of stacked workers."""
-    others = {
-        "overlap": co.gossip_sgd("ring", overlap=True),
-        "delay, bf16": co.local_sgd(4, delay=2, compress="bf16"),
-        "streaming": co.streaming(),
-    }
-    return differences(SETUPS | {name: Setup(each) for name, each in others.items()}, worker)
-
-
-def replicas(worker: Worker) -> Findings:
-    """Do the same with `replica_size=2`: DDP averages gradients while a round is in flight."""
-    if worker.size < 4:
-        return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
-    others = {
-        "overlap": Setup(co.local_sgd(4, overlap=True)),
-        "delay": Setup(co.local_sgd(4, delay=2)),
-        "streaming": Setup(co.streaming()),
-    }
-    return differences(IN_FEW_BITS | others, worker, "node")
-
-
-def differences(setups: dict[str, Setup], worker: Worker, sharding: str | None = None) -> Findings:
-    found = {n: parity.against_stacked(each, worker, 12, sharding) for n, each in setups.items()}
-    for name, each in found.items():
-        key, most = (
-            ("share_of_way", APART_IN_FEW_BITS) if name in IN_FEW_BITS else ("difference", APART)
-        )
-        assert each[key] < most, f"{name}: {each}"
-    return {"largest difference, relative": {n: each["difference"] for n, each in found.items()}}
-
-
-def learns_in_shards(worker: Worker, sharding: str) -> Findings:
-    """Train on digits with replicas of two shards; the model of each worker has to know them."""
-    if worker.size < 4:
-        return {"left out": "two replicas take two GPUs; --ranks 4 tries them on one"}
-    split = data.load("digits").to(worker.device)
-    found = {}
-    for name, setup in IN_FEW_BITS.items():
-        ended, decisions, _ = parity.train(setup, split, worker, 60, sharding)
-        model = parity.model_of(split)
-        vector_to_parameters(ended, model.parameters())
-        (least,) = min(worker.gather([accuracy(model, split.test_x, split.test_y)]))
-        *_, distance, target = decisions[-1].tolist()
-        found[name] = {"accuracy": least, "distance": distance, "target": target}
-        assert least > 0.8, found
-        if name in QUANTIZED:
-            rows = worker.transport.gather(ended)
-            assert bool(rows.eq(rows[0]).all()), "the workers are not identical"
-            found[name] = {"accuracy": least}
-        else:
-            assert 0 < distance < 2 * target, found
-    return found
-
-
-def fsdp2(worker: Worker) -> Findings:
-    """Learn with `fully_shard` inside each worker."""
-    return learns_in_shards(worker, "fsdp2")
-
-
-def zero3(worker: Worker) -> Findings:
-    """Learn with ZeRO-3 inside each worker."""
-    return learns_in_shards(worker, "zero3")
 
 
 def compiled(worker: Worker) -> Findings:
@@ -201,14 +124,6 @@ def elastic(worker: Worker) -> Findings:
     assert optimizer.consensus_distance() < 1e-5
     time.sleep(worker.first)  # the others may need its store for their last vote
     return found
-
-
-def kernels(worker: Worker) -> Findings:
-    """Compile the fused kernels, and compare them with the plain operations."""
-    if worker.device.type == "cpu":
-        return {"left out": "the kernels need a GPU"}
-    warnings.filterwarnings("error", "the fused kernels")  # that warning says what is wrong
-    return {"they work": has_kernels(worker.device) and quantized.has_kernels(worker.device)}
 
 
 def waits(worker: Worker) -> Findings:
@@ -295,8 +210,15 @@ def cost(worker: Worker) -> Findings:
     return rounds_runs.measure(shapes, 9, device=worker.device)
 
 
-_CHECKS = (kernels, methods, replicas, compiled, dead_rank, elastic, waits, overlap, cost)
-CHECKS = {each.__name__: each for each in (*_CHECKS, fsdp2, zero3)}
+VERIFY = {
+    "verify": ("torch", "torchrun", ""),
+    "verify_horovod": ("horovod", "horovodrun-gloo", "horovod"),
+    "verify_mpi": ("mpi4py", "mpirun", "mpi"),
+}
+"""Runs of `consensus-opt verify`: the package that each needs, its launcher, and its `--engine`."""
+CHECKS = {each.__name__: each for each in (compiled, dead_rank, elastic, waits)}
+TIMINGS = {each.__name__: each for each in (overlap, cost)}
+TOGETHER = CHECKS | TIMINGS
 """What ranks do together; rank 0 returns what it found."""
 STEP_COSTS = {name: [name] for name in hidden.LAUNCHERS} | {"plain": ["torchrun", "--plain"]}
 """The arguments of `hidden`."""
@@ -310,10 +232,8 @@ EXAMPLES = {
 
 def be_checked(name: str, device: str, file: Path) -> NoReturn:
     """Be one of the ranks of a check."""
-    if name in ("replicas", "fsdp2", "zero3"):  # as docs/large-models.md tells users to
-        os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
     with launch(device, "torch") as worker:
-        found = CHECKS[name](worker)
+        found = TOGETHER[name](worker)
         if worker.first:
             file.write_text(json.dumps(found))
         os._exit(0)  # NCCL may wait for ever for a rank that is dead
@@ -321,8 +241,8 @@ def be_checked(name: str, device: str, file: Path) -> NoReturn:
 
 def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     """Run one check in processes of its own, and return what came out, or what went wrong."""
-    usual = "deepspeed" if name == "zero3" else "torch", "torchrun", "torch"
-    package, kind, engine = (EXAMPLES | hidden.LAUNCHERS).get(name, usual)
+    usual = "torch", "torchrun", "torch"
+    package, kind, engine = (VERIFY | EXAMPLES | hidden.LAUNCHERS).get(name, usual)
     if not find_spec(package):
         return {"left out": f"{package} is not installed"}
     if kind == "mpirun" and not shutil.which(kind):
@@ -331,7 +251,9 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
         return {"left out": "torchvision is not installed"}
     begun = time.monotonic()
     try:
-        if name in EXAMPLES:
+        if name in VERIFY:
+            found = verify.run(engine, kind, device, ranks, timeout)
+        elif name in EXAMPLES:
             found = example.train(engine, kind, device, ranks, timeout)
         elif name in STEP_COSTS:
             line = [*STEP_COSTS[name], f"--device={device}"]
@@ -347,11 +269,11 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
     parser = command_line("gpu", __doc__)
-    everything = [*STEP_COSTS, *CHECKS, *EXAMPLES]
+    everything = [*VERIFY, *CHECKS, *EXAMPLES, *STEP_COSTS, *TIMINGS]
     parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")
-    parser.add_argument("--check", choices=CHECKS, help=argparse.SUPPRESS)
+    parser.add_argument("--check", choices=TOGETHER, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.check:
         be_checked(options.check, options.device, options.rank_of)
@@ -366,7 +288,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     results: Findings = {"gpu": gpu, "torch": torch.__version__, "ranks": ranks}
     end = time.monotonic() + TIME
     for name in options.checks:
-        timeout = max(1.0, min(LIMIT, end - time.monotonic()))
+        limit = 2 * LIMIT if name in VERIFY else LIMIT  # it is the first to compile the kernels
+        timeout = max(1.0, min(limit, end - time.monotonic()))
         results[name] = check(name, options.device, ranks, timeout)
         print(f"{name}: {json.dumps(results[name], indent=1)}", flush=True)
         write_json(options.json, results)

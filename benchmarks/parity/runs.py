@@ -138,8 +138,8 @@ def against_stacked(
 ) -> dict[str, float]:
     """Compare a training with that of stacked workers; return the worst figures of any rank.
 
-    These are the largest difference of a parameter, relative to the largest parameter; the norm of
-    the difference, relative to the way that the worker has come; and the rank's share of the bytes.
+    These are the largest difference of a parameter, relative to the largest parameter, and the
+    rank's share of the bytes.
     """
     split = data.load("digits").to(worker.device)
     ranks = 2 if sharding else 1
@@ -148,7 +148,6 @@ def against_stacked(
     expected = rows[worker.rank // ranks]
     found = {
         "difference": float((own - expected).abs().max() / rows.abs().max()),
-        "share_of_way": float(own.dist(expected) / expected.dist(flat(model_of(split)))),
         "share_of_bytes": sent / whole,
     }
     worst = np.max(worker.gather(list(found.values())), axis=0).tolist()

@@ -13,7 +13,6 @@ import torch
 from benchmarks.gpu import __main__ as gpu
 from benchmarks.gpu import hidden
 from benchmarks.gpu.paced import Paced, batch_for
-from benchmarks.parity.runs import IN_FEW_BITS
 from benchmarks.train.launch import choose_gpu
 from tests.benchmarks.marks import long
 
@@ -23,25 +22,31 @@ def test_the_recommended_method_is_checked_without_a_gpu_through_the_same_code(
 ) -> None:
     monkeypatch.setattr(gpu, "LIMIT", 300.0)
     file = tmp_path / "gpu.json"
-    assert gpu.main(["--device=cpu", f"--json={file}", "--ranks=2", "--checks", "methods"]) == 0
-    found = json.loads(file.read_text())["methods"]["largest difference, relative"]
-    assert list(found.items())[:3] == [(name, 0) for name in IN_FEW_BITS]
-    assert found["ring gossip"] == 0
+    assert gpu.main(["--device=cpu", f"--json={file}", "--ranks=2", "--checks", "verify"]) == 0
+    rows = json.loads(file.read_text())["verify"]["rows"]
+    for name in "quantized gradients", "streaming", "gossip":
+        assert any(row.startswith(f"passed   DDP: {name}") for row in rows), rows
+
+
+def test_verify_comes_first_and_the_timings_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    order: list[str] = []
+    monkeypatch.setattr(gpu, "check", lambda name, *_: order.append(name) or {"failed": "why"})
+    assert gpu.main(["--device=cpu"]) == 1
+    timings = [*gpu.STEP_COSTS, *gpu.TIMINGS]
+    assert order[0] == "verify"
+    assert order[-len(timings) :] == timings
 
 
 @long
 @pytest.mark.parametrize(
     ("name", "ranks", "key"),
     [
-        ("kernels", 2, "left out"),
         ("plain", 2, "ResNet-50"),
         ("dead_rank", 2, "message"),
         ("elastic", 4, "nodes"),
         ("waits", 2, "left out"),
         ("overlap", 2, "times local steps"),
         ("cost", 2, "controlled_streaming(), waiting"),
-        ("fsdp2", 4, "quantized gradients"),
-        pytest.param("zero3", 4, "quantized gradients", marks=pytest.mark.deepspeed),
         ("ddp", 2, "accuracy"),
         pytest.param("horovod", 2, "accuracy", marks=pytest.mark.horovod),
         pytest.param("mpi", 2, "accuracy", marks=pytest.mark.mpi),
@@ -104,10 +109,10 @@ def test_a_check_out_of_time_is_reported_and_the_others_go_on(
 ) -> None:
     monkeypatch.setattr(gpu, "LIMIT", 1.0)
     file = tmp_path / "gpu.json"
-    assert gpu.main(["--device=cpu", f"--json={file}", "--checks", "methods", "fsdp2"]) == 1
+    assert gpu.main(["--device=cpu", f"--json={file}", "--checks", "verify", "cost"]) == 1
     found = json.loads(file.read_text())
-    for name in ("methods", "fsdp2"):
-        assert "not done within 1 s" in found[name]["failed"]
+    for name, seconds in ("verify", 2), ("cost", 1):
+        assert f"not done within {seconds} s" in found[name]["failed"]
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
@@ -120,12 +125,18 @@ def test_without_a_gpu_nothing_is_written(
 
 
 @long
-def test_replicas_with_a_round_in_flight_train_as_stacked_workers() -> None:
-    found = gpu.check("replicas", "cpu", 4, timeout=500)
-    expected = pytest.approx(
-        dict.fromkeys([*IN_FEW_BITS, "overlap", "delay", "streaming"], 0), abs=1e-3
-    )
-    assert found.get("largest difference, relative") == expected, found
+@pytest.mark.parametrize(
+    "name",
+    [
+        "verify",
+        pytest.param("verify_horovod", marks=pytest.mark.horovod),
+        pytest.param("verify_mpi", marks=pytest.mark.mpi),
+    ],
+)
+def test_replicas_with_a_round_in_flight_train_as_stacked_workers(name: str) -> None:
+    found = gpu.check(name, "cpu", 4, timeout=500)
+    assert "failed" not in found, found
+    assert any(row.startswith("passed") and "several ranks" in row for row in found["rows"])
 
 
 def test_the_notice_of_the_debug_mode_is_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
