@@ -157,7 +157,8 @@ def _salvage(text: str, first_line: int, skipped: list[int]) -> list[tuple[Any, 
 def _row(text: str) -> tuple[Any, ...] | None:
     try:
         record = _DECODER.decode(text)
-        numbers = [*map(record.get, _NUMBERS)]
+        values = map(record.get, _NUMBERS)  # a tool that rewrites logs may have quoted them
+        numbers = [float(each) if isinstance(each, str) else each for each in values]
         is_record = all(0 <= value < 1e18 for value in numbers[: len(_REQUIRED)])
     except (ValueError, AttributeError, TypeError, RecursionError):
         return None

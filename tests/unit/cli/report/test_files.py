@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import chain
@@ -24,6 +25,7 @@ FORMS: dict[str, Callable[[str], bytes]] = {
     "no line ends": lambda text: text.replace("\n", "").encode(),
     "array": lambda text: json.dumps([*map(json.loads, text.splitlines())], indent=2).encode(),
     "more keys": lambda text: text.replace("}", ', "mine": {"loss": NaN}}').encode(),
+    "quoted numbers": lambda text: re.sub(r'": (\d[\d.e+-]*)', r'": "\1"', text).encode(),
     "infinity": lambda text: text.replace('"target": null', '"target": Infinity').encode(),
 }
 
