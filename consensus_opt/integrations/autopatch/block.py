@@ -11,6 +11,7 @@ import difflib
 import importlib
 import json
 import os
+import re
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -37,6 +38,9 @@ OPTIONS = {
 }
 """The keys beside the arguments of the recipe, with their types."""
 _IS_ADAPTERS_CALL = ContextVar("is_adapters_call", default=False)
+_STRING_OR_NON_FINITE = re.compile(
+    r'"(?:\\.|[^"\\\n])*"|(?<=[:,\[])\s*(NaN|-?Infinity)(?=\s*[,\]}])'
+)
 
 
 @contextmanager
@@ -91,10 +95,15 @@ def _parse(given: str) -> Any:
             Path(given).read_bytes() if os.path.exists(given) else base64.urlsafe_b64decode(given)
         )
         text = data.decode(json.detect_encoding(data))  # editors may add a byte-order mark
-        return dict(hjson.loads(text, object_pairs_hook=pairs))
+        return dict(hjson.loads(_quote_non_finite(text), object_pairs_hook=pairs))
     except (OSError, TypeError, ValueError) as error:
         reason = error if os.path.exists(given) else "there is no such file"
         raise ValueError(f"the configuration {given!r} cannot be read: {reason}") from error
+
+
+def _quote_non_finite(text: str) -> str:
+    """Quote the ``NaN`` and ``Infinity`` of ``json.dump``; Hjson reads on to the line's end."""
+    return _STRING_OR_NON_FINITE.sub(lambda match: f'"{match[1]}"' if match[1] else match[0], text)
 
 
 def deepspeed_config(accelerator: Any) -> dict[str, Any]:

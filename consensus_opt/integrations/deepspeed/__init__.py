@@ -172,7 +172,7 @@ def _worker_engine(
 
 def _set_default_bucket_size(config: dict[str, Any], model: nn.Module, ranks: int) -> None:
     """Let ZeRO reduce buckets as small as the exchange's, so that these start during the pass."""
-    zero = config.get("zero_optimization", {})
+    zero = configuration.zero_settings(config)
     is_unset = block.at(zero, "reduce_bucket_size") in (None, "auto")
     if is_unset and block.at(zero, "stage"):
         values = bucket_size(model.parameters(), int(zero["stage"]), ranks)

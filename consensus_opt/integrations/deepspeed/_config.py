@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import sys
 import warnings
 from collections.abc import Mapping
 from typing import Any
@@ -91,6 +92,14 @@ def engine_config(config: Mapping[str, Any], workers: int, optimizer: object) ->
     return engine | {"timers": {**(config.get("timers") or {}), "throughput": throughput}}
 
 
+def zero_settings(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return ``"zero_optimization"`` as a mapping; DeepSpeed also takes true, for stage 1."""
+    zero = config.get("zero_optimization")
+    if zero is True:
+        return {"stage": 1, "allgather_bucket_size": config.get("allgather_size", 500_000_000)}
+    return zero if isinstance(zero, Mapping) else {}
+
+
 def offloads_optimizer(config: Mapping[str, Any]) -> bool:
     """Return whether ZeRO keeps the master weights and the optimizer's state off the GPU."""
     keys = ("offload_optimizer", "cpu_offload")
@@ -155,6 +164,11 @@ def check_model(model: Any, mpu: Any, mesh_param: Any) -> None:
             f"model is a PipelineModule, whose stages are on several ranks, and here {_ONE_MODEL}; "
             "write torch.nn.Sequential(*layers), and save memory with ZeRO stage 3"
         )
+    # tp_model_init() only records its arguments, which every later initialize() applies.
+    recorder = sys.modules.get("deepspeed.runtime.tensor_parallel.init_utils")
+    recorded = getattr(recorder, "_TP_MODEL_INIT_ARGS", None)
+    if recorded and (recorded["tp_size"] > 1 or recorded["tp_group"] is not None):
+        raise ValueError(f"deepspeed.tp_model_init() cannot be combined with {BLOCK!r}: {_SPLIT}")
 
 
 def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]) -> None:
@@ -179,9 +193,7 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
 
     Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
     """
-    zero = config.get("zero_optimization")
-    if not isinstance(zero, Mapping):  # DeepSpeed also takes true, for stage 1 with its defaults
-        zero = {}
+    zero = zero_settings(config)
     offloads = [
         key for key in _OFFLOADS if _is_on(zero.get(key)) or _has_defaults(key, zero.get(key))
     ]
@@ -201,7 +213,7 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
 
 def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
     """Raise ``ValueError`` for gradients that ``quantized_gradients()`` cannot send."""
-    stage = int(at(config, "zero_optimization.stage") or 0)
+    stage = int(zero_settings(config).get("stage") or 0)
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
     is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))

@@ -11,6 +11,7 @@ import dataclasses
 import inspect
 import json
 import re
+import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeGuard, TypeVar
@@ -95,10 +96,25 @@ def read(
 
     given = {key: block[key] for key in types if key in block}
     try:
-        return attempt(given)
+        result = attempt(given)
     except (TypeError, ValueError) as error:
         examples = {"delay": 0} | _defaults(recipe) | _EXAMPLES
         raise _in_json(error, given, types, examples, partial(_error_of, attempt)) from None
+    _warn_of_empty_strings(BLOCK, given)
+    return result
+
+
+def _warn_of_empty_strings(key: str, value: object) -> None:
+    """Warn at any depth: a template leaves an empty string where its variable is not set."""
+    if isinstance(value, Mapping):
+        for inner_key, each in value.items():
+            _warn_of_empty_strings(inner_key, each)
+    elif isinstance(value, str) and not value.strip():
+        warnings.warn(
+            f"the {BLOCK} block has {spell(key, value)}, which is empty and counts as null; "
+            f"write a value, or {spell(key, None)} if that is what you mean",
+            stacklevel=1,
+        )
 
 
 def spell(key: str, value: object) -> str:

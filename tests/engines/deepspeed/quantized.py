@@ -229,6 +229,8 @@ def quantized_takes_the_older_forms_of_zero(folder: Path) -> None:
     model = mlp()
     made = config(1, "fp32", PAIRS) | {"zero_optimization": True}
     engine = initialize(model=model, optimizer=sgd(model.parameters()), config=made)[0]
+    usual = make(1, zero={"reduce_bucket_size": "auto"})
+    assert engine.zero_reduce_bucket_size() == usual.zero_reduce_bucket_size()
     train(engine, range(STEPS))
     assert torch.equal(weights(engine), weights(train(make(1), range(STEPS))))
 

@@ -88,6 +88,36 @@ def test_a_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> Non
         assert deepspeed_block.read_config({"config": given}) == config
 
 
+@pytest.mark.deepspeed
+@pytest.mark.parametrize("indent", [None, 2])
+def test_a_file_may_have_infinity_and_nan_is_named(tmp_path: Path, indent: int | None) -> None:
+    file = tmp_path / "config.json"
+    path = 'a": NaN, b'
+
+    def read(**keys: Any) -> Any:
+        block = {"method": "consensus_control", **keys, "topology": "ring", "telemetry": path}
+        file.write_text("# Hjson\n" + json.dumps({"consensus": block}, indent=indent))
+        return deepspeed_block.consensus(deepspeed_block.read_config({"config": file}))
+
+    method, options = read(target=torch.inf)
+    assert method == recipes.consensus_control("ring", target=torch.inf)
+    assert options == {"telemetry": path}
+    for key, value in {
+        "target": torch.nan,
+        "timeout": -torch.inf,
+        "during": [0, torch.nan],
+    }.items():
+        with pytest.raises(ValueError, match=f'"{key}": .*(NaN|-Infinity).*; write "{key}"'):
+            read(**{key: value})
+
+
+@pytest.mark.parametrize("key", ["replica_size", "total_steps", "timeout", "telemetry", "compress"])
+def test_an_empty_string_counts_as_null_with_a_warning(key: str) -> None:
+    with pytest.warns(UserWarning, match=f'"{key}": "", which is empty'):
+        found = deepspeed_block.consensus({"consensus": {"method": "dppf", key: ""}})
+    assert found == deepspeed_block.consensus({"consensus": {"method": "dppf", key: None}})
+
+
 def test_a_method_that_was_renamed_keeps_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
     finder = moved(recipes.__name__, push_pull="consensus_opt.dppf")
     monkeypatch.setattr(recipes, "__getattr__", finder, raising=False)
@@ -173,7 +203,7 @@ ANY_VALUES = [
 CONFLICTING = {"overlap": True, "accelerated": True, "topology": "exponential", "compress": "int8"}
 
 
-@pytest.mark.filterwarnings("ignore:dppf.. ignores")
+@pytest.mark.filterwarnings("ignore:dppf.. ignores", "ignore:.*which is empty")
 @pytest.mark.parametrize("name", deepspeed_block.RECIPES)
 def test_any_wrong_value_is_named_and_the_advice_is_json_that_works(name: str) -> None:
     parameters = inspect.signature(deepspeed_block.RECIPES[name]).parameters
@@ -303,6 +333,24 @@ def test_models_on_several_ranks_are_refused(model: Any, mpu: Any, said: str) ->
         configuration.check_model(model, mpu, None)
 
 
+@pytest.mark.deepspeed
+def test_tp_model_init_is_refused_if_it_splits_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    import deepspeed
+    from deepspeed.runtime.tensor_parallel import init_utils
+
+    def model(**arguments: Any) -> Any:
+        monkeypatch.setattr(init_utils, "_TP_MODEL_INIT_ARGS", None)
+        recorded = deepspeed.tp_model_init(mlp(), dtype=torch.float32, **arguments)
+        deepspeed.set_autotp_mode(training=False)
+        return recorded
+
+    configuration.check_model(model(tp_size=1), None, None)
+    config = {"optimizer": {"type": "SGD"}, "consensus": {"method": "dppf"}}
+    for arguments in {"tp_size": 2}, {"tp_size": 1, "tp_group": object()}:
+        with pytest.raises(ValueError, match=r"tp_model_init.*several ranks.*leave it out"):
+            initialize(model=model(**arguments), config=config)
+
+
 def test_a_wrapped_optimizer_is_refused() -> None:
     wrapped = ConsensusOptimizer(
         torch.optim.SGD([nn.Parameter(torch.zeros(1, 2))]),
@@ -335,5 +383,7 @@ def test_what_the_exchange_refuses_is_known_before_an_engine_exists(given: dict[
     model = torch.nn.Linear(1, 1)
     with pytest.raises(ValueError, match='write "stage"') as caught:
         configuration.check_exchange(given | {"zero_optimization": {"stage": 1}}, model)
+    with pytest.raises(ValueError, match='write "stage"'):
+        configuration.check_exchange(given | {"zero_optimization": True}, model)
     (advised,) = re.findall(r'write "stage": (\d)', str(caught.value))
     configuration.check_exchange(given | {"zero_optimization": {"stage": int(advised)}}, model)
