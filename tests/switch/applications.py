@@ -184,7 +184,7 @@ def horovod() -> None:
 
 
 def deepspeed() -> None:
-    from deepspeed import initialize
+    from deepspeed import initialize, tp_model_init
 
     def start(name: str, model: nn.Module | None = None, **arguments: Any) -> nn.Module:
         case(name, rank)
@@ -225,6 +225,12 @@ def deepspeed() -> None:
     with_trainer(
         FOLDER / "block", deepspeed=config | {"consensus": {"method": "controlled_streaming"}}
     )
+
+    case("tensor parallelism", rank)  # last, because it applies to all later engines
+    model = tp_model_init(network(), tp_size=2, dtype=torch.float32)
+    rules = {"use_default_specs": False, "layer_specs": []}
+    config = ZERO | ADAM | {"tensor_parallel": {"partition_config": rules}}
+    assert initialize(model=model, config=config)[0].autotp_size() == 2
 
 
 def lacking() -> None:

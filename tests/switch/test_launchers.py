@@ -106,6 +106,7 @@ def test_deepspeed_takes_it_to_another_node(
     said = lines_of(on_first_node(*line))
     assert re.match("Nothing is quantized under DeepSpeed: .*'offload_optimizer'", said["refused"])
     assert re.match("Nothing is quantized under DeepSpeed: .*sparse gradients", said["sparse"])
+    assert re.match("Nothing is quantized .*tp_model_init", said["tensor parallelism"])
     assert said["disabled"].endswith('because the block says "enabled": false.')
     for name in "dict", "path", "DDP beside an engine", "Accelerate", "Trainer":
         assert said[name].startswith(f"{START} (backend gloo) with quantized_gradients.")
