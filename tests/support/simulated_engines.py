@@ -175,6 +175,7 @@ class ZeRO2(ZeRO3):
 
     stage, first_offset, get_param_id = 2, (0,), staticmethod(id)
     reduce_gradients = reduce_independent_p_g_buckets_and_remove_grads = None  # for stage 1
+    use_grad_accum_attribute = False
     params_already_reduced: Any = None
     all_grad_tensors: Any = None
 

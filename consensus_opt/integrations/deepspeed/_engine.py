@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed import _gradients
+from consensus_opt.integrations.deepspeed import _averagers, _gradients
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.integrations.from_json import spell
 from consensus_opt.patching import patched
@@ -210,7 +210,7 @@ class DeepSpeedEngine(ReducingEngine):
         masters = self.optimizer
         if masters.shards is not None:  # all ranks of the job have to agree on the buckets
             transport = HierarchicalTransport(masters.shards, transport)
-        masters.averager = _gradients.prepare(masters.engine, exchange, transport)
+        masters.averager = _averagers.prepare(masters.engine, exchange, transport)
 
     def refresh(self) -> None:
         self.optimizer.refresh()

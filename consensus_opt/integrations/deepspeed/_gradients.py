@@ -1,6 +1,6 @@
-"""``quantized_gradients()`` under DeepSpeed: the exchange overlaps a step's last backward pass.
+"""``quantized_gradients()`` under ZeRO: the exchange overlaps a step's last backward pass.
 
-Under ZeRO a bucket starts when the node has reduced it, and the mean replaces the shard in place.
+A bucket starts when the node has reduced it, and the mean replaces the shard in place.
 To save memory few buckets are in flight, so a rank may wait inside the pass. All ranks follow one
 plan of whole parameters, so that this cannot deadlock with the collectives inside a node.
 
@@ -22,9 +22,10 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.backends.gradients.buckets import Bucket, fill
-from consensus_opt.integrations.deepspeed._config import check_exchange
+from consensus_opt.integrations.deepspeed._gradient_edits import GradientEdits
+from consensus_opt.integrations.deepspeed._repeats import RepeatedGradients
 from consensus_opt.integrations.deepspeed._slices import Slice, find_slices
-from consensus_opt.patching import WeakHook, require, wrap
+from consensus_opt.patching import WeakHook, wrap
 from consensus_opt.quantized._buckets import HookedAverager, start_bucket
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
@@ -41,36 +42,9 @@ _EPILOGUE = "independent_gradient_partition_epilogue"
 _PARTITIONS = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
 _BELOW_STAGE_3 = (
     "params_already_reduced get_param_id get_param_gradient_attribute all_grad_tensors "
-    "reduction_stream reduce_gradients reduce_independent_p_g_buckets_and_remove_grads"
+    "reduction_stream reduce_gradients reduce_independent_p_g_buckets_and_remove_grads "
+    "use_grad_accum_attribute"
 )
-
-
-class _ModelAverager(HookedAverager):
-    """Replaces the all-reduce of an engine without ZeRO, both inside and between the workers."""
-
-    def __init__(self, engine: Any, exchange: Exchange, transport: Transport) -> None:
-        super().__init__(engine.module.parameters(), exchange, transport)
-        self._engine = engine
-
-    def _arrive(self, parameter: Any) -> None:
-        if _is_last_pass(self._engine):
-            # Wait for the script's own hooks, which may still change the gradient.
-            after_node(partial(super()._arrive, parameter))
-
-    def _end_pass(self) -> None:
-        """Do nothing: the engine calls ``all_reduce``, even if the pass reached no parameter."""
-
-    def all_reduce(self, *_: Any, **__: Any) -> None:
-        """Complete the exchange. As in DeepSpeed's all-reduce, a missing gradient becomes zero."""
-        for parameter in self._parameters.values():
-            if parameter.requires_grad and parameter.grad is None:
-                parameter.grad = torch.zeros_like(parameter)
-        if not self._arrived:
-            self._make_plan()
-        self._finish()
-        if not self._engine.gradient_average:  # "gradient_allreduce_op" is "sum"
-            for each in self._gradients(self._parameters).values():
-                each.detach().mul_(self._exchange.ranks)
 
 
 class _InFlight(NamedTuple):
@@ -84,8 +58,8 @@ class ShardAverager(HookedAverager):
     """Averages this rank's ZeRO shard of the gradients with the same shard of the other workers.
 
     The exchange of the first step blocks, because only ZeRO's epilogue shows where the slice of
-    each parameter lies. Later steps overlap it with the backward pass, unless a parameter has
-    received two gradients in one pass.
+    each parameter lies. Later steps overlap it with the backward pass, until a parameter
+    receives two gradients in one pass. A slice that changes after it was sent is averaged again.
     """
 
     def __init__(self, engine: Any, exchange: Exchange, transport: Transport) -> None:
@@ -103,6 +77,8 @@ class ShardAverager(HookedAverager):
         self._in_flight: deque[_InFlight] = deque()
         self._unreduced: deque[str] = deque()  # what _reduce_next() has yet to hand to ZeRO
         self._is_averaged = False
+        self._repeats = RepeatedGradients(zero)
+        self._edits = GradientEdits(zero, transport)
         self._make_plan()
 
         missing = self._missing_attributes()
@@ -111,6 +87,7 @@ class ShardAverager(HookedAverager):
         # Stage 1 reduces only after the pass, and turning its overlap_comm on would break
         # no_sync(). So this class hands it the gradients during the pass.
         self._drives_reduction = self._stage == 1 and not zero.overlap_comm and not missing
+        self._has_partitions = self._stage == 3 and not missing
         if self._drives_reduction:
             _replace_reduction(zero, WeakHook(self._reduce_rest))
         if _EPILOGUE not in missing:
@@ -150,18 +127,29 @@ class ShardAverager(HookedAverager):
 
     def _arrive(self, parameter: Any) -> None:
         self._mark(is_averaged=False)
+        if self._engine.is_deepcompile_active() or self._engine.inside_no_sync_ctxt:
+            return
+        name = self._names[id(parameter)]
+        is_last = is_last_pass(self._engine)
+        if self._has_partitions or (self._drives_reduction and is_last):
+            self._repeats.watch(parameter, partial(WeakHook(self._before_repeat), name))
         is_whole = getattr(parameter, "ds_grad_is_ready", True)  # a tiled layer has several parts
-        if is_whole and _is_last_pass(self._engine) and not self._engine.is_deepcompile_active():
-            after_node(partial(self._advance, self._names[id(parameter)]))
+        if is_whole and is_last:
+            after_node(partial(self._advance, name))
+
+    def _before_repeat(self, name: str) -> None:
+        """Keep a parameter's next gradient apart from one that ZeRO has already taken."""
+        parameter = self._parameters[name]
+        if self._drives_reduction and name not in self._unreduced:
+            self._repeated.add(name)
+            self._repeats.divert(parameter)
+        elif self._has_partitions and parameter.grad is None:
+            with self._on_stream(joins=False):
+                self._finish_buckets()  # one of them may write to this partition
+                self._repeats.set_aside(getattr(self._zero, _PARTITIONS)[parameter.ds_id])
 
     def _advance(self, name: str) -> None:
         """Record a gradient after all its hooks have run, and send the buckets that are ready."""
-        if name in self._arrived and self._overlaps:
-            raise RuntimeError(
-                "a parameter gets a second gradient in this backward pass, unlike in the first "
-                "step, and quantized_gradients() may have sent it already; if activation "
-                "checkpoints share it, write checkpoint(..., use_reentrant=False)"
-            )
         if name in self._arrived:
             self._repeated.add(name)
         else:
@@ -193,7 +181,7 @@ class ShardAverager(HookedAverager):
         for _ in range(_BUCKETS_PER_GRADIENT):
             if self._overlaps and self._plan and all(map(self._is_reduced, self._plan[0])):
                 with self._on_stream(joins=False):
-                    self._send_next(self._slice_before_epilogue)
+                    self._send(self._plan.pop(0), self._slice_before_epilogue)
 
     def _is_reduced(self, name: str) -> bool:
         zero = self._zero
@@ -238,10 +226,9 @@ class ShardAverager(HookedAverager):
         return gradients[own.position].view(-1)[: own.size]
 
     @torch.no_grad()
-    def _send_next(self, slice_of: Callable[[str], Tensor]) -> None:
-        """Start to average this rank's slices of the next bucket, if it holds any."""
-        planned = self._plan.pop(0)
-        names = {self._slices[name].key: name for name in planned if name in self._slices}
+    def _send(self, planned: list[str], slice_of: Callable[[str], Tensor], tag: str = "") -> None:
+        """Start to average this rank's slices of a bucket. Each ``tag`` has its own residuals."""
+        names = {self._slices[name].key + tag: name for name in planned if name in self._slices}
         if not names:
             return
         if len(self._in_flight) == _IN_FLIGHT:
@@ -255,22 +242,45 @@ class ShardAverager(HookedAverager):
         oldest = self._in_flight.popleft()
         oldest.bucket.finish(oldest.gradients)
 
+    def _finish_buckets(self) -> None:
+        while self._in_flight:
+            self._finish_oldest_bucket()
+
+    def _average_again(self, names: set[str], tag: str = "") -> None:
+        """Replace these slices of the shard by their mean over the workers; collective."""
+        for planned in self._plan:
+            self._send([name for name in planned if name in names], self._slice_in_shard, tag)
+        self._finish_buckets()
+
     # ------------------------------------------------------------------ after the backward pass
 
     def _after_epilogue(self) -> None:
         self._mark(is_averaged=False)
+        self._end_repeats()
         if self._engine.is_gradient_accumulation_boundary():
             self._finish()
 
-    def before_update(self) -> None:
-        """Average the shard now, unless the last backward pass has done so.
+    def _end_repeats(self) -> None:
+        self._repeats.stop_watching()
+        if self._repeats.has_set_aside:
+            with self._on_stream():
+                self._finish_buckets()
+                self._repeats.put_back()
 
-        A pass cannot always know that it is the last one of its step.
+    def before_update(self) -> None:
+        """Average whatever still differs between the workers' shards; collective.
+
+        That is the whole shard if the backward pass could not know that it was the step's last.
         """
+        self._end_repeats()
         # Stage 3 looks for an overflow on its own stream. Even if nothing is left to average,
         # that stream has to wait for what the script has written to the gradients.
         with self._on_stream():
-            if not self._is_averaged:
+            if self._is_averaged:
+                edited = self._edits.find(self._slices)
+                # The script may have rescaled them, so the pass's residuals would not fit.
+                self._average_again(edited, tag=" edited")
+            else:
                 self._finish()
         self._is_averaged = False
 
@@ -281,15 +291,27 @@ class ShardAverager(HookedAverager):
             self._slices = {self._names[id(parameter)]: own for parameter, own in found}
         with self._on_stream():
             while self._plan:
-                self._send_next(self._slice_in_shard)
+                self._send(self._plan.pop(0), self._slice_in_shard)
             repeated = self._agree()  # collective over all ranks of the job
-            if repeated:  # an overlapped bucket could be sent before the second gradient arrives
-                self._may_overlap = False
-            self._overlaps = self._may_overlap
-            while self._in_flight:
-                self._finish_oldest_bucket()
+            self._finish_buckets()
+            self._make_plan()
+            if repeated and self._overlaps:  # they may have been sent before they were complete
+                if self._drives_reduction:
+                    self._add_diverted(repeated)
+                self._average_again(repeated)
+        if repeated:
+            self._may_overlap = False
+        self._overlaps = self._may_overlap
         self._mark(is_averaged=True)
-        self._make_plan()
+
+    @torch.no_grad()
+    def _add_diverted(self, names: set[str]) -> None:
+        """Add the gradients that came too late for stage 1 to the shard; collective in the node."""
+        for name in sorted(names):
+            late = self._repeats.reduce_diverted(self._parameters[name])
+            own = self._slices.get(name)
+            if own is not None:
+                self._slice_in_shard(name).add_(late.narrow(0, own.start, own.size))
 
     @torch.no_grad()
     def _mark(self, is_averaged: bool) -> None:
@@ -326,28 +348,6 @@ class ShardAverager(HookedAverager):
             yield
         if joins:
             current.wait_stream(stream)
-
-
-def prepare(engine: Any, exchange: Exchange, transport: Transport) -> ShardAverager | None:
-    """Let the exchange average the gradients of an engine.
-
-    Returns:
-        Under ZeRO, the averager. The caller has to keep it alive, and to call ``before_update``.
-        Without ZeRO, None: the engine itself calls the exchange in place of its all-reduce.
-
-    Raises:
-        ValueError: If the engine has gradients that cannot be quantized.
-    """
-    check_exchange(engine.config, engine.module)
-    require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
-    stage = engine.zero_optimization_stage()
-    if stage:
-        own = "reduce_and_partition_stream" if stage == 3 else "params_in_partition first_offset"
-        require("deepspeed", engine.optimizer, f"averaged_gradients dp_process_group {own}")
-        return ShardAverager(engine, exchange, transport)
-    require("deepspeed", engine, "buffered_allreduce_fallback")
-    engine.buffered_allreduce_fallback = _ModelAverager(engine, exchange, transport).all_reduce
-    return None
 
 
 def bucket_size(parameters: Iterable[Any], stage: int, ranks: int) -> int:
@@ -403,7 +403,7 @@ def _call_after_epilogue(zero: Any, callback: Callable[[], None]) -> None:
     setattr(zero, _EPILOGUE, epilogue)
 
 
-def _is_last_pass(engine: Any) -> bool:
+def is_last_pass(engine: Any) -> bool:
     """Tell whether the running backward pass ends gradient accumulation, and gets reduced."""
     reduces = engine.enable_backward_allreduce and not engine.inside_no_sync_ctxt
     return bool(reduces and engine.is_gradient_accumulation_boundary())

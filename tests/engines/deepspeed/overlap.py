@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import pytest
 import torch
 import torch.distributed as dist
 from deepspeed import utils
@@ -93,21 +92,21 @@ def exact_mean(engine: Any, loss: Callable[[Deep, int], Tensor]) -> Tensor:
 
 
 def assert_holds(engine: Any, exact: Tensor) -> Tensor:
-    found = torch.cat([utils.safe_get_full_grad(p).flatten() for p in engine.module.parameters()])
+    found = full_gradient(engine)
     assert (found - exact).norm() < 0.02 * exact.norm()
     assert_equal_on_all_ranks(found)
     return found
 
 
 @contextmanager
-def logged() -> Iterator[list[str]]:
-    """Collect what the package says about overlap, which only rank 0 does."""
+def logged(text: str = "cannot hide") -> Iterator[list[str]]:
+    """Collect the package's log lines with this text, which only rank 0 writes."""
     lines: list[str] = []
     (handler := logging.Handler()).emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("consensus_opt").addHandler(handler)
     yield lines
     logging.getLogger("consensus_opt").removeHandler(handler)
-    lines[:] = [line for line in lines if "cannot hide" in line]
+    lines[:] = [line for line in lines if text in line]
 
 
 @CHECKS.add
@@ -240,5 +239,128 @@ def quantized_blocks_where_zero_cannot_overlap(folder: Path) -> None:
         assert torch.equal(weights(blocking), weights(engine))
         assert len(lines) == (dist.get_rank() == 0)
         assert all("lacks gone" in each for each in lines)
-    with pytest.raises(RuntimeError, match=r"second gradient.*use_reentrant=False"):
-        backward(engine, 3, [*LAYERS[1:], 0, 15], True)
+
+
+def full_gradient(engine: Any) -> Tensor:
+    return torch.cat([utils.safe_get_full_grad(p).flatten() for p in engine.module.parameters()])
+
+
+def make_uneven(stage: int, dtype: str = "fp32", **more: Any) -> Any:
+    """An unused parameter adds padding, and makes a shard begin inside layer 8's matrix."""
+    model = Deep()
+    model.layers[15].extra = nn.Parameter(torch.zeros(WIDTH + 1))
+    zero = {"reduce_bucket_size": "auto", **more.pop("zero", {})}
+    made = config(stage, dtype, EIGHT_BITS, zero=zero, **more)
+    optimizer = torch.optim.SGD(model.parameters(), LR)
+    return initialize(model=model, optimizer=optimizer, config=made)[0]
+
+
+def assert_steps_with_mean(engine: Any, used: Sequence[Sequence[int]]) -> int:
+    """Take a step in which each rank checkpoints its layers; return the early buckets."""
+    numbers = range(engine.gradient_accumulation_steps())
+
+    def loss(model: Deep, rank: int) -> Tensor:
+        return torch.stack([model(rank, number, used[rank]) for number in numbers]).mean()
+
+    exact = exact_mean(engine, loss) * engine.optimizer.loss_scale
+    if not getattr(engine.optimizer, "gradient_average", True):
+        exact *= 4
+    for number in numbers:
+        early, _ = backward(engine, number, used[dist.get_rank()], True)
+        if number == numbers[-1]:
+            assert_holds(engine, nn.functional.pad(exact, (0, WIDTH + 1)))
+        engine.step()
+    return early
+
+
+@CHECKS.add
+@SMALL_BUCKETS
+def quantized_overlaps_a_shard_that_begins_inside_a_parameter(folder: Path) -> None:
+    engine = make_uneven(2)
+    assert bool(engine.optimizer.first_offset[0]) == bool(dist.get_rank() % 2)
+    train(engine, 1)
+    assert assert_steps_with_mean(engine, [LAYERS] * 4)
+
+
+@CHECKS.add
+@SMALL_BUCKETS
+def quantized_takes_a_layer_that_repeats_in_a_later_step(folder: Path) -> None:
+    """The earlier gradient is averaged, in flight, or at stage 1 still in ZeRO's buffer."""
+    accumulates = {"gradient_accumulation_steps": 2}
+    scattered = {"zero": {"contiguous_gradients": False}, "gradient_allreduce_op": "sum"}
+    cases = [
+        (1, range(4), {}),
+        (1, [3], accumulates),
+        (1, [0], scattered),
+        (1, [1, 2], {"dtype": "fp16", **IN_FP32}),
+        (3, range(4), {}),  # stage 3 itself requires that all ranks run the same modules
+        (3, range(4), accumulates),
+    ]
+    for stage, ranks, more in freeing(cases):
+        looped = [0, 15, 8, 4, 1, 2, 15, *LAYERS[3:]] + [15] * (stage == 1)
+        used = [looped if rank in ranks else LAYERS for rank in range(4)]
+        engine = make_uneven(stage, **more)
+        assert_steps_with_mean(engine, [LAYERS] * 4)
+        assert assert_steps_with_mean(engine, used)
+        assert not assert_steps_with_mean(engine, used)
+        assert_identical(engine)
+
+
+def _set_full(engine: Any) -> None:
+    """It also shrinks the gradients to far less than the residuals of the backward pass."""
+    for parameter in list(engine.module.parameters())[:-1]:
+        gradient = utils.safe_get_full_grad(parameter)
+        utils.safe_set_full_grad(parameter, gradient * (1 + torch.randn_like(gradient)) / 100)
+
+
+def _set_local(engine: Any) -> None:
+    for parameter in engine.module.parameters():
+        gradient = utils.safe_get_local_grad(parameter)
+        utils.safe_set_local_grad(parameter, gradient + torch.randn_like(gradient))
+
+
+def _add_in_place(engine: Any) -> None:
+    for gradient in engine.optimizer.averaged_gradients[0]:
+        gradient.add_(torch.randn_like(gradient))
+
+
+def _negate_on_one_rank(engine: Any) -> None:
+    if dist.get_rank() == 3:
+        engine.optimizer.averaged_gradients[0][0].data.neg_()
+
+
+def _masters(engine: Any) -> Tensor:
+    return nn.utils.parameters_to_vector(map(utils.safe_get_full_fp32_param, engine.parameters()))
+
+
+@CHECKS.add
+@SMALL_BUCKETS
+def quantized_averages_what_ranks_write_to_gradients(folder: Path) -> None:
+    """Only the second step edits. Its update is the clipped mean of what the workers wrote."""
+    cases = [
+        (1, "bf16", _add_in_place, {}),
+        (2, "fp32", _set_full, {}),
+        (2, "bf16", _negate_on_one_rank, IN_FP32),
+        (3, "bf16", _set_local, {}),
+    ]
+    for stage, dtype, edit, more in freeing(cases):
+        engine = make_uneven(stage, dtype, gradient_clipping=1.0, **more)
+        train(engine, 1)
+        start = _masters(engine)
+        backward(engine, 1)
+        torch.manual_seed(dist.get_rank())
+        edit(engine)
+        mean = full_gradient(engine) / 4
+        dist.all_reduce(mean)
+        with logged("averages them again") as lines:
+            engine.step()
+        assert len(lines) == (dist.get_rank() == 0)
+        update = LR * mean / mean.norm().clamp(min=1)
+        assert (start - _masters(engine) - update).norm() < 0.02 * update.norm()
+
+        early, _ = backward(engine, 2)
+        sent = exchange_of(engine).count
+        engine.step()
+        assert early
+        assert exchange_of(engine).count == sent
+        assert_equal_on_all_ranks(_masters(engine))

@@ -43,6 +43,9 @@ UNDER_ZERO = ["overlaps_under_zero", "shows_zero_the_mean", "takes_uneven_nodes_
 UNDER_ZERO += ["keeps_the_habits_of_stage_1", "blocks_where_zero_cannot_overlap"]
 UNDER_ZERO += ["resumes_after_overflows_under_zero"]
 UNDER_ZERO += ["takes_the_older_forms_of_zero", "records_the_stream_that_reduces_a_large_gradient"]
+UNDER_ZERO += ["overlaps_a_shard_that_begins_inside_a_parameter"]
+UNDER_ZERO += ["takes_a_layer_that_repeats_in_a_later_step"]
+UNDER_ZERO += ["averages_what_ranks_write_to_gradients"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),

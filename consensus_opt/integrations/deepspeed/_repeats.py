@@ -1,0 +1,95 @@
+"""Keeps the gradients apart that one parameter receives before and after ZeRO's reduction.
+
+Each reentrant activation checkpoint runs a backward pass of its own. A parameter that several of
+them share therefore gets several gradients, and no rank knows in advance which one is the last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from consensus_opt.backends.gradients.autograd import after_node
+
+
+class _Watch(NamedTuple):
+    """A hook on a parameter's gradient accumulator, which autograd reuses only while it lives."""
+
+    accumulator: Any
+    handle: RemovableHandle
+
+
+class RepeatedGradients:
+    """The parts of gradients that are missing from the shard of ZeRO's optimizer ``zero``."""
+
+    def __init__(self, zero: Any) -> None:
+        self._zero = zero
+        self._watches: dict[Tensor, _Watch] = {}
+        self._late: dict[Tensor, Tensor | None] = {}  # by parameter
+        self._earlier: dict[Tensor, Tensor] = {}  # by partition
+
+    def watch(self, parameter: Tensor, callback: Callable[[], None]) -> None:
+        """Call back before each further gradient is accumulated; call it in a parameter's hook."""
+        accumulator: Any = torch._C._current_autograd_node()
+        if accumulator is not None and parameter not in self._watches:
+            handle = accumulator.register_prehook(lambda _: callback())
+            self._watches[parameter] = _Watch(accumulator, handle)
+
+    def stop_watching(self) -> None:
+        for watch in self._watches.values():
+            watch.handle.remove()
+        self._watches.clear()
+
+    # ------------------------------------------------------------------ stage 1
+
+    def divert(self, parameter: Tensor) -> None:
+        """Accumulate the gradient that is about to arrive in a separate tensor.
+
+        The present gradient is a view of ZeRO's buffer, which may hold other gradients by now.
+        """
+        attribute = "grad_accum" if self._zero.use_grad_accum_attribute else "grad"
+        present = getattr(parameter, attribute)
+        setattr(parameter, attribute, self._late.get(parameter))
+
+        def swap_back() -> None:
+            self._late[parameter] = getattr(parameter, attribute)
+            setattr(parameter, attribute, present)
+
+        after_node(swap_back)
+
+    @torch.no_grad()
+    def reduce_diverted(self, parameter: Tensor) -> Tensor:
+        """Reduce what the node's ranks have diverted, and return it flat; collective there."""
+        late = self._late.pop(parameter, None)
+        if late is None:
+            late = torch.zeros_like(parameter)
+        flat = late.float().flatten()
+        group = self._zero.dp_process_group
+        dist.all_reduce(flat, group=group)
+        if getattr(self._zero, "gradient_average", True):
+            flat /= group.size()
+        return flat
+
+    # ------------------------------------------------------------------ stage 3
+
+    @property
+    def has_set_aside(self) -> bool:
+        return bool(self._earlier)
+
+    @torch.no_grad()
+    def set_aside(self, partition: Tensor) -> None:
+        """Take a reduced gradient out of its partition, which ZeRO may overwrite with the next."""
+        self._earlier[partition] = partition + self._earlier.get(partition, 0)
+        partition.zero_()
+
+    @torch.no_grad()
+    def put_back(self) -> None:
+        """Add what was set aside to its partitions."""
+        for partition, earlier in self._earlier.items():
+            partition.add_(earlier)
+        self._earlier.clear()
