@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from deepspeed import utils
 from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
+from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -292,10 +293,12 @@ def quantized_takes_a_layer_that_repeats_in_a_later_step(folder: Path) -> None:
         (1, range(4), {}),
         (1, [3], accumulates),
         (1, [0], scattered),
-        (1, [1, 2], {"dtype": "fp16", **IN_FP32}),
         (3, range(4), {}),  # stage 3 itself requires that all ranks run the same modules
         (3, range(4), accumulates),
     ]
+    # Without this buffer, stage 1 reduces only a temporary copy of its fp32 gradients.
+    if hasattr(DeepSpeedZeroOptimizer, "_build_compact_grad_partition_buffer"):
+        cases.append((1, [1, 2], {"dtype": "fp16", **IN_FP32}))
     for stage, ranks, more in freeing(cases):
         looped = [0, 15, 8, 4, 1, 2, 15, *LAYERS[3:]] + [15] * (stage == 1)
         used = [looped if rank in ranks else LAYERS for rank in range(4)]
