@@ -40,9 +40,10 @@ def run(
 
     consensus-opt run -- torchrun --nproc-per-node 8 train.py
     """
-    variables = _variables(bits, replica_size)
+    options = f"bits={bits},replica-size={replica_size or 'auto'}"
     if not check_identical:
-        variables[_OPTIONS] += ",check-identical=no"
+        options += ",check-identical=no"
+    variables = _variables(options)
     program, *arguments = command
     if _ISOLATED.match(" ".join([Path(program).name, *arguments])):
         click.echo("consensus-opt: Nothing is quantized under python -E, -I or -S.", err=True)
@@ -60,7 +61,7 @@ def run(
         raise SystemExit(status) from None
 
 
-def _variables(bits: str, replica_size: int | None) -> dict[str, str]:
+def _variables(options: str) -> dict[str, str]:
     """Return the environment variables that make each Python process run our ``sitecustomize``."""
     paths = [_SITE]
     inherited = os.environ.get("PYTHONPATH")
@@ -68,7 +69,7 @@ def _variables(bits: str, replica_size: int | None) -> dict[str, str]:
         paths += [path for path in inherited.split(os.pathsep) if path != _SITE]
     variables = {
         "PYTHONPATH": os.pathsep.join(paths),
-        _OPTIONS: f"bits={bits},replica-size={replica_size or 'auto'}",
+        _OPTIONS: options,
         "NCCL_LAUNCH_ORDER_IMPLICIT": os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1"),
     }
     interfaces = os.environ.get("GLOO_SOCKET_IFNAME")

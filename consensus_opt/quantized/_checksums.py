@@ -28,7 +28,7 @@ _MULTIPLIER = 0x2545F4914F6CDD1D
 
 
 class HostCopy(NamedTuple):
-    """A few values on their way to the CPU."""
+    """A few values that are being copied to the CPU."""
 
     values: Tensor
     event: Any  # marks the end of a copy from a GPU; otherwise None

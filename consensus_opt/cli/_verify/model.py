@@ -154,7 +154,7 @@ class _Layer(nn.Module):
         data = self._data.of_pass(self._rank, step, number).to(self.seen.dtype)
         loss = loss + (self.weight * data).sum()
         if loss.requires_grad:
-            loss.register_hook(lambda _: self._provoke_races(step, number))
+            loss.register_hook(lambda _: self._provoke_races(step, number))  # type: ignore[no-untyped-call]
         return loss
 
     def _provoke_races(self, step: int, number: int) -> None:
