@@ -7,8 +7,8 @@ that all ranks have read. A check has three phases:
 1. It opens at the end of a pass.
 2. Each rank computes its checksums before the next update. During a pass the weights may differ on
    purpose, as under SAM.
-3. The next pass sends them behind its last bucket. If a GPU has not delivered them yet, the
-   following pass tries again.
+3. The next pass sends them behind its last bucket. If no update has come, or a GPU has not
+   delivered them yet, the following pass tries again.
 
 Between checks a message has only its header, which tells the other ranks of a load.
 """
@@ -39,6 +39,8 @@ _EARLY = (2, 3, 5, 16)
 """The passes that compare checksums, beside the multiples of ``INTERVAL``."""
 _AFTER_LOAD = (1, 3)
 """The same, counted from a load. An optimizer's state shows in the weights only after an update."""
+_PATIENCE = 15
+"""The passes for which a check waits for an update, which a script may also make by hand."""
 _NCCL_HEADER_INTERVAL = 4
 """With NCCL the host is never idle in a pass, so between checks it sends fewer messages."""
 _ROUTINE = 3
@@ -73,6 +75,7 @@ class _Check:
 
     parameters: Sequence[Tensor]
     has_data: bool
+    deadline: int  # the pass that computes the checksums, unless an update has done so
     checksums: Checksums | None = None
 
 
@@ -143,7 +146,8 @@ class Comparison:
     def _start_pass(self, parameters: Sequence[Tensor]) -> None:
         self._passes += 1
         self._receive()
-        self.compute()  # in case no update has come since the last pass
+        if self._check is not None and self._passes >= self._check.deadline:
+            self.compute()
         self._has_loaded |= self._detector.has_unusual_writes(parameters)
         interval = _NCCL_HEADER_INTERVAL if self._checker.across.waits_on_device else 1
         if self._check is not None or self._passes % interval == 0:
@@ -163,7 +167,8 @@ class Comparison:
         reached = {each for each in self._due if each <= following}
         if reached and self._check is None:
             self._due -= reached
-            self._check = _Check(parameters, has_data)
+            deadline = self._passes + _PATIENCE if has_data else following
+            self._check = _Check(parameters, has_data, deadline)
 
     def _own_message(self) -> Rows:
         checker = self._checker

@@ -180,7 +180,7 @@ def _watch_optimizers() -> None:
 
 def _before_step(optimizer: Any, *_: Any) -> None:
     """Compute the checksums that are due, before an optimizer updates their parameters."""
-    if torch.compiler.is_compiling():  # the next backward pass computes them instead
+    if torch.compiler.is_compiling():  # a later backward pass computes them instead
         return
     due = [each for checker in _CHECKERS for each in checker.comparisons if each.awaited]
     for comparison in due:

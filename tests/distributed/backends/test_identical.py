@@ -140,7 +140,8 @@ def weights_may_differ_during_a_pass_and_where_ddp_does_not_average(rank: int) -
         for number in range(3):
             clean = model[2].weight.detach().clone()
             model[2].weight.data += 0.01 * rank  # as SAM perturbs them
-            loss_of(ddp, rank, number).backward()
+            for _ in range(2):  # accumulation without no_sync()
+                loss_of(ddp, rank, number).backward()
             model[2].weight.data.copy_(clean)
             optimizer.step()
 
@@ -150,7 +151,7 @@ def the_hook_needs_no_optimizer(rank: int) -> None:
     model, ddp, _ = start(with_a_new_log)
     model[0].bias.data += rank == 1
     with warning_of(rank, "worker 1 differs", "'0.bias'"):
-        for number in range(2):
+        for number in range(16):
             loss_of(ddp, rank, number).backward()
 
 
