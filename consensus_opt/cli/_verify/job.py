@@ -20,6 +20,7 @@ import torch
 
 import consensus_opt
 from consensus_opt.backends.failure_detection import brief
+from consensus_opt.backends.launch_order import installed_versions
 from consensus_opt.backends.launcher import disagreement, local_rank, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli.meeting import Rendezvous, engine_of_launcher
@@ -168,8 +169,7 @@ def versions(device: torch.device) -> str:
     if device.type == "cuda":
         hip = torch.version.hip
         found.append(f"ROCm {hip}" if hip else f"CUDA {torch.version.cuda}")
-        if torch.distributed.is_nccl_available():
-            found.append("NCCL " + ".".join(map(str, torch.cuda.nccl.version())))  # type: ignore[no-untyped-call]
+        found.append(f"NCCL {installed_versions().nccl or 'missing'}")
         with suppress(OSError):
             found.append("driver " + Path("/sys/module/nvidia/version").read_text().strip())
         found.append(torch.cuda.get_device_name(device))

@@ -31,8 +31,10 @@ _WHOLE_MODEL = controlled_streaming(share=1, delay=1)
 def select(texts: Sequence[str]) -> list[Row]:
     """Return the rows that have one of these texts in their name; without texts, all rows."""
     rows = [*_on_each_rank(), *_between_ranks()]
+    if not texts:
+        return rows
     names = [row.name for row in rows]
-    selected = set() if texts else set(names)
+    selected: set[str] = set()
     for text in texts:
         matches = {name for name in names if text.lower() in name.lower()}
         if not matches:
@@ -41,7 +43,8 @@ def select(texts: Sequence[str]) -> list[Row]:
                 + "; ".join(names)
             )
         selected |= matches
-    return [row for row in rows if row.name in selected]
+    # Any of them may be the first to use the kernels.
+    return [row._replace(compiles=True) for row in rows if row.name in selected]
 
 
 def _on_each_rank() -> Iterator[Row]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from inspect import getmodule, signature
+from threading import current_thread, main_thread
 from typing import Any
 
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
@@ -58,7 +59,9 @@ class _Guards:
         self._is_active = partial(is_running, initialization())
 
     def call(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if is_unguarded() or not self._is_active():
+        # The guards give blocking calls one name, which Horovod refuses to two threads at once.
+        is_beside_training = current_thread() is not main_thread() and name not in _REPLACED
+        if is_beside_training or is_unguarded() or not self._is_active():
             return original(*args, **kwargs)
         from consensus_opt.integrations import horovod as hvd
 
