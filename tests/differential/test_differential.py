@@ -48,6 +48,7 @@ def test_drawn_scripts_train_as_with_the_plain_library(launcher: str, seeds: ran
 def assert_agrees(script: Script, ranks: list[Result]) -> None:
     for rank in ranks:
         assert rank.weights.isfinite().all()
+        assert not rank.false_warnings
         assert_close(rank.centres, rank.plain_centres)
         if not script.is_quantized:
             assert_close(rank.gradients, rank.plain_gradients, rtol=1e-4, atol=1e-5)

@@ -16,6 +16,7 @@ from torch import Tensor
 from tests.differential.libraries import LIBRARIES
 from tests.differential.scripts import Script, draw
 from tests.differential.training import Training
+from tests.support.differences import catching_differences
 from tests.support.engines import closing_groups
 from tests.support.launchers import report
 
@@ -29,16 +30,19 @@ class Result(NamedTuple):
     plain_weights: Tensor
     centres: Tensor
     plain_centres: Tensor
+    false_warnings: list[str]  # that the workers differ, although the script keeps them identical
 
 
 def compare(script: Script, library: Any) -> Result:
-    ours = Training(script, library, is_ours=True).run()
+    with catching_differences() as warned:
+        ours = Training(script, library, is_ours=True).run()
     plain = following = Training(script, library, is_ours=False).run(ours.weights)
     if script.event in ("last bit", "write"):  # the plain library's ranks differ too
+        warned.clear()
         plain = Training(script, library, is_ours=False).run()
     last = plain.values() if plain is not following else torch.zeros(())
     centres = ours.centres.detach(), following.centres.detach()
-    return Result(ours.gradients, following.gradients, ours.values(), last, *centres)
+    return Result(ours.gradients, following.gradients, ours.values(), last, *centres, warned)
 
 
 def main(launcher: str, seeds: list[int]) -> None:
