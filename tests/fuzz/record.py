@@ -75,7 +75,8 @@ class RecordOracle:
                 assert record.distance == pytest.approx(distance, rel=1e-4, abs=2 * noise)
         elif isinstance(self.method.average, AllReduce) and record.distance_source == "exact":
             assert record.distance == 0.0
-        if record.distance_source == "sketch" and isinstance(self.method.control, KeepBelow):
+        # In the other rounds an all-reduce reports the radius, which is compared above.
+        if record.distance_source == "sketch" and self._is_controlled(record.step):
             exact = float((rows - rows.mean(0)).square().sum(1).mean().sqrt())
             self._check_sketch(record, exact, noise, parameters)
 

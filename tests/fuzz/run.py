@@ -380,7 +380,10 @@ class Run:
 
     def _check_loaded(self, loaded: dict[str, Any], saved: dict[str, Any]) -> None:
         start = saved["travelling"] or saved  # a round in flight is planned again from its start
-        assert same(loaded, saved | {"memory": start["memory"]})
+        history = saved["history"]
+        if not any(history["compressed"]):  # compressors without buffers are made anew
+            history = history | {"compressed": []}
+        assert same(loaded, saved | {"memory": start["memory"], "history": history})
 
     def _go_on_with(self, model: Odd, optimizer: ConsensusOptimizer) -> None:
         self.model, self.optimizer = model, optimizer
