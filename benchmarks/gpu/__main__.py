@@ -266,11 +266,18 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     return {"took": round(time.monotonic() - begun, 1), **found}
 
 
+def todays_name(name: str) -> str:
+    """Accept the names of released checks whose work `verify` now does."""
+    return "verify" if name in ("kernels", "methods", "replicas", "fsdp2", "zero3") else name
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
     parser = command_line("gpu", __doc__)
     everything = [*VERIFY, *CHECKS, *EXAMPLES, *STEP_COSTS, *TIMINGS]
-    parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
+    parser.add_argument(
+        "--checks", nargs="+", type=todays_name, choices=everything, default=everything
+    )
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")
     parser.add_argument("--check", choices=TOGETHER, help=argparse.SUPPRESS)
@@ -287,7 +294,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print("Ranks share a GPU, which NCCL does not support: a check that hangs may be NCCL's.")
     results: Findings = {"gpu": gpu, "torch": torch.__version__, "ranks": ranks}
     end = time.monotonic() + TIME
-    for name in options.checks:
+    for name in dict.fromkeys(options.checks):
         limit = 2 * LIMIT if name in VERIFY else LIMIT  # it is the first to compile the kernels
         timeout = max(1.0, min(limit, end - time.monotonic()))
         results[name] = check(name, options.device, ranks, timeout)

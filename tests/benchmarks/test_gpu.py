@@ -35,6 +35,9 @@ def test_verify_comes_first_and_the_timings_last(monkeypatch: pytest.MonkeyPatch
     timings = [*gpu.STEP_COSTS, *gpu.TIMINGS]
     assert order[0] == "verify"
     assert order[-len(timings) :] == timings
+    order.clear()
+    gpu.main(["--device=cpu", "--checks", "methods", "zero3", "cost"])  # as in 0.5.0
+    assert order == ["verify", "cost"]
 
 
 @long
