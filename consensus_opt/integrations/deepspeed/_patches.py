@@ -46,7 +46,9 @@ def check_names(engine: Any) -> None:
     needs(engine, "_checkpoint_tag_validation checkpoint_engine.is_decoupled global_samples")
     needs(engine, "load_universal_checkpoint use_node_local_storage save_non_zero_checkpoint")
     if (optimizer := engine.optimizer) is not engine.basic_optimizer:  # it has master weights
-        needs(optimizer, "refresh_fp32_params overflow")
+        needs(optimizer, "refresh_fp32_params")
+        if not hasattr(optimizer, "bf16_groups"):  # BF16_Optimizer of 0.19.0 never skips an update
+            needs(optimizer, "overflow")
         needs(optimizer, "fp16_groups" if hasattr(optimizer, "fp16_groups") else "update_lp_params")
     if engine.zero_optimization_stage() == 3:
         needs(optimizer, "fp16_groups fp32_partitioned_groups_flat persistent_parameters")
