@@ -113,6 +113,7 @@ class HorovodTransport(BackendTransport):
         self._posts = cycle(range(self.window))
         self._alltoalls: WeakValueDictionary[str, _Operation] = WeakValueDictionary()
         self._wire_bytes = 1
+        self._duplicates = count()
         self._liveness: LivenessCheck | None = None
         if self.size > 1:
             self._liveness = self._connect_liveness_check()
@@ -124,6 +125,8 @@ class HorovodTransport(BackendTransport):
     def duplicate(self) -> HorovodTransport:
         twin = HorovodTransport(self.process_set, self.timeout, self.bucket_bytes)
         twin.beside_nccl = self.beside_nccl
+        if not twin.port:  # there is no store, whose port would set its names apart
+            twin._prefix = f"{self._prefix} duplicate {next(self._duplicates)}"
         return twin
 
     def attach(self, optimizer: Any) -> None:

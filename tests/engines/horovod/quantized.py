@@ -6,6 +6,7 @@ import tempfile
 import warnings
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -37,6 +38,13 @@ def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None
     checks.follows_the_reference(quantizing_in_pairs, hvd.rank(), 2, 2)
     checks.resumes_bitwise(quantizing_in_pairs, hvd.rank())
     hvd.join()
+
+
+@on_ranks(FOUR)
+def test_horovods_transport_quantizes_if_no_store_can_listen() -> None:
+    with mock.patch("socket.create_server", side_effect=OSError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        checks.follows_the_reference(partial(quantizing, transport="horovod"), hvd.rank(), 4, 1)
 
 
 @on_ranks(FOUR)
