@@ -5,10 +5,13 @@ This module does not import Horovod, because ``consensus-opt run`` needs it duri
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from functools import wraps
 from inspect import signature
+from itertools import count
 from typing import Any
 
 import torch
@@ -23,6 +26,8 @@ _OF_TENSORS = re.compile(
     r"(grouped_|sparse_)?(allreduce|allgather|broadcast|alltoall|reducescatter)(_async)?_?"
 )
 _OF_OBJECTS = ("barrier", "broadcast_object", "allgather_object")
+_NUMBERS: defaultdict[int, Iterator[int]] = defaultdict(count)
+"""For each process set, the numbers of the script's asynchronous calls without a name."""
 
 
 def needs_guard(name: str) -> bool:
@@ -55,8 +60,9 @@ def _beside_passes(collective: Callable[..., Any]) -> Callable[..., Any]:
 def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
     """Horovod names an unnamed call by a count of all calls, also those of ``HorovodTransport``.
 
-    A blocking call gets a fixed name. The others, and those of a backward pass, cannot have one.
-    They wait for the round in flight, after which the count is the same on all ranks.
+    A blocking call gets a fixed name, and an asynchronous one a number that only such calls
+    advance. Those of a backward pass can have neither, nor can a newcomer of an elastic job know
+    that number. So they wait for the round in flight, after which Horovod's count is the same.
     """
     is_async = "_async" in collective.__name__
 
@@ -66,6 +72,9 @@ def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
         name, given = bound.arguments.get("name"), bound.args[0]
         if not is_async:
             bound.arguments["name"] = name or "unnamed"
+        elif not name and os.environ.get("HOROVOD_ELASTIC") != "1":
+            ranks = getattr(bound.arguments.get("process_set"), "process_set_id", 0)
+            name = bound.arguments["name"] = f"unnamed {next(_NUMBERS[ranks])}"
         tensors = [given] if isinstance(given, Tensor) else given
         has_backward = torch.is_grad_enabled() and any(each.requires_grad for each in tensors)
         if not name if is_async else has_backward:

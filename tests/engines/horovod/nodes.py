@@ -135,6 +135,18 @@ def test_a_rank_without_a_batch_may_reach_the_scripts_collective_first() -> None
 
 
 @on_ranks(FOUR)
+def test_unnamed_asynchronous_calls_match_after_one_node_has_skipped_its_pass() -> None:
+    model, inner = usual()
+    optimizer = in_pairs(inner, transport="horovod")
+    for step in range(3):
+        if hvd.rank() == 0:
+            loss_of(model, 0, step).backward()
+        handles = [hvd.allreduce_async(torch.full((n,), float(hvd.rank()))) for n in (1, 2)]
+        assert [hvd.synchronize(each).sum() for each in handles] == [1.5, 3.0]
+        optimizer.step()
+
+
+@on_ranks(FOUR)
 def test_a_rank_may_have_no_batch_right_after_a_skipped_step() -> None:
     for set_to_none in True, False:
         model, inner = usual()
