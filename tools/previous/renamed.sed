@@ -5,3 +5,5 @@ s/\b_switch\.(process_groups|time)\b/_switch_job.\1/
 s/\)\._replica_size\(/).replica_size(/
 s/\)\._call_roll\(/).agree_on_replica_size(/
 s/^(\s*from consensus_opt)\.transports\.quantized import _/\1.quantized import _/
+s/\.workers\._rounds\b/.workers._keeper/
+s/\bstate\._steps\.exchange\b/state._exchange/

@@ -119,6 +119,8 @@ def masters(engine: Any, numel: int | None = None) -> list[float]:
 
 def weights(engine: Any) -> Tensor:
     """The weights that the model computes with."""
+    if any(getattr(p, "ds_active_sub_modules", None) for p in engine.module.parameters()):
+        engine.empty_partition_cache()  # DeepSpeed 0.19.0 holds the first layer until the update
     with deepspeed.zero.GatheredParameters(list(engine.module.parameters())):
         return torch.cat([p.detach().flatten().clone() for p in engine.module.parameters()])
 
