@@ -7,3 +7,7 @@ s/\)\._call_roll\(/).agree_on_replica_size(/
 s/^(\s*from consensus_opt)\.transports\.quantized import _/\1.quantized import _/
 s/\.workers\._rounds\b/.workers._keeper/
 s/\bstate\._steps\.exchange\b/state._exchange/
+
+# This refusal is gone, as the changelog says: a checkpointed layer may begin to repeat under ZeRO.
+# The check is left out here, because its failure would end a job that fifty tests share.
+/pytest\.raises\(RuntimeError, match=r"second gradient/,+1d
