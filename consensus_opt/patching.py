@@ -17,12 +17,17 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
   of DeepSpeed and Horovod. For that, ``sitecustomize`` runs this file by itself.
 - ``DistributedDataParallel.__init__`` and ``__setstate__`` register a communication hook, to which
   torch's ``_register_comm_hook`` and ``_register_builtin_comm_hook`` then hand the script's.
+  ``__getstate__`` pickles the script's own settings, and ``_broadcast_coalesced`` counts its bytes.
+- With local steps, ``Optimizer._patch_step_function`` wraps each class's ``step``, so that a hidden
+  ConsensusOptimizer takes it. ``GradScaler._maybe_opt_step`` runs the round of a skipped step.
+  Trainer's ``CallbackHandler.on_train_begin`` and Lightning's ``Strategy.on_train_start`` tell the
+  length of training.
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
 - Horovod's collectives, ``join`` and ``shutdown`` then act like our adapter's, also in ``mpi_ops``
   and ``functions``. Otherwise a rank that skips ``backward()`` would deadlock with the others.
 - In DeepSpeed's launcher, ``DS_ENV_FILE`` names a temporary copy of ``.deepspeed_env``. Accelerate
   would otherwise leave our variables in that file for later jobs.
-- torch's global hook for an optimizer's step says why nothing is quantized.
+- torch's global hook for an optimizer's step says why the command has no effect.
 
 Using an adapter or backend changes more:
 

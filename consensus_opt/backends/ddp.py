@@ -174,7 +174,7 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
     if ddp in _RANKS and _RANKS[ddp] == ranks:
         return
     try:
-        ddp.register_comm_hook(_HookState(ddp, group), _average_in_worker)
+        ddp.register_comm_hook(*hook_for_worker(ddp, group))
     except RuntimeError as error:
         raise RuntimeError(
             "DistributedDataParallel has a communication hook already, and takes only one: that "
@@ -182,7 +182,18 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
             "Leave register_comm_hook() out: the method decides what is sent between workers. "
             "Give all optimizers of a model the same replica_size"
         ) from error
-    _RANKS[ddp], ddp.broadcast_buffers = ranks, False
+    restrict(ddp, owner, group)
+
+
+def hook_for_worker(ddp: DDP, group: dist.ProcessGroup | None) -> tuple[Any, Any]:
+    """Return the state and the communication hook that average only over this group."""
+    return _HookState(ddp, group), _average_in_worker
+
+
+def restrict(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
+    """Keep the other communication of a DDP with :func:`hook_for_worker` inside the group too."""
+    _RANKS[ddp] = None if group is None else dist.get_process_group_ranks(group)
+    ddp.broadcast_buffers = False
     if group is None:  # gradients need not even be copied to the buckets
         ddp.require_backward_grad_sync = ddp.static_graph
         if owner is not None:
@@ -191,6 +202,14 @@ def _limit(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
         # Over this group the reducer asks which parameters were used, and agrees on its buckets.
         # ddp.process_group stays: a DDP with another one than the default cannot be copied.
         ddp.reducer._update_process_group(group or process_groups.make([dist.get_rank()])[0])
+
+
+def unrestrict(ddp: DDP, settings: dict[str, bool]) -> None:
+    """Undo :func:`restrict`, given the attributes that the DDP had before."""
+    del _RANKS[ddp]
+    for name, value in settings.items():
+        setattr(ddp, name, value)
+    ddp.reducer._update_process_group(ddp.process_group)
 
 
 class _HookState:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Protocol
 
+from consensus_opt._advice import DIVERGING_RANKS, advice
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.transports.pipeline import DeferredError, is_in_background
@@ -159,11 +160,14 @@ def failure(
         return RankMismatchError(liveness.reason)
     named = absent if absent is not None or peer is None else [peer]
     statuses = {transport.rank: _status(cause)} if liveness is None else {**liveness.statuses}
+    causes = advice(
+        "if a rank has fewer batches or stops earlier, write 'with optimizer.join():' around the "
+        "loop (under quantized_gradients(), use the join() of DDP or of Horovod); and call "
+        "eval(), averaged() and checkpoint.save() on all ranks, outside 'if rank == 0'",
+        f"all ranks need equally many batches. {DIVERGING_RANKS}",
+    )
     text = _backend_fault(transport, statuses, named) or (
-        f"{_late_or_dead(transport, named, _FAILED in statuses.values())}; if a rank has fewer "
-        "batches or stops earlier, write 'with optimizer.join():' around the loop (under "
-        "quantized_gradients(), use the join() of DDP or of Horovod); and call "
-        "eval(), averaged() and checkpoint.save() on all ranks, outside 'if rank == 0'. The "
+        f"{_late_or_dead(transport, named, _FAILED in statuses.values())}; {causes}. The "
         f"backend said: {cause}"
     )
     return transport.peer_error(text, tuple(named or ()))
@@ -204,5 +208,5 @@ def _late_or_dead(transport: BackendTransport, named: list[int] | None, timed_ou
         return f"{text}; the connection was lost before that time, so a rank has probably ended"
     return (
         f"{text}; if a rank is only slow, because it evaluates or saves alone, set a larger "
-        "timeout, for the job or the optimizer"
+        f"timeout, for the job{advice(' or the optimizer')}"
     )

@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from consensus_opt._advice import advice
 from consensus_opt.backends import horovod_join, process_groups
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.horovod import (
@@ -107,8 +108,8 @@ def _warn_of_fallback(problem: str) -> None:
         _HAS_WARNED.set()
         warnings.warn(
             f"rounds go through Horovod, and wait for its cycles, because {problem}. Start with "
-            "horovodrun --network-interface NAME, and open the TCP ports between the nodes; or "
-            'pass transport="horovod" to hvd.DistributedOptimizer',
+            "horovodrun --network-interface NAME, and open the TCP ports between the nodes"
+            + advice('; or pass transport="horovod" to hvd.DistributedOptimizer'),
             stacklevel=2,
         )
 

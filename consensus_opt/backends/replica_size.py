@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Literal, TypeAlias
 
+from consensus_opt._advice import advice
 from consensus_opt.backends.launcher import local_size
 from consensus_opt.errors import integer
 from consensus_opt.transports import Transport
@@ -31,10 +32,11 @@ def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}
         )
     if world % size:
         divisors = ", ".join(str(each) for each in range(1, world + 1) if world % each == 0)
+        how = advice(f"write {by_node}", "give --replica-size one of these, or leave it out")
         raise ValueError(
             f"replica_size is {size}{' (the ranks of this node)' * (given == 'node')}, and the job "
             f"has {world} ranks; it must divide that number: {divisors}; start equally many ranks "
-            f"on each node, and write {by_node}"
+            f"on each node, and {how}"
         )
     return size
 

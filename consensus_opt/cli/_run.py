@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import click
@@ -15,10 +16,42 @@ _OPTIONS = "PYTHON_CONSENSUS_OPT"
 """The deepspeed launcher exports this to all nodes, because its name begins with PYTHON."""
 _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
 """Matches a Python with a flag that makes it ignore ``PYTHONPATH`` or ``sitecustomize``."""
+_CHECK = """import sys
+sys.path.insert(0, sys.argv[1])
+sys.path = [path for path in sys.path if path]  # without the application's own modules
+from consensus_opt.integrations.autopatch._switch_options import read_method
+try:
+    read_method(sys.argv[2])
+except ValueError as error:
+    sys.exit(f"consensus-opt: {error}")
+"""
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
-@click.option("--bits", type=click.Choice(["4", "8"]), default="4", show_default=True)
+@click.option(
+    "--method",
+    metavar="TEXT",
+    help="A name or a call, such as controlled_streaming, 'dppf(period=4)' or "
+    "'consensus_control(\"ring\")'.  [default: quantized_gradients]",
+)
+@click.option(
+    "--total-steps",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Optimizer steps of the whole training, also those before a resume. The last one averages "
+    "the workers.  [default: what Trainer, Lightning or DeepSpeed's scheduler says]",
+)
+@click.option(
+    "--records",
+    type=click.Path(dir_okay=False, writable=True),
+    metavar="PATH",
+    help="A file to which rank 0 appends what consensus-opt report draws.",
+)
+@click.option(
+    "--bits",
+    type=click.Choice(["4", "8"]),
+    help="Bits per value of the quantized gradients, without --method.  [default: 4]",
+)
 @click.option(
     "--replica-size",
     type=click.IntRange(1),
@@ -32,21 +65,35 @@ _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
 )
 @click.argument("command", nargs=-1, required=True)
 def run(
-    bits: str, replica_size: int | None, check_identical: bool, command: tuple[str, ...]
+    method: str | None,
+    total_steps: int | None,
+    records: str | None,
+    bits: str | None,
+    replica_size: int | None,
+    check_identical: bool,
+    command: tuple[str, ...],
 ) -> None:
-    """Run COMMAND with quantized gradients under DDP, Horovod and DeepSpeed.
+    """Run an unedited training COMMAND with a method of this package.
 
     Write it before a launcher or an application, or before python after mpirun and srun:
 
-    consensus-opt run -- torchrun --nproc-per-node 8 train.py
+    consensus-opt run --method controlled_streaming -- horovodrun -np 8 python train.py
     """
-    options = f"bits={bits},replica-size={replica_size or 'auto'}"
+    options = f"bits={bits or 4},replica-size={replica_size or 'auto'}"
     if not check_identical:
         options += ",check-identical=no"
+    if method is not None:
+        _check_method(method, bits)
+        options += f",method={_encoded(method)}"
+    if total_steps is not None:
+        options += f",total-steps={total_steps}"
+    if records:
+        options += f",records={_encoded(os.path.abspath(os.path.expanduser(records)))}"
     variables = _variables(options)
     program, *arguments = command
     if _ISOLATED.match(" ".join([Path(program).name, *arguments])):
-        click.echo("consensus-opt: Nothing is quantized under python -E, -I or -S.", err=True)
+        effect = "--method has no effect" if method else "Nothing is quantized"
+        click.echo(f"consensus-opt: {effect} under python -E, -I or -S.", err=True)
     # Python ignores these signals, and the command would inherit that.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
@@ -59,6 +106,24 @@ def run(
         click.echo(f"consensus-opt: cannot run {program!r}: {error}", err=True)
         status = 127 if isinstance(error, FileNotFoundError) else 126  # as in a shell
         raise SystemExit(status) from None
+
+
+def _check_method(text: str, bits: str | None) -> None:
+    """Exit if the text describes no method. Another process finds out, because it needs torch."""
+    if bits is not None:
+        raise click.UsageError(
+            f"--bits {bits} does not go with --method; leave one out, or write "
+            f"--method 'quantized_gradients(bits={bits})'."
+        )
+    root = str(Path(__file__).absolute().parents[2])
+    checked = subprocess.run([sys.executable, "-c", _CHECK, root, text], stdin=subprocess.DEVNULL)
+    if checked.returncode:
+        raise SystemExit(2)
+
+
+def _encoded(text: str) -> str:
+    """Return hexadecimal digits, because ssh, pdsh and srun each interpret other characters."""
+    return os.fsencode(text).hex()
 
 
 def _variables(options: str) -> dict[str, str]:

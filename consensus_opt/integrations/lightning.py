@@ -14,12 +14,16 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
-import torch
-
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
-from consensus_opt.integrations.replicas import Replicas, averaged, end_training, metrics
+from consensus_opt.integrations.replicas import (
+    Replicas,
+    averaged,
+    compute_gradients_first,
+    end_training,
+    metrics,
+)
 from consensus_opt.integrations.worker_checkpoints import needing_mean
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, require
@@ -90,8 +94,7 @@ class ConsensusStrategy(DDPStrategy):
         self.optimizers = [self._replicas.wrap(o, self._method, options) for o in self.optimizers]
         for each in self._wrapped():
             each.workers.handshake(Call.LOAD if trainer.ckpt_path else Call.START)
-            if each.method.adds_differences and _calls_closure_once(each.inner):
-                each.register_step_pre_hook(_gradients_first)
+            compute_gradients_first(each)
 
     def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """Step, and pass ``optimizer.summary()`` to the loggers every ``log_every_n_steps``."""
@@ -228,24 +231,6 @@ def _check_hook(hook: Any) -> None:
             "trainer.world_size",
             stacklevel=3,
         )
-
-
-def _calls_closure_once(optimizer: Any) -> bool:
-    """Return whether ``step`` is known to call the closure exactly once, before the update."""
-    is_from_torch = type(optimizer).__module__.startswith("torch.optim.")
-    return is_from_torch and not isinstance(optimizer, torch.optim.LBFGS)
-
-
-def _gradients_first(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run Lightning's closure, which calls ``training_step``, before the step.
-
-    Inside the step it would wait for the round in flight, and see rescaled Adam hyperparameters.
-    """
-    if (closure := kwargs.get("closure")) is None:
-        return None
-    with torch.enable_grad():
-        loss = closure()
-    return args, kwargs | {"closure": lambda: loss}
 
 
 class LocalMixedPrecision(MixedPrecision):

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from numbers import Integral
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from consensus_opt.backends import process_groups
@@ -87,6 +88,27 @@ class Replicas:
         levels = (TorchTransport(group, self._timeout) for group in (self.group, self._across))
         options["transport"] = HierarchicalTransport(*levels)
         return ConsensusOptimizer(optimizer, method, **options)
+
+
+def compute_gradients_first(optimizer: ConsensusOptimizer) -> None:
+    """Under streaming, run a closure before the step, such as Lightning's with ``training_step``.
+
+    Inside the step it would wait for the round in flight, and see rescaled Adam hyperparameters.
+    Only torch's own optimizers are known to call a closure exactly once, before the update.
+    """
+    inner = optimizer.inner
+    is_from_torch = type(inner).__module__.startswith("torch.optim.")
+    calls_it_once = is_from_torch and not isinstance(inner, torch.optim.LBFGS)
+    if optimizer.method.adds_differences and calls_it_once:
+        optimizer.register_step_pre_hook(_run_closure)
+
+
+def _run_closure(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    if (closure := kwargs.get("closure")) is None:
+        return None
+    with torch.enable_grad():
+        loss = closure()
+    return args, kwargs | {"closure": lambda: loss}
 
 
 @contextmanager

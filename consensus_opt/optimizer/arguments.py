@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from consensus_opt._advice import advice
 from consensus_opt.methods.method import Method
 from consensus_opt.rounds.context import Context
 from consensus_opt.transports.compressors import compressor
@@ -60,7 +61,7 @@ def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
             "model has SyncBatchNorm layers, which synchronize ranks in each forward and backward "
             "pass, so that little is saved, and ranks with fewer batches are waited for; leave "
             "convert_sync_batchnorm (often an option --sync-bn) out: each worker then has "
-            "statistics of its own, and averaged() those of the mean model",
+            "statistics of its own" + advice(", and averaged() those of the mean model"),
             stacklevel=3,
         )
 

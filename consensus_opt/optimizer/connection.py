@@ -7,6 +7,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.gradients.averager import remove_hooks_across_workers
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -71,6 +72,7 @@ class Connection(Wrapper):
             self._is_connected = True
             if self._is_scripts_own:
                 Connection.is_in_use = True
+                UNDER_PREFIX.clear()
             self._shards = keeper.context.shards.size
             transport.attach(self)
             keeper.hook_gradients(self, is_default)

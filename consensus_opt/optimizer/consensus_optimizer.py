@@ -378,11 +378,12 @@ class ConsensusOptimizer(Collectives):
                 self._overwritten.restore()
         elif not self.method.keeps_workers_identical:  # otherwise it needs no state
             self._keeper.reset_memory()
-            warnings.warn(
-                f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "
-                f"ConsensusOptimizer; the communication clock stays at {self.clock}",
-                stacklevel=2,
-            )
+            if self._is_scripts_own:  # consensus-opt run counts the earlier steps in other ways
+                warnings.warn(
+                    f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "
+                    f"ConsensusOptimizer; the communication clock stays at {self.clock}",
+                    stacklevel=2,
+                )
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 

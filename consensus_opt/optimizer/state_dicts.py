@@ -97,6 +97,11 @@ def with_rounds(inner: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
     return {**inner, "param_groups": groups, KEY: own}
 
 
+def without_entry(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a state dict in which only the first group carries the state of rounds, as text."""
+    return {name: value for name, value in state.items() if name != KEY}
+
+
 def take_carried(optimizer: Any) -> dict[str, Any] | None:
     """Remove the state of rounds from the first group of a loaded optimizer, and return it."""
     text = optimizer.param_groups[0].pop(KEY, None) if optimizer.param_groups else None

@@ -14,6 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
+from consensus_opt._advice import advice
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.deprecation import moved
@@ -66,9 +67,13 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
     name = "forward_sync_buffers"
     if name not in signature(DDP).parameters:  # an older release of torch
         name = "broadcast_buffers"
+    how = advice(
+        f"write DDP(model, {name}=False)",
+        "use the application's flag, such as Trainer's --ddp_broadcast_buffers False",
+    )
     return (
         "DDP broadcasts the model's buffers, such as BatchNorm's statistics, between the nodes in "
-        f"each forward pass, and waits for that; to stop it, write DDP(model, {name}=False)."
+        f"each forward pass, and waits for that; to stop it, {how}."
     )
 
 

@@ -5,7 +5,7 @@ strings.
 """
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import count
 from multiprocessing.util import Finalize
@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from consensus_opt._advice import advice, as_flag
 from consensus_opt.backends.ddp import between_workers
 from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -33,6 +34,7 @@ from consensus_opt.quantized._limits import check_fixed_size
 from consensus_opt.quantized._records import StepRecorder
 from consensus_opt.rounds.monitoring._job import Job, one_worker_warning
 from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.rounds.monitoring.telemetry import Sink, tell
 from consensus_opt.rounds.parameters import Announcer
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports import SoloTransport, Transport
@@ -92,6 +94,7 @@ class QuantizedState:
         self._exchange.timing = self._timer.waiting
         self._recorder = StepRecorder(self._exchange)
         self._announcer = Announcer([])
+        self._sinks: Sequence[Sink] = ()
         self._clock = 0
         self._has_warned = False
 
@@ -119,9 +122,9 @@ class QuantizedState:
 
     def _start_log(self, ddp: DDP) -> None:
         job = self._connection.job
-        advice = advice_on_buffers([ddp])
-        self._connection.log.start(job, type(ddp).__name__, self._clock, advice=advice)
-        warning = one_worker_warning(job, lambda name, value: f"{name}={value!r}")
+        on_buffers = advice_on_buffers([ddp])
+        self._connection.log.start(job, type(ddp).__name__, self._clock, advice=on_buffers)
+        warning = one_worker_warning(job, _spell)
         if warning and not self._has_warned:
             self._has_warned = True
             warnings.warn(warning, stacklevel=1)
@@ -139,7 +142,9 @@ class QuantizedState:
         if connection.job.workers > 1:
             record = self._recorder.end_step(self._clock)
             idle_seconds = self._timer.take_idle_seconds(device, record.wait_seconds)
-            connection.log.add(record, connection.job, idle_seconds)
+            record = connection.log.add(record, connection.job, idle_seconds)
+            for sink in self._sinks:
+                tell(sink, record)
 
     def _find(self, parameter: Tensor) -> DDP:
         """Return the DDP that has this state, and remove it from what that DDP would pickle."""
@@ -171,6 +176,10 @@ def quantized_hook(
     if bucket.is_last() and not is_capturing(parameter.device):
         state._end_step(parameter.device)
     return future
+
+
+def _spell(name: str, value: object) -> str:
+    return advice(f"{name}={value!r}", as_flag(name, value))
 
 
 @cache
@@ -214,10 +223,12 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
 
 
 def connected_state(
-    ddp: DDP, bits: int, replica_size: ReplicaSize, check_identical: bool = True
+    ddp: DDP, method: Method, replica_size: ReplicaSize, sinks: Sequence[Sink]
 ) -> QuantizedState:
     """Return a state for a DDP whose ``register_comm_hook`` is not called with it; collective."""
-    state = QuantizedState(bits=bits, replica_size=replica_size, check_identical=check_identical)
+    state = QuantizedState()
+    state._set_up(method, replica_size)
+    state._sinks = sinks
     state._serve(ddp)
     return state
 

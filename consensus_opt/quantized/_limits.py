@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from consensus_opt._advice import advice
 from consensus_opt.elastic.store import configured_address
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
@@ -13,8 +14,11 @@ def check_fixed_size() -> None:
     """Raise ``ValueError`` in an elastic job."""
     if configured_address() or os.environ.get("HOROVOD_ELASTIC") == "1":
         raise ValueError(
-            "this job is elastic, and quantized_gradients() needs the same ranks in every backward "
-            "pass; write controlled_streaming(), or start a job of fixed size"
+            advice(
+                "this job is elastic, and quantized_gradients() needs the same ranks in every "
+                "backward pass; write controlled_streaming(), or start a job of fixed size",
+                "this job is elastic, and consensus-opt run needs a job of fixed size",
+            )
         )
 
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils import parametrize
 
+from consensus_opt._advice import advice, as_flag
 from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.engine import Engine
@@ -122,6 +123,10 @@ class Context:
     def is_rank_0(self) -> bool:
         """Whether this is the first rank of the first worker."""
         return self.job.is_rank_0
+
+    def spell(self, name: str, value: object) -> str:
+        """Return how the user sets an option; warnings give their advice in this form."""
+        return advice(self.engine.spell(name, value), as_flag(name, value))
 
     @cached_property
     def job_rank(self) -> int | None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
+from consensus_opt._advice import advice
 from consensus_opt.errors import NotFiniteError, RankMismatchError
 from consensus_opt.rounds._agreement.handshake import Header
 from consensus_opt.rounds.context import Context
@@ -73,7 +74,7 @@ def check(context: Context, headers: Mapping[int, Header], x: Buckets, all_know:
         context.diagnostics.warn_once("finite", text)
         return
     if not all_know:
-        text += ", after optimizer.connect() with a new transport, such as TorchTransport()"
+        text += advice(", after optimizer.connect() with a new transport, such as TorchTransport()")
         with suppress(RankMismatchError):
             transport.give_up(text)
     raise NotFiniteError(f"{text}. No other worker has applied these values", tuple(ranks))

@@ -7,6 +7,7 @@ from a second thread or a signal handler.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -26,7 +27,9 @@ class Guard:
 
     def __init__(self, transport: Transport, shards: Transport) -> None:
         self._transports = [t for t in (transport, shards) if t.size > 1 and not t.batch]
-        self._transport, self._rank, self._busy = transport, transport.rank, False
+        self._transport = transport
+        self._rank = transport.rank
+        self.held_since: float | None = None  # by the monotonic clock
         self._broken: PeerError | None = None
 
     @contextmanager
@@ -37,7 +40,7 @@ class Guard:
             RuntimeError: If another collective call is running.
             PeerError: After an interrupted call.
         """
-        if self._busy:
+        if self.held_since is not None:
             raise RuntimeError(
                 f"the optimizer was called while rank {self._rank} is in step(), averaged(), "
                 "synchronize() or consensus_distance(), from another thread or a signal handler; "
@@ -47,7 +50,7 @@ class Guard:
             )
         if self._broken is not None:
             raise self._broken
-        self._busy = True
+        self.held_since = time.monotonic()
         try:
             with without_autocast():
                 if self._transport.drain is not None:
@@ -63,7 +66,7 @@ class Guard:
                 transport.abandon()
             raise
         finally:
-            self._busy = False
+            self.held_since = None
 
     def _interrupted_error(self, error: BaseException) -> PeerError:
         cause = f"{type(error).__name__} {error}".strip().split("\n")[0]

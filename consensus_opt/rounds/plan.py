@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.profiler import record_function
 
+from consensus_opt._advice import advice
 from consensus_opt.methods.averaging import Leader, Weighted
 from consensus_opt.methods.consensus_distance import Sketch, of_squares
 from consensus_opt.methods.control import Forecast, Outcome
@@ -159,7 +160,7 @@ def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[
     force = context.method.force
     at = state.clock, context.total_steps, lr, peak
     if context.total_steps is None:
-        context.diagnostics.check_schedules(force, lr, peak, context.engine.spell)
+        context.diagnostics.check_schedules(force, lr, peak, context.spell)
     pull = force.pull.at(*at)
     if force.radius is None:
         return pull, force.push.at(*at)
@@ -197,10 +198,13 @@ def _weights(context: Context, state: State, changes: Changes) -> Matrix:
     sums, steps = transport.gather(own).numpy().T
     precedes_training = context.method.mix_first and state.clock == 1  # and so a closure's loss
     if not steps.any() and average.by == "loss" and not precedes_training:
+        how = advice(
+            "write optimizer.report_loss(loss) before optimizer.step(), or give step() a closure",
+            "this script's optimizer does not see the loss, so choose another --method",
+        )
         raise ValueError(
             f"{average} needs the training loss of each worker, and none was reported since "
-            "the last round; write optimizer.report_loss(loss) before optimizer.step(), or "
-            "give step() a closure"
+            f"the last round; {how}"
         )
     measured = np.where(steps > 0, sums / np.maximum(steps, 1), np.inf)
     return average.weights(np.nan_to_num(measured, nan=np.inf))

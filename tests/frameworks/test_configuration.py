@@ -62,7 +62,7 @@ def test_the_command_line_gives_options_and_its_saved_configuration_loads(tmp_pa
         ("quantised_gradients", 'did you mean "quantized_gradients"'),
         ("quantized_gradients(bits=5)", 'write "bits": 4'),
         ("quantized_gradients(bits=", "no call with keywords"),
-        ("local_sgd(8)", "no call with keywords"),
+        ("local_sgd(8, 2)", "no call with keywords"),
         ("local_sgd(period=print())", "plain values"),
         ({"bits": 8}, "has to name one method"),
         ({}, "has to name one method"),

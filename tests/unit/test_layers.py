@@ -25,6 +25,7 @@ LAYERS = (
     "transports",
     "topology",
     "errors",
+    "_advice",
     "patching",
     "deprecation",
 )

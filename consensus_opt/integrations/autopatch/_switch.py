@@ -1,24 +1,29 @@
 """What ``consensus-opt run`` changes in a process that trains; ``patching.py`` has the list.
 
 Each library has its own module, and ``_switch_job.py`` holds what they share. A method that the
-script sets up itself takes precedence. If gradients stay in full precision, one line says why.
+script sets up itself takes precedence. If the command has no effect, one line says why.
 """
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt.integrations.autopatch import (
     _switch_ddp,
+    _switch_ddp_steps,
     _switch_deepspeed,
     _switch_env_file,
     _switch_horovod,
+    _switch_step,
 )
-from consensus_opt.integrations.autopatch._switch_job import Job, Options, place
+from consensus_opt.integrations.autopatch._switch_job import Job
+from consensus_opt.integrations.autopatch._switch_notices import place
+from consensus_opt.integrations.autopatch._switch_options import Options
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.rounds.engine import Engine
 
@@ -33,7 +38,7 @@ _FSDP = (
 _UNKNOWN = (
     "in this job, whose gradients take no way that consensus-opt run knows; in place of an "
     "all-reduce of your own, write model = DistributedDataParallel(model), or under MPI optimizer "
-    "= ConsensusOptimizer(optimizer, quantized_gradients())"
+    "= ConsensusOptimizer(optimizer, method)"
 )
 
 
@@ -41,32 +46,39 @@ _UNKNOWN = (
 def start(options: str) -> Job:
     """Patch the libraries, once; ``options`` are as in ``"bits=4,replica-size=auto"``."""
     job = Job(Options.parse(options))
-    _switch_ddp.install(job)
+    if not Connection.is_in_use:
+        UNDER_PREFIX.set()
+    wrappers = _switch_ddp.install(job)
+    if job.options.has_local_steps:
+        job.training.ask_frameworks()
+        _switch_step.install([partial(_switch_ddp_steps.adopt, job, wrappers)])
     _switch_horovod.install(job)
     _switch_deepspeed.install(job)
     _switch_env_file.install()
-
-    def after_step(optimizer: Any, *_: Any) -> None:
-        _report_unhandled(job, optimizer)
-
-    register_optimizer_step_post_hook(after_step)
+    register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
     return job
 
 
-def _report_unhandled(job: Job, optimizer: Any) -> None:
+def _report_unhandled(job: Job, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
     """After an optimizer's step, report gradients that none of the patches has taken over."""
     is_due = job.has_unreported_subgroup or not job.is_handled
-    if not is_due or Connection.is_in_use or torch.compiler.is_compiling():
+    if not is_due or torch.compiler.is_compiling():
         return
     if all(group.get("lr") == 0 for group in optimizer.param_groups):
         return  # torch.distributed.checkpoint takes such a step only to create the state
-    job.report_unquantized(_reason(job, optimizer))
+    if Connection.is_in_use:
+        job.yield_to_script()
+    elif job.has_unreported_subgroup or not job.awaits_optimizer:
+        job.step_aside(_reason(job, optimizer))
+    elif id(optimizer) in have_stepped:  # in the first step, that of DDP may be still to come
+        job.report_missing_optimizer()
+    have_stepped.add(id(optimizer))
     job.has_unreported_subgroup = False
 
 
 def _reason(job: Job, optimizer: Any) -> str:
     if job.has_unreported_subgroup:
-        return _SUBGROUP
+        return "over a sub-group of the ranks" if job.options.has_local_steps else _SUBGROUP
     if place().size == 1:
         return "in a job of one process; start several, as with torchrun"
     if any(map(_is_sharded, Engine(optimizer).parameters())):

@@ -1,4 +1,4 @@
-"""``consensus-opt run`` under DistributedDataParallel: each DDP gets ``quantized_hook``.
+"""``consensus-opt run`` under DistributedDataParallel: each DDP gets a communication hook of ours.
 
 A reducer accepts only one communication hook, and the script may register its own after it has
 constructed the DDP. So each new DDP gets a placeholder, to which later registrations are
@@ -7,33 +7,41 @@ redirected. When the first bucket arrives, the placeholder chooses the hook that
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from inspect import signature
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt.backends.ddp import hook_for_worker, restrict, unrestrict
 from consensus_opt.integrations.autopatch._switch_job import Job
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import wrap
+from consensus_opt.patching import patched, wrap
 from consensus_opt.quantized._hook import connected_state, quantized_hook
+from consensus_opt.rounds.monitoring.run_log import RunLog
 
 _ALL_REDUCE = default_hooks.allreduce_hook
-_REPLACEABLE = (_ALL_REDUCE, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
+_IN_16_BITS = (default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
+_REPLACEABLE = (_ALL_REDUCE, *_IN_16_BITS)
 """The hooks that only compute a mean. Their state is a process group, or None for all ranks."""
 
 
-def install(job: Job) -> None:
+def install(job: Job) -> Wrappers:
     """Patch the construction of DDP, and torch's functions that register a hook with a reducer."""
-    patches = _Patches(job)
-    wrap(DDP, "__init__", patches.construct)
-    wrap(DDP, "__setstate__", patches.construct)
-    wrap(dist, "_register_comm_hook", patches.register)
-    wrap(dist, "_register_builtin_comm_hook", patches.register)
+    wrappers = Wrappers(job)
+    wrap(DDP, "__init__", wrappers.construct)
+    wrap(DDP, "__setstate__", wrappers.construct)
+    wrap(DDP, "__getstate__", wrappers.pickle)
+    wrap(dist, "_register_comm_hook", wrappers.register)
+    wrap(dist, "_register_builtin_comm_hook", wrappers.register)
+    wrap(dist, "_broadcast_coalesced", wrappers.broadcast)
+    return wrappers
 
 
 class _CommHook(NamedTuple):
@@ -43,66 +51,135 @@ class _CommHook(NamedTuple):
     function: Any
 
 
-class _Placeholder:
+class Placeholder:
     """Stands in for the communication hook of one DDP.
 
-    ``have_met`` tells whether the construction of that DDP has synchronized the ranks.
+    Attributes:
+        ddp: A weak reference to that DDP.
+        have_met: Whether its construction has synchronized the ranks.
+        has_request: Whether the script has registered a hook.
+        scripts_settings: While the DDP is limited to a worker, the attributes that it had before.
     """
 
-    def __init__(self, job: Job, ddp: DDP, have_met: bool) -> None:
-        self._job = job
-        self._ddp: Any = ref(ddp)
-        self._have_met = have_met
+    def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
+        self.ddp: Any = ref(ddp)
+        self.have_met = have_met
+        self.has_request = False
+        self.scripts_settings: dict[str, bool] = {}
+        self._wrappers = wrappers
         self._requested = _CommHook(None, _ALL_REDUCE)
         self._chosen: _CommHook | None = None
+        self._ruled_out = ""
 
     def request(self, hook: _CommHook) -> None:
         """Record the hook that the script registers, and choose again at the next bucket."""
         self._requested = hook
+        if self._own_hook() or not self.scripts_settings:
+            self._end_limit()
+
+    def _own_hook(self) -> str:
+        """Describe the script's hook if it does more than compute the mean of all ranks."""
+        state, function = self._requested
+        if function in _REPLACEABLE and dist.get_world_size(state) == dist.get_world_size():
+            return ""
+        return f"in a DDP with a hook of its own; do not register {function.__qualname__}"
+
+    @property
+    def obstacle(self) -> str:
+        """Why this DDP cannot take local steps; empty if it can."""
+        if self.ddp()._join_config.enable:
+            return "in DDP's join(), where a rank without data would miss the rounds"
+        return self._ruled_out or self._own_hook()
+
+    def limit_to(self, group: dist.ProcessGroup | None) -> None:
+        """Average only over this worker's ranks from now on; None stands for a single rank."""
+        ddp = self.ddp()
+        if not self.scripts_settings:
+            buffers = ddp.broadcast_buffers
+            self.scripts_settings = {
+                "broadcast_buffers": buffers,
+                "require_backward_grad_sync": True,
+            }
+            self._chosen = _CommHook(*hook_for_worker(ddp, group))
+            restrict(ddp, None, group)
+
+    def rule_out_local_steps(self, reason: str) -> None:
+        """Average over all ranks for good, because one of the DDP's optimizers relies on that."""
+        self._ruled_out = reason
+        self._end_limit()
+
+    def _end_limit(self) -> None:
+        if self.scripts_settings:
+            unrestrict(self.ddp(), self.scripts_settings)
+        self.scripts_settings = {}
         self._chosen = None
 
     def average(self, bucket: Any) -> Any:
         """Pass a bucket on to the chosen hook, and return its future."""
         if self._chosen is None:
             self._chosen = self._choose()
-        return self._chosen.function(self._chosen.state, bucket)
+        state, function = self._chosen
+        if function in _REPLACEABLE:
+            self._wrappers.count_all_reduce(bucket.buffer(), function in _IN_16_BITS)
+        future = function(state, bucket)
+        if function is quantized_hook:
+            self._wrappers.report_traffic(state._connection.log)
+        return future
 
     def _choose(self) -> _CommHook:
-        """Return our hook, unless the script has its own method or a special hook; collective."""
-        job = self._job
+        """Return the hook that quantizes, or else the script's; collective."""
+        job = self._wrappers.job
+        if Connection.is_in_use or self._requested.function.__module__.startswith("consensus_opt."):
+            job.yield_to_script()
+            return self._requested
+        if self._own_hook():
+            job.step_aside(self._own_hook())
+            return self._requested
+        if job.options.has_local_steps:  # until a hidden optimizer calls limit_to()
+            job.await_optimizer()
+            return self._requested
         job.is_handled = True
-        state, function = self._requested
-        if Connection.is_in_use or function.__module__.startswith("consensus_opt."):
-            return self._requested
-        if function not in _REPLACEABLE or dist.get_world_size(state) < dist.get_world_size():
-            name = function.__qualname__
-            job.report_unquantized(f"in a DDP with a hook of its own; do not register {name}")
-            return self._requested
-        replica_size = job.agree_on_replica_size(self._have_met)
-        quantized = connected_state(
-            self._ddp(), job.options.bits, replica_size, job.options.check_identical
-        )
+        replica_size = job.agree_on_replica_size(self.have_met)
+        quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())
         return _CommHook(quantized, quantized_hook)
 
 
-class _Patches:
-    """The wrappers of torch's functions. Each gets the original function as its first argument."""
+class Wrappers:
+    """The DDPs that span the whole job, and the wrappers of torch's functions that find them.
+
+    Attributes:
+        constructions: How many such DDPs there have been.
+        parameters: Its keys are their parameters.
+    """
 
     def __init__(self, job: Job) -> None:
-        self._job = job
+        self.job = job
+        self.constructions = 0
+        self.parameters: Any = WeakIdKeyDictionary()
         self._register_with_reducer = dist._register_comm_hook  # type: ignore[attr-defined]
-        self._placeholders: WeakKeyDictionary[Any, _Placeholder] = WeakKeyDictionary()  # by reducer
+        self._placeholders: WeakKeyDictionary[Any, Placeholder] = WeakKeyDictionary()  # by reducer
+        self._gradient_bytes = 0
+        self._broadcast_bytes = 0
+
+    def holding(self, parameters: Sequence[Tensor]) -> list[Placeholder]:
+        """Return the placeholders of the DDPs that average some of these parameters' gradients."""
+        wanted = set(map(id, parameters))
+        return [
+            each
+            for each in list(self._placeholders.values())
+            if wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
+        ]
 
     def construct(
         self, original: Callable[..., None], ddp: Any, /, *args: Any, **kwargs: Any
     ) -> None:
         """Construct or unpickle a DDP, and give it a placeholder if it spans the whole job."""
         if dist.is_initialized():
-            self._job.announce_rank()
+            self.job.announce_rank()
         original(ddp, *args, **kwargs)
         ranks = ddp.process_group.size()
         if ranks < dist.get_world_size():
-            self._job.has_unreported_subgroup = True
+            self.job.has_unreported_subgroup = True
         elif ranks > 1 and hasattr(ddp, "reducer") and not ddp._use_python_reducer:
             arguments = signature(original).bind(ddp, *args, **kwargs).arguments
             is_new = "module" in arguments  # __setstate__ has no such argument
@@ -110,16 +187,48 @@ class _Patches:
 
     def _add_placeholder(self, ddp: Any, have_met: bool) -> None:
         """Register it with the reducer alone, so that the DDP's attributes and pickle lack it."""
-        placeholder = _Placeholder(self._job, ddp, have_met)
+        placeholder = Placeholder(self, ddp, have_met)
         with suppress(RuntimeError):  # DDP's mixed_precision has registered a hook already
-            self._register_with_reducer(ddp.reducer, placeholder, _Placeholder.average)
+            self._register_with_reducer(ddp.reducer, placeholder, Placeholder.average)
             self._placeholders[ddp.reducer] = placeholder
+            self.constructions += 1
+            if self.job.options.has_local_steps:
+                self.parameters.update(dict.fromkeys(ddp._module_parameters))
+
+    def pickle(self, original: Callable[..., Any], ddp: Any) -> Any:
+        """Return a DDP's state with the script's settings, so that a copy averages gradients."""
+        placeholder = self._placeholders.get(getattr(ddp, "reducer", ddp))
+        with patched(ddp, **(placeholder.scripts_settings if placeholder else {})):
+            return original(ddp)
 
     def register(self, original: Callable[..., None], reducer: Any, *arguments: Any) -> None:
         """Hand the script's first hook to the placeholder. A second one gets torch's own error."""
-        placeholder = self._placeholders.pop(reducer, None)
-        is_builtin = len(arguments) != 2  # such a hook has no state, and is always replaced
-        if placeholder is None:
+        placeholder = self._placeholders.get(reducer)
+        if placeholder is None or placeholder.has_request:
             original(reducer, *arguments)
-        elif not is_builtin:
+            return
+        placeholder.has_request = True
+        is_builtin = len(arguments) != 2  # such a hook has no state, and is always replaced
+        if not is_builtin:
             placeholder.request(_CommHook(*arguments))
+
+    def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        """Count the parameters and buffers that DDP broadcasts to all ranks."""
+        if group.size() == dist.get_world_size():
+            self._broadcast_bytes += sum(each.numel() * each.element_size() for each in tensors)
+        return original(group, tensors, *args, **kwargs)
+
+    def count_all_reduce(self, flat: Tensor, is_in_16_bits: bool) -> None:
+        """Count what this rank sends when DDP averages a bucket over all ranks."""
+        ranks = dist.get_world_size()
+        if flat.is_sparse:
+            self._gradient_bytes += (ranks - 1) * (flat._indices().nbytes + flat._values().nbytes)
+        else:
+            size = 2 * flat.numel() if is_in_16_bits else flat.nbytes
+            self._gradient_bytes += 2 * (ranks - 1) * size // ranks
+
+    def report_traffic(self, log: RunLog) -> None:
+        """Add to a summary what DDP itself has sent since the last call."""
+        log.count_ddp(self._gradient_bytes, self._broadcast_bytes)
+        self._gradient_bytes = 0
+        self._broadcast_bytes = 0

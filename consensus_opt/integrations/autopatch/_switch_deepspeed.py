@@ -14,8 +14,10 @@ from typing import Any
 import torch.distributed as dist
 
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch._switch_job import Job, say_on_rank_0
+from consensus_opt.integrations.autopatch._switch_job import Job
+from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
+from consensus_opt.methods import Method
 
 _SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
 _SAVES_OWN = (
@@ -32,13 +34,13 @@ def install(job: Job) -> None:
 
 def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
     """Create an engine; collective. ``plain`` passes the script's call to DeepSpeed unchanged."""
-    from consensus_opt.integrations.deepspeed import start
+    from consensus_opt.integrations.deepspeed import consensus_of, start
     from consensus_opt.integrations.deepspeed._library import init_distributed
 
     config = block.read_config(arguments)
     has_block = block.is_given(arguments)
     if has_block and block.is_disabled(config):
-        job.report_unquantized('under DeepSpeed, because the block says "enabled": false')
+        job.step_aside('under DeepSpeed, because the block says "enabled": false')
     trains = arguments.get("optimizer") is not None or block.at(config, "optimizer.type")
     if not trains or block.is_disabled(config):
         return start(arguments) if has_block else plain()
@@ -46,19 +48,22 @@ def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -
     init_distributed(arguments)
     replica_size = job.agree_on_replica_size(have_met=False)
     if has_block:
+        job.yield_to_script()
         return _start_with_scripts_block(arguments)
     if dist.get_world_size() == 1:
         return plain()
     try:
-        _check_quantized(arguments, config)
+        _check(arguments, config, job.options.method)
     except (ImportError, ValueError) as error:
-        job.report_unquantized(f"under DeepSpeed: {error}")
+        job.step_aside(f"under DeepSpeed: {error}")
         return plain()
 
-    config[block.BLOCK] = {"method": job.options.method(), "replica_size": replica_size}
+    config[block.BLOCK] = {"method": job.options.method, "replica_size": replica_size}
     job.is_handled = True
     with block.only_config(arguments):
-        return start(arguments | {"config": config}, _is_scripts_own=False)
+        result = start(arguments | {"config": config}, _is_scripts_own=False)
+    job.follow(consensus_of(result[0]))
+    return result
 
 
 def _start_with_scripts_block(arguments: dict[str, Any]) -> Any:
@@ -73,14 +78,15 @@ def _start_with_scripts_block(arguments: dict[str, Any]) -> Any:
     return result
 
 
-def _check_quantized(arguments: dict[str, Any], config: dict[str, Any]) -> None:
-    """Raise what the adapter would raise for quantized gradients, without creating an engine."""
+def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) -> None:
+    """Raise what the adapter would raise for this method, without creating an engine."""
     from consensus_opt.integrations.deepspeed import _config as configuration
     from consensus_opt.integrations.deepspeed._library import check_version
 
     check_version()
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
-    configuration.check_quantized(config, arguments["model"])
-    configuration.check_exchange(config, arguments["model"])
+    if method.keeps_workers_identical:
+        configuration.check_quantized(config, arguments["model"])
+        configuration.check_exchange(config, arguments["model"])
     configuration.engine_config(config, workers=1, optimizer=None)  # raises for refused settings

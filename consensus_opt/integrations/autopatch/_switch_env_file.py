@@ -27,6 +27,9 @@ def install() -> None:
 
 
 def _use_copy() -> None:
+    # DeepSpeed lists the variables in srun's --export, where a comma would end their values.
+    for variable in os.environ.keys() & {"PYTHON_CONSENSUS_OPT", "PYTHON_CONSENSUS_OPT_IFNAME"}:
+        os.environ[variable] = os.environ[variable].replace(",", "+")
     descriptors = Path(f"/proc/{os.getpid()}/fd")
     if not descriptors.is_dir():
         return

@@ -7,19 +7,26 @@ imported only when the script creates an optimizer.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from inspect import getmodule, signature
 from threading import current_thread, main_thread
 from typing import Any
+
+import torch
+from torch import nn
 
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
 from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.autopatch._switch_job import LACKS_COMMAND, Job
+from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.quantized._limits import check_fixed_size
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
@@ -79,32 +86,74 @@ def _create_optimizer(
     bound = signature(original).bind(*args, **kwargs)
     bound.apply_defaults()
     arguments = bound.arguments
-    method = job.options.method()
+    method = job.options.method
     if arguments["process_set"].process_set_id != 0:
         job.has_unreported_subgroup = True
         return original(*args, **kwargs)
     if hvd.size() == 1:
         return original(*args, **kwargs)
+    if job.options.has_local_steps:  # these two only change how gradients would be sent
+        arguments |= {"compression": hvd.Compression.none, "gradient_predivide_factor": 1.0}
     try:
         check_fixed_size()
         refuse_gradient_options(arguments["compression"], arguments["op"], 1.0, method)
     except ValueError as error:
-        job.report_unquantized(f"under Horovod: {error}")
+        job.step_aside(f"under Horovod: {error}")
         return original(*args, **kwargs)
 
     replica_size = _agree_on_replica_size(job)
-    job.is_handled = True
+    arguments["named_parameters"] = named = list(arguments["named_parameters"] or ())
+    model = _find_model(arguments["optimizer"], named) if job.options.has_local_steps else None
     optimizer = hvd.DistributedOptimizer(
         **arguments,
         method=method,
         replica_size=replica_size,
+        model=model,
+        transport="gloo",  # so that no round comes between the script's own calls of Horovod
         broadcast=False,
         _is_scripts_own=False,
     )
-    # The script's checkpoints hold the same state as without the command.
-    optimizer.register_state_dict_post_hook(lambda *_: optimizer.inner.state_dict())
+    optimizer.register_state_dict_post_hook(_scripts_state)
+    job.follow(optimizer)
     guards.activate()
     return optimizer
+
+
+def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
+    """Return the same state as without the command. Local steps add their clock, as text."""
+    if optimizer.method.keeps_workers_identical:
+        return optimizer.inner.state_dict()
+    return without_entry(state)
+
+
+def _find_model(optimizer: Any, named: list[Any]) -> nn.Module:
+    """Return the modules that an optimizer trains, because their buffers belong to the mean model.
+
+    Horovod is given only parameters, which do not know their module. So this takes the largest
+    modules that train nothing else, without any wrapper that only some ranks may have.
+    """
+    position = {id(p): index for index, p in enumerate(Engine(optimizer).parameters())}
+    allowed = position.keys() | {id(pair[1]) for pair in named if isinstance(pair, tuple)}
+    modules = [each for each in gc.get_objects() if issubclass(type(each), nn.Module)]
+    candidates = []
+    for module in modules:
+        with suppress(AttributeError):  # a module whose constructor has not run
+            trained = {id(p) for p in nn.Module.parameters(module) if p.requires_grad}
+            if trained <= allowed and trained & position.keys():
+                candidates.append(module)
+    chosen: dict[int, nn.Module] = {}  # by the position of its first parameter
+    for module in sorted(candidates, key=_preference):
+        new = [position.pop(id(p)) for p in module.parameters() if id(p) in position]
+        if new:
+            chosen[min(new)] = module
+    ordered = [chosen[first] for first in sorted(chosen)]
+    return ordered[0] if len(ordered) == 1 else nn.ModuleList(ordered)
+
+
+def _preference(module: nn.Module) -> tuple[int, bool, int]:
+    """Sort modules with more tensors first, and a model before its traces and wrappers."""
+    tensors = len([*module.parameters(), *module.buffers()])
+    return -tensors, isinstance(module, torch.jit.ScriptModule), len(list(module.modules()))
 
 
 def _agree_on_replica_size(job: Job) -> ReplicaSize:

@@ -1,4 +1,4 @@
-"""What the patches of ``consensus-opt run`` share: options, a check of the ranks, and notices."""
+"""What the patches of ``consensus-opt run`` share: the options, and a check of the ranks."""
 
 from __future__ import annotations
 
@@ -7,57 +7,40 @@ import math
 import sys
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
-from functools import cache
 from itertools import groupby
+from multiprocessing.util import Finalize
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt.backends import launcher, process_groups
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
 from consensus_opt.errors import PeerError
-from consensus_opt.methods import Method
-from consensus_opt.methods.recipes import quantized_gradients
+from consensus_opt.integrations.autopatch._switch_notices import (
+    NOTICE_SECONDS,
+    place,
+    say,
+    say_on_rank_0,
+)
+from consensus_opt.integrations.autopatch._switch_options import Options
+from consensus_opt.integrations.autopatch._switch_training import Training
+from consensus_opt.integrations.from_json.values import open_sinks
+from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.quantized._hook import compare_options
+from consensus_opt.rounds.monitoring.telemetry import Sink
 
 LACKS_COMMAND = (
     "did not start with consensus-opt run; write it on every node, or after mpirun and srun, and "
     "install the package at the same path on all nodes"
 )
-_NOTICE_SECONDS = 60
-"""After this time at the latest, a rank says for which ranks it is waiting."""
 _POLL_SECONDS = 0.2
-
-
-@dataclass(frozen=True)
-class Options:
-    """The options of ``consensus-opt run``.
-
-    Attributes:
-        text: All options as the command passes them on, such as ``"bits=4,replica-size=auto"``.
-        bits: The bits per value of a gradient.
-        replica_size: The number of ranks per worker, or None to derive it from the nodes.
-        check_identical: Whether the workers compare checksums of their parameters.
-    """
-
-    text: str
-    bits: int
-    replica_size: int | None
-    check_identical: bool
-
-    @classmethod
-    def parse(cls, text: str) -> Options:
-        """Read the text that ``cli/_run.py`` has put into the environment."""
-        values = dict(option.split("=", 1) for option in text.split(","))
-        size = values["replica-size"]
-        checks = values.get("check-identical") != "no"
-        return cls(text, int(values["bits"]), None if size == "auto" else int(size), checks)
-
-    def method(self) -> Method:
-        """Return the method that these options ask for."""
-        return quantized_gradients(self.bits, check_identical=self.check_identical)
+_NO_OPTIMIZER = (
+    "because no torch.optim.Optimizer updates the parameters of DistributedDataParallel, which "
+    "goes on averaging gradients; leave --method out, so that these are quantized"
+)
 
 
 class _Description(NamedTuple):
@@ -68,13 +51,6 @@ class _Description(NamedTuple):
     local_size: int
 
 
-class Place(NamedTuple):
-    """The rank of this process, and the number of ranks in its job."""
-
-    rank: int
-    size: int
-
-
 class Job:
     """One process's view of a job that ``consensus-opt run`` has started.
 
@@ -83,17 +59,65 @@ class Job:
         is_handled: Whether a patch has taken over the gradients, or has said why it does not.
         has_unreported_subgroup: Whether the script averages some gradients over a part of the
             ranks. These stay in full precision, which the next optimizer step reports.
+        awaits_optimizer: Whether a DDP has averaged gradients before local steps have begun.
+        training: Follows the optimizers that take local steps.
     """
 
     def __init__(self, options: Options) -> None:
         self.options = options
         self.is_handled = False
         self.has_unreported_subgroup = False
+        self.awaits_optimizer = False
+        self.training = Training(options.total_steps)
+        self._optimizers = 0
 
-    def report_unquantized(self, reason: str) -> None:
-        """Tell the user why gradients stay in full precision."""
+    def step_aside(self, reason: str) -> None:
+        """Tell the user why the job trains as it would without the command."""
         self.is_handled = True
-        say_on_rank_0(f"Nothing is quantized {reason}.")
+        effect = (
+            "--method has no effect" if self.options.has_local_steps else "Nothing is quantized"
+        )
+        say_on_rank_0(f"{effect} {reason}.")
+
+    def yield_to_script(self) -> None:
+        """Leave the job to the script's own method, and say so if the user has asked for more."""
+        self.is_handled = True
+        UNDER_PREFIX.clear()
+        options = self.options
+        if options.has_local_steps or options.total_steps or options.records:
+            say_on_rank_0(
+                "The script or its configuration has a method of its own, which wins over "
+                "--method, --total-steps and --records."
+            )
+
+    def await_optimizer(self) -> None:
+        """Note that a DDP averages gradients; if no optimizer takes over, say so at exit."""
+        if not (self.is_handled or self.awaits_optimizer):
+            self.awaits_optimizer = True
+            if place().rank == 0:
+                Finalize(None, self.report_missing_optimizer, exitpriority=0)
+
+    def report_missing_optimizer(self) -> None:
+        """Stop waiting for the optimizer of a DDP."""
+        if not self.is_handled and not hasattr(sys, "last_value"):  # which a crash has set
+            self.step_aside(_NO_OPTIMIZER)
+
+    def follow(self, optimizer: ConsensusOptimizer) -> None:
+        """Apply ``--records`` and ``--total-steps`` to an optimizer that a patch has created."""
+        self.is_handled = True
+        optimizer._keeper.monitor.sinks = self.sinks(self._optimizers)
+        self._optimizers += 1
+        if self.options.has_local_steps and optimizer.transport.size > 1:
+            self.training.follow(optimizer)
+        elif self.options.total_steps is not None:
+            optimizer.total_steps = self.options.total_steps
+
+    def sinks(self, number: int = 0) -> list[Sink]:
+        """Return what writes this rank's records; each further optimizer has a numbered file."""
+        if self.options.records is None:
+            return []
+        path = Path(self.options.records)
+        return open_sinks(path.with_stem(f"{path.stem}_{number}") if number else path, place().rank)
 
     def describe_rank(self) -> str:
         """Return this rank's options and its node, in JSON."""
@@ -158,35 +182,10 @@ def _wait_for_ranks(store: Any, keys: list[str], have_met: bool) -> None:
     timeout = process_groups.job_timeout()
     while not store.check(keys):
         waited = math.inf if have_met else time.monotonic() - begun
-        if waited > min(_NOTICE_SECONDS, timeout / 2):
+        if waited > min(NOTICE_SECONDS, timeout / 2):
             absent = tuple(rank for rank, key in enumerate(keys) if not store.check([key]))
             names = ", ".join(map(str, absent))
             if absent and waited > timeout:
                 raise PeerError(f"rank {names} {LACKS_COMMAND}", absent)
-            _say(
-                f"Rank {dist.get_rank()} waits for rank {names}, which is slow or {LACKS_COMMAND}."
-            )
+            say(f"Rank {dist.get_rank()} waits for rank {names}, which is slow or {LACKS_COMMAND}.")
         time.sleep(_POLL_SECONDS)
-
-
-def place() -> Place:
-    """Return this process's place according to a running backend, or else to the launcher."""
-    launch = launcher.place()
-    of_backends = list(launcher.running_backends().values())
-    if of_backends:
-        return Place(*of_backends[0])
-    if launch is not None:
-        return Place(launch.rank, launch.size)
-    return Place(rank=0, size=1)
-
-
-def say_on_rank_0(text: str) -> None:
-    """Print a notice once for the whole job."""
-    if place().rank == 0:
-        _say(text)
-
-
-@cache
-def _say(text: str) -> None:
-    """Print a line once, whatever the application has done to ``logging`` and ``warnings``."""
-    print(f"consensus_opt: {text}", file=sys.stderr, flush=True)

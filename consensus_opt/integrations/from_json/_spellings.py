@@ -5,15 +5,18 @@ from __future__ import annotations
 import ast
 import json
 from collections.abc import Mapping
+from contextlib import suppress
+from inspect import signature
 from typing import Any, TypeAlias
 
-from consensus_opt.integrations.from_json import make, read
-from consensus_opt.integrations.from_json.values import tidied, typed
+from consensus_opt.integrations.from_json import RECIPES, make, read
+from consensus_opt.integrations.from_json.values import TYPES, snake_case, tidied, typed
 from consensus_opt.methods import Method
 
 MethodLike: TypeAlias = str | dict[str, Any] | Method
 _NAMES = ("method", "class_path", "name", "type")
 _ARGUMENTS = ("init_args", "dict_kwargs", "params")
+_COMPONENTS = {each.__name__: each for classes in TYPES.values() for each in classes}
 
 
 def as_method(given: object) -> Method:
@@ -64,19 +67,43 @@ def as_method(given: object) -> Method:
 
 
 def _parsed(text: str) -> Any:
-    """Read a name, an object in JSON, or a call whose arguments are literals with keywords."""
-    try:
+    """Read a name, an object in JSON, or a call. Nothing in the text is evaluated."""
+    with suppress(SyntaxError, TypeError, ValueError, RecursionError):
         if text.lstrip().startswith("{"):
             return json.loads(text)
         if "(" not in text:
             return {"method": text}
         call = ast.parse(text.strip(), mode="eval").body
-        if isinstance(call, ast.Call) and not call.args:
-            arguments = {each.arg: ast.literal_eval(each.value) for each in call.keywords}
-            return {"method": ast.unparse(call.func), **arguments}
-    except (SyntaxError, ValueError):
-        pass
+        if isinstance(call, ast.Call):
+            return _call(call, "method", RECIPES)
     raise ValueError(
         f"method is {text!r}, which is no name, no JSON and no call with keywords and plain "
-        "values; write for example quantized_gradients(bits=8)"
+        "values; write for example controlled_streaming, or dppf(period=4)"
     )
+
+
+def _call(call: ast.Call, key: str, known: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a call as JSON has it, with its name under ``key`` and all arguments by keyword."""
+    path = ast.unparse(call.func)
+    if not all(part.isidentifier() for part in path.split(".")):
+        raise ValueError(path)
+    name = path.rpartition(".")[2]
+    function = known.get(name) or known.get(snake_case(name))
+    positional = list(map(_value, call.args))
+    if function is None and positional:  # the error that follows lists the known names
+        return {key: name, **{str(index): each for index, each in enumerate(positional)}}
+    named = signature(function).bind_partial(*positional).arguments if function else {}
+    for each in call.keywords:
+        if each.arg is None or each.arg in named:
+            raise ValueError(each.arg)
+        named[each.arg] = _value(each.value)
+    return {key: name, **named}
+
+
+def _value(node: ast.expr) -> Any:
+    """Return a literal, a component such as ``Constant(0.5)``, or a word without its quotes."""
+    if isinstance(node, ast.Name):
+        return node.id
+    if isinstance(node, ast.Call) and ast.unparse(node.func) in _COMPONENTS:
+        return _call(node, "type", _COMPONENTS)
+    return ast.literal_eval(node)

@@ -245,7 +245,8 @@ def _arguments(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _argument(kind: type, parameter: inspect.Parameter, value: Any) -> Any:
-    annotation = str(parameter.annotation).replace("Optional", "None")  # as torch writes it
+    # torch writes these two in the older way of the module typing.
+    annotation = str(parameter.annotation).replace("Optional", "None").replace("Tuple", "tuple")
     try:
         return typed("null" if value is None else value, annotation)
     except ValueError as error:

@@ -10,6 +10,7 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
+from consensus_opt._advice import advice
 from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import unaveraged
@@ -36,7 +37,8 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
         context.diagnostics.warn_once(
             "buffers",
             f"not all ranks have the buffer '{saved[0]}', so that it has no mean, and each rank "
-            "keeps its own; if it is a cache, write register_buffer(..., persistent=False)",
+            "keeps its own"
+            + advice("; if it is a cache, write register_buffer(..., persistent=False)"),
         )
     return matching
 
@@ -60,8 +62,11 @@ def without_nan(
         workers = gather_numbers(context.transport, hit.tolist()).nonzero()[:, 0].tolist()
         context.diagnostics.warn_once(
             "buffers with NaN",
-            f"workers {workers} have NaN in buffers, which therefore stay each rank's own; to "
-            "repair BatchNorm statistics write optimizer.synchronize(buffers=Recompute(loader))",
+            f"workers {workers} have NaN in buffers, which therefore stay each rank's own"
+            + advice(
+                "; to repair BatchNorm statistics write "
+                "optimizer.synchronize(buffers=Recompute(loader))"
+            ),
         )
     return [buffers[int(i)] for i in healthy]
 

@@ -182,5 +182,5 @@ def describe_changes(context: Context, is_measured: bool) -> str:
     return (
         f"has its settings rescaled for {workers} workers. {''.join(sorted(changes))}Its learning "
         f"rate is multiplied by {up_to}{most:.3g}, but never exceeds {limit}. The param_groups "
-        f"keep your values, and {context.engine.spell('translate', False)} turns rescaling off."
+        f"keep your values, and {context.spell('translate', False)} turns rescaling off."
     )

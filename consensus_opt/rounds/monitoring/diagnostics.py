@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt._advice import advice
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds._agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
@@ -121,8 +122,8 @@ class Diagnostics:
             if not hasattr(schedule, "follows_lr") or len(set(schedule.bounds)) == 1:
                 continue
             if not schedule.follows_lr or self._rounds_at_peak >= _PLATEAU:
-                advice = spell("total_steps", 10000)
-                self.warn_once("schedule", _constant_schedule(name, schedule, advice))
+                example = spell("total_steps", 10000)
+                self.warn_once("schedule", _constant_schedule(name, schedule, example))
 
     def check_steps(self, own: Header, headers: Mapping[int, Header]) -> None:
         """Look for parameters that have diverged before the first step was counted."""
@@ -142,10 +143,14 @@ class Diagnostics:
         """Count a reference that is rebuilt after a write by the script, and warn of many."""
         self._rebuilds += 1
         if self._rebuilds == PATIENCE:
+            how = advice(
+                "Write less often, apply a mask in the forward pass, or use streaming()",
+                "Use --method streaming",
+            )
             warnings.warn(
                 f"the script has written parameters between steps {PATIENCE} times, and each such "
-                "write costs one broadcast of the model in fp32. Write less often, apply a mask in "
-                "the forward pass, or use streaming(), whose fp16 messages need no reference",
+                "write costs one broadcast of the model in fp32. "
+                f"{how}, whose fp16 messages need no reference",
                 stacklevel=2,
             )
 
@@ -187,37 +192,45 @@ def sample(rows: Sequence[Tensor]) -> int:
 
 
 def _nothing_to_average(ranks: list[int], what: str) -> str:
+    how = advice(
+        ": remove that. For a new DistributedDataParallel, write "
+        "optimizer.models.append(ddp_model); beside transport=, write "
+        "consensus_opt.integrations.ddp.local_gradients(ddp_model)",
+        ", which consensus-opt run cannot turn off",
+    )
     return (
         f"ranks {sorted(ranks)} have bitwise identical {what}: there is nothing to average, and no "
         "communication is saved. Either their gradients are averaged already, by all_reduce, a "
-        "communication hook or hvd.DistributedOptimizer: remove that. For a new "
-        "DistributedDataParallel, write optimizer.models.append(ddp_model); beside transport=, "
-        "write consensus_opt.integrations.ddp.local_gradients(ddp_model). Or they read the same "
+        f"communication hook or hvd.DistributedOptimizer{how}. Or they read the same "
         "batches: give each rank its own, with a DistributedSampler"
     )
 
 
 def _different_rates(own: Header, rates: Mapping[int, float]) -> str:
     each = ", ".join(f"rank {m}: {rate:g}" for m, rate in sorted(rates.items()))
+    how = advice(
+        "write scheduler.step(optimizer.mean_of(loss)), or let it step by epochs, to give all the "
+        "same, or silence this warning if it is meant",
+        "a few steps that GradScaler has skipped are harmless, and otherwise choose a schedule "
+        "that follows the steps, or leave --method out",
+    )
     return (
         f"ranks have different learning rates at step {own.clock} ({each}), as happens where a "
-        "scheduler follows a local loss, or steps with each of unequally many batches; write "
-        "scheduler.step(optimizer.mean_of(loss)), or let it step by epochs, to give all the same, "
-        "or silence this warning if it is meant"
+        f"scheduler follows a local loss, or steps with each of unequally many batches; {how}"
     )
 
 
-def _constant_schedule(name: str, schedule: Any, advice: str) -> str:
+def _constant_schedule(name: str, schedule: Any, example: str) -> str:
     if schedule.follows_lr:
         return (
             f"DPPF does not push, and trains as local SGD: without total_steps its {name} changes "
             "only while the learning rate falls, and that is constant. Give the number of "
-            f"optimizer steps of the training, as in {advice}"
+            f"optimizer steps of the training, as in {example}"
         )
     return (
         f"the {name} is {schedule!r}, which changes over training, and the number of steps is not "
         f"known: it stays at {schedule.at(0, None):g}. Give the number of optimizer steps of the "
-        f"training, as in {advice}"
+        f"training, as in {example}"
     )
 
 

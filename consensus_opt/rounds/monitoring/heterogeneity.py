@@ -11,6 +11,7 @@ from collections import deque
 
 import numpy as np
 
+from consensus_opt._advice import identical_workers
 from consensus_opt.topology.mixing_matrix import Matrix
 
 _MIN_LAG, _MEMORIES = 24, 2.5
@@ -56,5 +57,5 @@ def warning(correlation: float, step: int) -> str:
         f"the workers' data differ: until step {step} each has kept drifting in a direction of its "
         f"own (a correlation of {correlation:.2f}), and the model may end far worse than DDP's. "
         "Shuffle the samples among all nodes, as DistributedSampler(shuffle=True) does. If the "
-        "data cannot move, use quantized_gradients(), which keeps all workers identical"
+        f"data cannot move, use {identical_workers()}, which keeps all workers identical"
     )

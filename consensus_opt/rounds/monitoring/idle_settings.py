@@ -9,7 +9,7 @@ from consensus_opt.rounds.state import State
 
 def check_workers(context: Context) -> None:
     """Warn if several ranks form a single worker, which has nobody to average with."""
-    warning = one_worker_warning(context.job, context.engine.spell)
+    warning = one_worker_warning(context.job, context.spell)
     if warning and not context.is_elastic:
         context.diagnostics.warn_once("one worker", warning)
 
@@ -25,5 +25,5 @@ def check_period(context: Context, state: State, steps: int | None) -> None:
             "period",
             f"the first round is due at step {first}, and training has {steps} steps, so each "
             f"worker trains alone; choose a shorter period, as in "
-            f"{context.engine.spell('period', max(1, steps // 10))}",
+            f"{context.spell('period', max(1, steps // 10))}",
         )

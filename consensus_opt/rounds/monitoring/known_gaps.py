@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from consensus_opt._advice import advice, identical_workers
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_setting
 from consensus_opt.rounds.monitoring.run_log import LOG
@@ -27,9 +28,9 @@ def check(context: Context, tolerance: float) -> None:
     if (workers := context.transport.size) >= _MANY_WORKERS:
         context.diagnostics.warn_once(
             "many workers",
-            f"{workers} workers may end worse than DDP. Use quantized_gradients(), which keeps all "
+            f"{workers} workers may end worse than DDP. Use {identical_workers()}, which keeps all "
             "workers identical, or form fewer workers of several ranks, "
-            f"with {context.engine.spell('replica_size', 'node')} or a number",
+            f"with {context.spell('replica_size', 'node')}{advice(' or a number')}",
         )
     LOG.info(
         "consensus_opt: This method can end at a lower accuracy than DDP; see docs/results.md."
@@ -45,7 +46,7 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
             "trust ratio",
             f"{name} scales its updates by a trust ratio, and diverges if its rate is raised. So "
             "the workers' mean moves less than DDP's model, and may end worse. Use "
-            "quantized_gradients(), which keeps all workers identical, or SGD with momentum",
+            f"{identical_workers()}, which keeps all workers identical, or SGD with momentum",
         )
     if context.method.translate and any(g.get("lr") is None for g in optimizer.param_groups):
         yield (

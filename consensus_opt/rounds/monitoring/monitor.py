@@ -74,7 +74,7 @@ class Monitor:
             advice=advice,
             dense_bytes=context.gradient_bytes(x),
             is_resumed=state.rounds > 0,
-            total_steps_example=context.engine.spell("total_steps", 10000),
+            total_steps_example=context.spell("total_steps", 10000),
         )
 
     def _add_to_log(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
@@ -143,7 +143,7 @@ def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:
 
 def _above_target(context: Context, record: RoundRecord) -> str:
     steering = context.method.steering
-    spell = context.engine.spell
+    spell = context.spell
     assert steering is not None
     limits = [spell("max_bytes", steering.max_bytes)] if steering.max_bytes else []
     limits.append(spell("max_exchanges", steering.max_exchanges))

@@ -61,6 +61,8 @@ class RunLog:
 
     ``bytes_sent`` counts the payload of all rounds. ``unread_checks`` has a function for each
     comparison of identical workers that is in flight, so that the summary can still report it.
+    ``missing_mean`` returns the final warning if the script has not got the mean model.
+    ``consensus-opt run`` sets it, because its user cannot follow the usual advice.
     """
 
     _mean_formed_at = 0.0
@@ -87,6 +89,7 @@ class RunLog:
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
         self.unread_checks: set[Callable[[], Difference | None]] = set()
         self._difference: Difference | None = None  # the first one
+        self.missing_mean: Callable[[], str] | None = None
         # Bytes.
         self.bytes_sent = 0
         self._ddp_bytes = 0
@@ -98,6 +101,9 @@ class RunLog:
         self._gradient_bytes = 0
         self._recorded_gradient_bytes = 0
         self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
+        # What consensus-opt run has seen DDP send.
+        self._ddp_gradient_bytes = 0
+        self._ddp_broadcast_bytes = 0
         # Times.
         self._started = 0.0  # by the wall clock; the others are by the monotonic one
         self._began = 0.0
@@ -182,6 +188,16 @@ class RunLog:
         if self._are_averaged:
             self._gradient_bytes += self._ddp_step_bytes
 
+    def count_ddp(self, gradient_bytes: int, broadcast_bytes: int) -> None:
+        """Count what DDP itself has sent between the workers."""
+        self._ddp_gradient_bytes += gradient_bytes
+        self._ddp_broadcast_bytes += broadcast_bytes
+
+    @property
+    def _averaged_bytes(self) -> int:
+        """The bytes of averaged gradients; those that were inferred include the counted ones."""
+        return max(self._gradient_bytes, self._ddp_gradient_bytes)
+
     def _count_gradients(self, are_averaged: bool | None) -> int:
         """Return the bytes of averaged gradients since the last record, at DDP's size.
 
@@ -194,8 +210,8 @@ class RunLog:
             unseen = (gradient_sample.INTERVAL + 1) * self._ddp_step_bytes
             local = self._ddp_bytes - self._gradient_bytes - unseen
             self._local_ddp_bytes = max(self._local_ddp_bytes, local)
-        new = self._gradient_bytes - self._recorded_gradient_bytes
-        self._recorded_gradient_bytes = self._gradient_bytes
+        new = self._averaged_bytes - self._recorded_gradient_bytes
+        self._recorded_gradient_bytes = self._averaged_bytes
         return new
 
     def add(
@@ -249,8 +265,8 @@ class RunLog:
         seconds = self._last_step - self._began
         found: dict[str, float | None] = {
             "rounds": self._rounds,
-            "bytes_sent": self.bytes_sent + self._gradient_bytes,
-            "gradient_bytes": self._gradient_bytes or None,
+            "bytes_sent": self.bytes_sent + self._averaged_bytes,
+            "gradient_bytes": self._averaged_bytes or None,
             "ddp_bytes": self._ddp_bytes,
             "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
         }
@@ -306,8 +322,10 @@ class RunLog:
         if self._exchanges != self._rounds:
             text += f" with {_counted(self._exchanges, 'exchange')}"
         text += f", and spent {found['wait_share']:.1%} of its time waiting for communication."
-        if averaged := self._gradient_bytes:
+        if averaged := self._averaged_bytes:
             text += f" Gradients that were still averaged between workers took {_size(averaged)}."
+        if broadcast := self._ddp_broadcast_bytes:
+            text += f" In addition, DDP broadcast {_size(broadcast)} of parameters and buffers."
         if (measured := self._measured) is not None:
             when = "" if measured is self._last else f" at step {measured.step}"
             target = f", and its target was {found['target']:.3g}" if "target" in found else ""
@@ -332,7 +350,9 @@ class RunLog:
                 "DPPF never pushed the workers apart; give the length of training, as in "
                 + self._total_steps_example
             )
-        if not (self.has_formed_mean or self.are_workers_equal):
+        if self.missing_mean is not None:
+            texts += filter(None, [self.missing_mean()])
+        elif not (self.has_formed_mean or self.are_workers_equal):
             texts.append(
                 "the mean model was never formed, so what this run evaluated or saved is one "
                 f"worker's model; {ADVICE}"

@@ -8,6 +8,7 @@ from itertools import compress
 import torch
 from torch import nn
 
+from consensus_opt._advice import advice
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.tensors import checksum, has_mean, local
@@ -62,24 +63,31 @@ def check(context: Context, before: Named) -> Named:
         values = [f"{now[n].item():.5g} {checksum(local(buffers[n]) == 0)}" for n in learning]
         context.diagnostics.note("learning buffers", learning_buffers(learning), values)
     if parameters := [name for name in changed if name not in buffers]:
+        how = advice(
+            "Wrap each optimizer in a ConsensusOptimizer; for a moving average write "
+            "requires_grad_(False), and for a rank's own experts parameter.allreduce = False",
+            "Unless they are a moving average of others, leave --method out",
+        )
         context.diagnostics.warn_once(
             "unaveraged",
             f"{len(parameters)} parameters of the model train and are in no round, so that workers "
-            f"drift apart in them: {', '.join(parameters[:5])}. Wrap each optimizer in a "
-            "ConsensusOptimizer; for a moving average write requires_grad_(False), and for a "
-            "rank's own experts parameter.allreduce = False",
+            f"drift apart in them: {', '.join(parameters[:5])}. {how}",
         )
     return now
 
 
 def learning_buffers(names: Sequence[str]) -> str:
     """Return the warning that workers update these buffers independently."""
+    how = advice(
+        "train it as a parameter. To evaluate with each worker's own buffers, write "
+        "optimizer.eval(buffers='local'). Before you make pruning masks, call "
+        "optimizer.synchronize() on all ranks (Horovod: synchronize_models()), and prune again "
+        "with importance_scores=layer.weight_orig",
+        "leave --method out",
+    )
     return (
         f"{len(names)} buffers of the model change in training: {', '.join(names[:5])}. DDP "
         "keeps buffers identical on all ranks; here each worker learns its own, and their mean "
         "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
-        "an option such as sync_codebook=True), or train it as a parameter. To evaluate with "
-        "each worker's own buffers, write optimizer.eval(buffers='local'). Before you make "
-        "pruning masks, call optimizer.synchronize() on all ranks (Horovod: synchronize_models()), "
-        "and prune again with importance_scores=layer.weight_orig"
+        f"an option such as sync_codebook=True), or {how}"
     )

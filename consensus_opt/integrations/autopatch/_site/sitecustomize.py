@@ -18,8 +18,9 @@ def _start():
     try:
         switch = import_module("consensus_opt.integrations.autopatch._switch")
     except ImportError as error:
-        text = "consensus_opt: Nothing is quantized in {} ({}); install consensus-opt there.\n"
-        sys.stderr.write(text.format(sys.executable, error))
+        effect = "--method has no effect" if "method=" in _OPTIONS else "Nothing is quantized"
+        text = "consensus_opt: {} in {} ({}); install consensus-opt there.\n"
+        sys.stderr.write(text.format(effect, sys.executable, error))
     else:
         switch.start(_OPTIONS)
 
@@ -38,7 +39,7 @@ def _start_before(owner, name):
 
 def _select_interfaces():
     """Give gloo the interfaces of the launching node, if this node has them and selects none."""
-    names = os.environ.get("PYTHON_CONSENSUS_OPT_IFNAME")
+    names = os.environ.get("PYTHON_CONSENSUS_OPT_IFNAME", "").replace("+", ",")
     if names and "GLOO_SOCKET_IFNAME" not in os.environ:
         from socket import if_nameindex
 
@@ -58,7 +59,7 @@ def _run_next_sitecustomize():
             raise
 
 
-_OPTIONS = os.environ.get("PYTHON_CONSENSUS_OPT")
+_OPTIONS = os.environ.get("PYTHON_CONSENSUS_OPT", "")
 if _OPTIONS and sys.version_info >= (3, 10):
     from runpy import run_path
 

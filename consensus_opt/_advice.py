@@ -1,0 +1,35 @@
+"""Chooses how a message advises: with an edit of the script, or with a flag of the prefix.
+
+Users of ``consensus-opt run`` do not edit their scripts, and hold no optimizer of ours.
+"""
+
+from __future__ import annotations
+
+import threading
+
+UNDER_PREFIX = threading.Event()
+"""It is set by ``consensus-opt run``, and cleared if the script has its own method."""
+DIVERGING_RANKS = (
+    "With local steps the workers' models differ, so ranks that branch on their own validation "
+    "result (to save the best model, or to stop early) can take different branches, and wait for "
+    "each other. Turn that off with the application's flags, or leave --method out"
+)
+
+
+def advice(edit: str, flag: str = "") -> str:
+    """Return the advice that this user can follow."""
+    return flag if UNDER_PREFIX.is_set() else edit
+
+
+def as_flag(name: str, value: object) -> str:
+    """Return how ``consensus-opt run`` sets an option of the optimizer or of its method."""
+    if name == "total_steps":
+        return f"--total-steps {value}"
+    if name == "replica_size":
+        return f"--replica-size {'N' if value == 'node' else value}"
+    return f"{name}={value!r} in --method"
+
+
+def identical_workers() -> str:
+    """Return how the user chooses quantized gradients."""
+    return advice("quantized_gradients()", "--method quantized_gradients")

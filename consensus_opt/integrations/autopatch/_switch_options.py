@@ -1,0 +1,76 @@
+"""The options of ``consensus-opt run``, as ``cli/_run.py`` passes them on in the environment."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, replace
+
+from consensus_opt.integrations.from_json._spellings import as_method
+from consensus_opt.methods import Method
+from consensus_opt.methods.recipes import quantized_gradients
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of ``consensus-opt run``.
+
+    Attributes:
+        text: The options that all ranks must share, such as ``"bits=4,replica-size=auto"``.
+        method: The method that they ask for.
+        replica_size: The number of ranks per worker, or None to derive it from the nodes.
+        total_steps: The number of optimizer steps of the whole training, if it is given.
+        records: The path of the file for ``consensus-opt report``, if it is given.
+    """
+
+    text: str
+    method: Method
+    replica_size: int | None
+    total_steps: int | None
+    records: str | None
+
+    @classmethod
+    def parse(cls, text: str) -> Options:
+        """Read the variable, whose commas ``_switch_env_file.py`` may have made plus signs."""
+        values = dict(option.split("=", 1) for option in re.split("[,+]", text))
+        records = _decoded(values.pop("records", ""))
+        method = quantized_gradients(int(values["bits"]))
+        if "method" in values:
+            method = read_method(_decoded(values["method"]))
+            values["method"] = str(method)  # nodes may spell the same method differently
+        if values.get("check-identical") == "no" and method.keeps_workers_identical:
+            method = replace(method, check_identical=False)
+        size = values["replica-size"]
+        return cls(
+            text=",".join(map("=".join, values.items())),
+            method=method,
+            replica_size=None if size == "auto" else int(size),
+            total_steps=int(values["total-steps"]) if "total-steps" in values else None,
+            records=records or None,
+        )
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether the method lets the workers differ."""
+        return not self.method.keeps_workers_identical
+
+
+def _decoded(digits: str) -> str:
+    return os.fsdecode(bytes.fromhex(digits))
+
+
+def read_method(text: str) -> Method:
+    """Return the method of ``--method TEXT``; a ``ValueError`` gives its advice in that form."""
+    try:
+        return as_method(text)
+    except (TypeError, ValueError) as error:
+        raise ValueError(_as_call(str(error))) from None
+
+
+def _as_call(message: str) -> str:
+    """Reword an error that advises the author of a block in JSON."""
+    message = re.sub(r"^the '?consensus'? block( of method '[^']*')?|^method", "--method", message)
+    message = message.replace('has "method": ', "names ").replace('"method": ', "--method ")
+    message = message.replace("it takes method, ", "it takes ")
+    message = message.replace(", all directly in the block", "")
+    return re.sub(r'(\{.*?\})|"(\w+)": ', lambda found: found[1] or f"{found[2]}=", message)

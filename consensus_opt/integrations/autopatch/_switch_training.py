@@ -1,0 +1,230 @@
+"""Follows local steps under ``consensus-opt run``, so that the last step leaves the mean model.
+
+Every decision here rests on counts of steps, which are the same on all ranks. None depends on which
+optimizers are still alive, because each rank collects its garbage at other times.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.errors import TIMEOUT
+from consensus_opt.integrations.autopatch._switch_notices import explain_long_wait, say_on_rank_0
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.patching import after_import, wrap
+
+_SAVES_MEAN = (
+    "Step {} averages the workers, so that the script ends with their mean model. What rank 0 "
+    "evaluates or saves before that is worker 0's model."
+)
+_SAVES_OWN = (
+    "What rank 0 evaluates and saves is worker 0's model, which streaming keeps close to the mean. "
+    "With --total-steps N, the last step would average the workers."
+)
+_GOES_ON = (
+    "Training goes on after step {}, which should have been its last, so the script will end with "
+    "worker 0's model. --total-steps has to count all steps, also those before a resume."
+)
+
+
+class _Length(NamedTuple):
+    """The steps that a framework has taken when its loop begins, and will have taken at its end."""
+
+    done: int
+    total: int
+
+
+@dataclass(eq=False)
+class _Progress:
+    """How far one optimizer has come.
+
+    Attributes:
+        clock: Its clock after its latest step.
+        training_step: The largest clock of all optimizers at that time.
+        last_step: The step with which training should end, if that is known.
+        loop: The number of the framework's loop from which it has its ``last_step``.
+        needs_average: Whether the workers differ, and no later optimizer has taken over.
+    """
+
+    clock: int = 0
+    training_step: int = 0
+    last_step: int | None = None
+    loop: int | None = None
+    needs_average: bool = False
+
+    @property
+    def has_ended(self) -> bool:
+        return self.last_step is not None and self.clock >= self.last_step
+
+    def final_warning(self) -> str:
+        """Return what to say at exit if the script has not got the mean model that it expected."""
+        if not self.needs_average or self.last_step is None:
+            return ""
+        when = "early " if self.training_step < self.last_step else ""
+        return (
+            f"Training ended {when}at step {self.training_step}, and not at step {self.last_step}, "
+            "so the script has ended with worker 0's model and not with the mean. If that was the "
+            f"whole training, write --total-steps {self.training_step}."
+        )
+
+
+class Training:
+    """The optimizers that take local steps in this process, and the length of their training."""
+
+    def __init__(self, total_steps: int | None) -> None:
+        self._total_steps = total_steps
+        self._length: _Length | None = None
+        self._loop = 0
+        self._running: list[_Progress] = []
+        self._trained_by: Any = WeakIdKeyDictionary()  # the latest _Progress of each parameter
+
+    def ask_frameworks(self) -> None:
+        """Learn the length of training from Trainer and Lightning, whenever their loops begin."""
+        after_import(
+            "transformers.trainer_callback",
+            lambda module: wrap(module.CallbackHandler, "on_train_begin", self._from_trainer),
+        )
+        for package in "lightning.pytorch", "pytorch_lightning":
+            after_import(
+                f"{package}.strategies.strategy",
+                lambda module: wrap(module.Strategy, "on_train_start", self._from_lightning),
+            )
+
+    def _from_trainer(
+        self, original: Any, handler: Any, args: Any, state: Any, *more: Any, **keywords: Any
+    ) -> Any:
+        self._begin_loop(state.global_step, state.max_steps)
+        return original(handler, args, state, *more, **keywords)
+
+    def _from_lightning(self, original: Any, strategy: Any) -> None:
+        """Convert Lightning's numbers: ``global_step`` adds up the steps of all optimizers."""
+        trainer = strategy.lightning_module.trainer
+        optimizers = max(1, len(strategy.optimizers))
+        total = trainer.estimated_stepping_batches
+        if trainer.max_steps > 0:
+            total = min(total, math.ceil(trainer.max_steps / optimizers))
+        self._begin_loop(trainer.global_step // optimizers, total)
+        original(strategy)
+
+    def _begin_loop(self, done: int, total: float) -> None:
+        self._length = _Length(done, int(total)) if 0 < total < math.inf else None
+        self._loop += 1
+        self._running = []
+
+    def follow(self, optimizer: ConsensusOptimizer) -> None:
+        """Give an optimizer the length of training, and average the workers in its last step."""
+        progress = _Progress()
+        monitor = optimizer._keeper.monitor
+        monitor.saves.stop()
+        monitor.log.missing_mean = progress.final_warning
+        hook = optimizer.register_step_pre_hook(partial(self._before_step, progress))
+        # An adapter's own hook may need total_steps already.
+        optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
+        optimizer.register_step_post_hook(partial(self._after_step, progress))
+        timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
+        explain_long_wait(optimizer._keeper.context.guard, timeout)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
+        """Prepare for the first step of a loop. By then the script has loaded its checkpoint."""
+        if progress.loop == self._loop:
+            return
+        last_step = self._last_step(optimizer)
+        if last_step is not None:
+            optimizer.total_steps = last_step
+        self._running = [each for each in self._running if not each.has_ended]
+        steps = self._steps_taken(optimizer)
+        if optimizer.clock < steps < (last_step or math.inf):
+            optimizer._keeper.drop_flight()
+            optimizer._keeper.assign(clock=steps)
+            optimizer._keeper.begin_period(steps)
+        progress.loop = self._loop
+        progress.last_step = last_step
+        progress.clock = optimizer.clock
+        self._running.append(progress)
+        progress.training_step = self._training_step()
+        for parameter in optimizer.workers.engine.parameters():
+            self._trained_by[parameter] = progress
+        say_on_rank_0(_SAVES_OWN if last_step is None else _SAVES_MEAN.format(last_step))
+
+    def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
+        """Return the clock at which training ends; raise if it is needed and unknown."""
+        if self._total_steps is not None:
+            return self._total_steps
+        if self._length is not None:
+            in_earlier_loops = max(0, optimizer.clock - self._length.done)
+            return in_earlier_loops + self._length.total
+        scheduled = optimizer._keeper.monitor.expected_steps  # by DeepSpeed's scheduler
+        method = optimizer.method
+        if scheduled is None and (method.pushes or not method.adds_differences):
+            raise ValueError(
+                f"--method is {method.name}, whose workers have to be averaged in the last step, "
+                "and this script does not tell which step that is. Add --total-steps N to "
+                "consensus-opt run, where N counts the optimizer's steps in the whole training "
+                "(epochs times batches per rank, divided by the accumulation). Only streaming, "
+                "as with --method controlled_streaming, can do without it"
+            )
+        return scheduled
+
+    def _steps_taken(self, optimizer: ConsensusOptimizer) -> int:
+        """Return the steps that training has taken, of which the optimizer's clock may not know.
+
+        A checkpoint from a job without the prefix has no clock, nor has a new optimizer that
+        replaces another in the middle of training.
+        """
+        engine = optimizer.workers.engine
+        counts = [0 if self._length is None else self._length.done]
+        if optimizer.clock > 0:
+            return counts[0]
+        earlier = {self._trained_by.get(parameter) for parameter in engine.parameters()}
+        for replaced in earlier.intersection(self._running):
+            if replaced.clock > 1:  # otherwise the two begin together, and share some parameters
+                replaced.needs_average = False
+                counts.append(replaced.clock)
+        if self._length is None:
+            states = [each for each in engine.state.values() if isinstance(each, dict)]
+            counts += [int(each.get("step", 0)) for each in states]  # as Adam counts them
+        return max(counts)
+
+    def _training_step(self) -> int:
+        return max(each.clock for each in self._running)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
+        if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
+            return
+        progress.clock = optimizer.clock
+        step = max(progress.clock, self._training_step())
+        interval = step - progress.training_step
+        progress.training_step = step
+        progress.needs_average = True
+        last_step = progress.last_step
+        if last_step is None:
+            return
+        # An optimizer that steps less often than another, as in a GAN, never reaches that clock.
+        may_not_step_again = progress.clock < step <= last_step <= step + interval
+        if progress.clock == last_step or may_not_step_again:
+            _average(optimizer)
+            progress.needs_average = False
+        elif progress.clock > last_step:
+            say_on_rank_0(_GOES_ON.format(last_step))
+
+
+def _average(optimizer: ConsensusOptimizer) -> None:
+    """Set all workers to their mean; collective.
+
+    The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
+    that BatchNorm's statistics have changed, although it does not use them.
+    """
+    with ExitStack() as stack:
+        for buffer in (each for model in optimizer.models for each in model.buffers()):
+            if not buffer.is_inference():
+                stack.enter_context(torch.autograd._unsafe_preserve_version_counter(buffer))
+        ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
