@@ -121,6 +121,9 @@ def test_a_command_that_cannot_start_ends_as_in_a_shell(tmp_path: Path) -> None:
     [
         ("--bits 3 -- true", "'3' is not one of '4', '8'"),
         ("--replica-size 0 -- true", "0 is not in the range x>=1"),
+        ("--total-steps 0 -- true", "0 is not in the range x>=1"),
+        ("--records . -- true", "is a directory"),
+        ("--bits 8 --method dppf -- true", "write --method 'quantized_gradients(bits=8)'"),
         ("--bytes 4 -- true", "--bytes"),
         ("--bits 8", "Missing argument 'COMMAND...'"),
     ],

@@ -1,0 +1,142 @@
+"""Applications as in ``applications.py``, for ``consensus-opt run --method``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+import torch
+from torch import nn
+
+from tests.switch.applications import (
+    FOLDER,
+    are_identical,
+    case,
+    connect,
+    loss_of,
+    network,
+    train,
+    with_trainer,
+)
+
+
+def frameworks() -> None:
+    """Trainer and Lightning know their number of steps."""
+    import lightning
+    from transformers import Trainer  # noqa: F401
+
+    class Module(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.network = network()
+            self.were_identical: list[bool] = []
+
+        def training_step(self, step: torch.Tensor) -> Any:
+            return loss_of(self.network, self.global_rank, int(step))
+
+        def on_train_epoch_end(self) -> None:
+            self.were_identical.append(are_identical(self))
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.AdamW(self.parameters())
+
+    class Manual(Module):
+        automatic_optimization = False
+
+        def training_step(self, step: torch.Tensor) -> None:
+            self.zero_grad()
+            self.manual_backward(super().training_step(step))
+            for optimizer in self.optimizers():
+                optimizer.step()
+
+        def configure_optimizers(self) -> Any:
+            return [torch.optim.AdamW(layer.parameters()) for layer in self.network[::2]]
+
+    def fit(module: Module, checkpoint: Any = None, **options: Any) -> None:
+        quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+        trainer = lightning.Trainer(devices=2, strategy="ddp", **quiet, **options)
+        trainer.fit(module, torch.utils.data.DataLoader(range(10)), ckpt_path=checkpoint)
+        trainer.save_checkpoint(FOLDER / "last.ckpt")
+        assert module.were_identical == [False, True]
+
+    def forked_rank(rank: int) -> None:
+        os.environ["MASTER_PORT"] = "1"  # Accelerate and Lightning find the group, and use no port
+        connect(rank)
+        case("Trainer", rank)
+        with_trainer(FOLDER, gradient_accumulation_steps=2)
+        case("Trainer resumes", rank)
+        with_trainer(FOLDER, "checkpoint-2")
+        case("Lightning", rank)
+        fit(Module(), max_epochs=2, accumulate_grad_batches=2)
+        case("Lightning resumes", rank)
+        fit(Module(), FOLDER / "last.ckpt", max_epochs=4, accumulate_grad_batches=2)
+        case("two optimizers", rank)
+        fit(Manual(), max_steps=14)
+
+    torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
+
+
+def accelerate() -> None:
+    """It takes 7 steps, of which rank 1 skips one."""
+    from accelerate import Accelerator
+
+    def forked_rank(rank: int) -> None:
+        os.environ["MASTER_PORT"] = "1"
+        connect(rank)
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+        accelerator.scaler = torch.amp.GradScaler("cpu")  # Accelerate makes one only for a GPU
+        model = network()
+        model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        for batch in range(14):
+            assert are_identical(model) == (batch < 4)
+            overflows = (rank, batch) == (1, 7)
+            with accelerator.accumulate(model):
+                accelerator.backward(loss_of(model, rank, batch) * (torch.inf if overflows else 1))
+                optimizer.step()
+                optimizer.zero_grad()
+            assert batch % 2 == 0 or optimizer.step_was_skipped == overflows
+            if batch == 5 and rank == 0:
+                accelerator.save_state(FOLDER / "state")
+        assert are_identical(model)
+
+    torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
+
+
+def horovod() -> None:
+    """It takes 7 steps, and resumes after 4 as Horovod's examples do: only rank 0 loads."""
+    import horovod.torch as hvd
+
+    def start(checkpoint: Any = None) -> tuple[nn.Module, Any]:
+        model = nn.Sequential(network(), nn.BatchNorm1d(64, affine=False))
+        inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        _wrapper = nn.Sequential(model) if hvd.rank() == 0 else None  # as for an export
+        options = {"compression": hvd.Compression.fp16, "gradient_predivide_factor": 2}
+        optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), **options)
+        if checkpoint and hvd.rank() == 0:
+            for each, state in zip((model, optimizer), torch.load(checkpoint), strict=True):
+                each.load_state_dict(state)
+        hvd.broadcast_parameters(model.state_dict(), 0)
+        hvd.broadcast_optimizer_state(optimizer, 0)
+        return model, optimizer
+
+    def equal_tensors(model: nn.Module) -> set[bool]:
+        first, second = hvd.allgather_object([*model.parameters(), model[1].running_mean])
+        return set(map(torch.equal, first, second))
+
+    hvd.init()
+    model, optimizer = start()
+    train(model, optimizer, hvd.rank(), steps=4)
+    assert equal_tensors(model) == {False}
+    if hvd.rank() == 0:
+        assert [*optimizer.state_dict()] == ["state", "param_groups"]
+        torch.save([model.state_dict(), optimizer.state_dict()], FOLDER / "checkpoint.pt")
+    for each in (model, optimizer), start(FOLDER / "checkpoint.pt"):
+        for _ in range(3):
+            train(*each, hvd.rank(), steps=1)
+            assert hvd.allreduce(torch.tensor(float(hvd.rank()))) == 0.5
+        assert equal_tensors(each[0]) == {True}
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[-2]]()

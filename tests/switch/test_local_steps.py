@@ -1,0 +1,446 @@
+"""``consensus-opt run --method`` with scripts for DDP that know nothing of the package."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import io
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, redirect_stderr
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from weakref import ref
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt import ConsensusOptimizer, quantized_gradients
+from consensus_opt.cli import main
+from consensus_opt.integrations.autopatch import _switch, _switch_notices
+from consensus_opt.integrations.autopatch._switch_options import read_method
+from tests.support.harness import run_ranks
+from tests.support.launchers import Checks, run_checks
+from tests.support.shared_jobs import selected
+
+CHECKS = Checks()
+STEPS = 9
+"""No round of a period of 2 falls into the last step."""
+METHODS = ["controlled_streaming", "dppf(2, lam=Linear(0.1))"]
+MODEL_BYTES = 4 * (16 * 64 + 64 + 2 * 64 + 64 * 16 + 16)
+
+
+def options(method: str, steps: int | None = STEPS, size: object = "auto") -> str:
+    text = f"bits=4,replica-size={size},method={method.encode().hex()}"
+    return text if steps is None else f"{text},total-steps={steps}"
+
+
+def network() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(16, 64), nn.BatchNorm1d(64), nn.Tanh(), nn.Linear(64, 16))
+
+
+def batch(step: int) -> Tensor:
+    return torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * dist.get_rank() + step))
+
+
+def loss_of(model: nn.Module, step: int) -> Tensor:
+    return (model(batch(step)) - batch(step)).square().mean()
+
+
+def adam(model: nn.Module, **settings: Any) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), lr=0.01, **settings)
+
+
+def train(model: nn.Module, *optimizers: Any, steps: range = range(STEPS)) -> None:
+    for step in steps:
+        model.zero_grad()
+        loss_of(model, step).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+
+
+def state_of(model: nn.Module) -> Tensor:
+    return torch.cat([each.flatten().float() for each in model.state_dict().values()])
+
+
+def of_ranks(values: Tensor) -> Tensor:
+    rows = [torch.empty_like(values) for _ in range(dist.get_world_size())]
+    dist.all_gather(rows, values.detach())
+    return torch.stack(rows)
+
+
+def are_equal(values: Tensor) -> bool:
+    return bool((of_ranks(values) == values).all())
+
+
+def assert_ended_in_mean(model: nn.Module) -> None:
+    """The last gradients were the worker's own, and weights and buffers are the same anyway."""
+    assert not are_equal(next(model.parameters()).grad)
+    assert are_equal(state_of(model))
+
+
+def hidden(optimizer: Any) -> ConsensusOptimizer:
+    (hook,) = optimizer._optimizer_state_dict_post_hooks.values()
+    return hook.__self__
+
+
+def expected() -> Tensor:
+    """Return the result of the plainest script."""
+    ddp = DDP(network())
+    train(ddp, adam(ddp))
+    return state_of(ddp)
+
+
+@contextmanager
+def saying(*parts: str) -> Iterator[None]:
+    _switch_notices.say.cache_clear()
+    with redirect_stderr(io.StringIO()) as printed:
+        yield
+    for part in parts:
+        assert printed.getvalue().count(part) == (dist.get_rank() == 0), printed.getvalue()
+
+
+@CHECKS.add
+def the_optimizer_may_come_first_and_keeps_its_class_and_hooks(rank: int) -> None:
+    model = network()
+    optimizer = adam(model)
+    calls = []
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)
+    optimizer.register_step_post_hook(lambda *_: calls.append("hook"))
+    optimizer.step = mock.Mock(wraps=optimizer.step)
+    with saying("Training starts on 2 workers", f"Step {STEPS} averages the workers"):
+        train(DDP(model), optimizer, scheduler)
+    assert type(optimizer) is torch.optim.AdamW
+    assert len(calls) == optimizer.step.call_count == STEPS
+    assert_ended_in_mean(model)
+    assert torch.equal(state_of(model), expected())
+
+
+@CHECKS.add
+def the_options_of_ddp_change_nothing(rank: int) -> None:
+    for name in "static_graph", "find_unused_parameters", "gradient_as_bucket_view":
+        ddp = DDP(network(), **{name: True})
+        train(ddp, adam(ddp))
+        assert torch.equal(state_of(ddp), expected()), name
+
+
+@CHECKS.add
+def rank_0_may_evaluate_and_save_alone(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    for step in range(STEPS):
+        train(ddp.train(), optimizer, steps=range(step, step + 1))
+        if rank == 0:
+            with torch.no_grad():
+                loss_of(ddp.eval(), 0)
+            torch.save([ddp, optimizer, optimizer.state_dict()], file := io.BytesIO())
+            assert b"consensus_opt" not in file.getvalue()
+            twin = copy.deepcopy(ddp)
+            assert (twin.require_backward_grad_sync, twin.broadcast_buffers) == (True, True)
+    assert torch.equal(state_of(ddp), expected())
+
+
+@CHECKS.add
+def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
+    def averaged_bytes(hook: Any, passes: int, skips: bool) -> float:
+        ddp = DDP(network())
+        ddp.register_comm_hook(None, hook)
+        optimizer = adam(ddp)
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            for part in range(passes):
+                with ddp.no_sync() if skips and part < passes - 1 else nullcontext():
+                    loss_of(ddp, passes * step + part).backward()
+            optimizer.step()
+        assert_ended_in_mean(ddp)
+        with saying("In addition, DDP broadcast 1"):  # 9.5 kB at first, and 0.5 kB in a pass
+            hidden(optimizer).log_summary()
+        return hidden(optimizer).summary()["gradient_bytes"]
+
+    assert averaged_bytes(default_hooks.allreduce_hook, 3, skips=True) == MODEL_BYTES
+    assert averaged_bytes(default_hooks.allreduce_hook, 3, skips=False) == 3 * MODEL_BYTES
+    assert averaged_bytes(default_hooks.fp16_compress_hook, 1, skips=False) == MODEL_BYTES / 2
+
+
+@CHECKS.add
+def a_scaler_may_skip_on_one_worker(rank: int) -> None:
+    """The first overflow reaches all ranks through DDP. The last falls into the last step."""
+    for is_fused in False, True:
+        ddp = DDP(network())
+        optimizer = adam(ddp, fused=is_fused)
+        scaler = torch.amp.GradScaler("cpu", 1024.0)
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            factor = torch.inf if rank == 1 and step in (0, 3, STEPS - 1) else 1.0
+            scaler.scale(factor * loss_of(ddp, step)).backward()
+            if step % 2:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+        state = optimizer.state[ddp.module[0].weight]
+        assert state["step"] == STEPS - (3 if rank else 1)
+        assert state["exp_avg"].abs().max() < 0.1
+        assert_ended_in_mean(ddp)
+
+
+@CHECKS.add
+def two_optimizers_may_share_a_model(rank: int) -> None:
+    ddp = DDP(network())
+    train(ddp, adam(ddp.module[:2]), torch.optim.SGD(ddp.module[2:].parameters(), lr=0.1))
+    assert_ended_in_mean(ddp)
+
+
+@CHECKS.add
+def the_generator_of_a_gan_may_step_less_often(rank: int) -> None:
+    generator, critic = DDP(network()), DDP(network())
+    of_generator, of_critic = adam(generator), adam(critic)
+    for step in range(STEPS):
+        fake = generator(batch(step))
+        critic.zero_grad()
+        critic(fake.detach()).square().mean().backward()
+        of_critic.step()
+        if step % 3 == 0:
+            generator.zero_grad()
+            critic(fake).square().mean().neg().backward()
+            of_generator.step()
+    assert_ended_in_mean(critic)
+    assert not are_equal(generator.module[0].weight.grad)
+    assert are_equal(nn.utils.parameters_to_vector(generator.parameters()))
+
+
+@CHECKS.add
+def a_script_may_rebuild_ddp_and_its_optimizer(rank: int) -> None:
+    for keeps_optimizer in True, False:
+        model = network()
+        optimizer = adam(model)
+        model[0].requires_grad_(False)
+        train(DDP(model), optimizer, steps=range(3))
+        model[0].requires_grad_(True)
+        optimizer = optimizer if keeps_optimizer else adam(model)
+        train(DDP(model), optimizer, steps=range(3, STEPS))
+        assert_ended_in_mean(model)
+        assert MODEL_BYTES <= hidden(optimizer).summary()["gradient_bytes"] < 2 * MODEL_BYTES
+
+
+@CHECKS.add
+def parameters_outside_of_ddp_stay_local(rank: int) -> None:
+    ddp = DDP(network())
+    own = nn.Parameter(torch.full([3 + rank], float(rank)))
+    train(ddp, torch.optim.SGD([*ddp.parameters(), own], lr=0.1))
+    assert_ended_in_mean(ddp)
+    assert (own == rank).all()
+
+
+def saved_by_rank_0(ddp: DDP, optimizer: Any) -> Any:
+    torch.save([ddp.state_dict(), optimizer.state_dict()], file := io.BytesIO())
+    dist.broadcast_object_list(files := [file.getvalue()])
+    return torch.load(io.BytesIO(files[0]), weights_only=True)
+
+
+@CHECKS.add
+def a_resume_continues_the_clock_and_the_schedule(rank: int) -> None:
+    """SGD counts no steps, so only the saved clock can tell."""
+    ddp = DDP(network())
+    first = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    train(ddp, first, steps=range(5))
+    weights, state = saved_by_rank_0(ddp, first)
+    train(ddp, first, steps=range(5, STEPS))
+    push = hidden(first).summary().get("push")
+    new = DDP(network())
+    for model, optimizer in (ddp, first), (new, torch.optim.SGD(new.parameters())):
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+        train(model, optimizer, steps=range(5, STEPS))
+        assert hidden(optimizer).clock == STEPS
+        assert hidden(optimizer).summary().get("push") == push
+        assert_ended_in_mean(model)
+
+
+@CHECKS.add
+def adam_tells_the_step_of_a_checkpoint_without_a_clock(rank: int) -> None:
+    ddp = DDP(network())
+    train(ddp, optimizer := adam(ddp), steps=range(5))
+    _, state = saved_by_rank_0(ddp, optimizer)
+    del state["param_groups"][0]["consensus"]
+    ddp = DDP(network())
+    (optimizer := adam(ddp)).load_state_dict(state)
+    train(ddp, optimizer, steps=range(5, STEPS))
+    assert_ended_in_mean(ddp)
+
+
+@CHECKS.add
+def a_job_that_ends_early_or_late_says_so(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    with saying("ended early at step 5, and not at step 9", "write --total-steps 5"):
+        train(ddp, optimizer, steps=range(5))
+        hidden(optimizer).log_summary()
+    with saying("Training goes on after step 9", "write --total-steps 11"):
+        train(ddp, optimizer, steps=range(5, 11))
+        hidden(optimizer).log_summary()
+
+
+@CHECKS.add
+def a_waiting_rank_names_the_cause(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    store = dist.distributed_c10d._get_default_store()
+
+    def say(text: str) -> None:
+        if text.startswith("Rank 0 has waited"):
+            store.set("notice", text)
+
+    with mock.patch.multiple(_switch_notices, NOTICE_SECONDS=0.2, say=say):
+        train(ddp, optimizer, steps=range(3))
+        if rank == 1:  # it goes on only when rank 0 has spoken
+            assert b"branch on their own validation result" in store.get("notice")
+        train(ddp, optimizer, steps=range(3, STEPS))
+
+
+@CHECKS.add
+def what_cannot_take_local_steps_trains_as_before(rank: int) -> None:
+    def check(
+        ddp: DDP, optimizer: Any, reason: str, block: Callable[[], Any] = nullcontext
+    ) -> None:
+        with saying(f"--method has no effect {reason}"), block():
+            train(ddp, optimizer, steps=range(3))
+        assert are_equal(ddp.module[0].weight.grad)
+
+    ddp = DDP(network())
+    sharded = ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.SGD, lr=0.1)
+    check(ddp, sharded, "with ZeroRedundancyOptimizer")
+    ddp = DDP(network())
+    check(ddp, adam(ddp), "in DDP's join()", ddp.join)
+    ddp = DDP(network())
+    ddp.register_comm_hook(powerSGD_hook.PowerSGDState(None), powerSGD_hook.powerSGD_hook)
+    check(ddp, adam(ddp), "in a DDP with a hook of its own")
+
+
+@CHECKS.add
+def a_discarded_model_is_freed(rank: int) -> None:
+    ddp = DDP(network())
+    train(ddp, adam(ddp))
+    weight = ref(ddp.module[0].weight)
+    del ddp
+    for _ in range(3):
+        gc.collect()
+    assert weight() is None
+
+
+@CHECKS.add
+def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
+    """It comes last, because the prefix is idle from here on."""
+    ddp = DDP(network())
+    train(ddp, inner := adam(ddp), steps=range(3))
+    with saying("has a method of its own, which wins"):
+        train(ddp, ConsensusOptimizer(inner, quantized_gradients(), model=ddp), steps=range(2))
+    assert are_equal(ddp.module[0].weight.grad)
+    assert are_equal(ddp.module[0].weight)
+
+
+def with_the_prefix(rank: int, method: str, names: list[str]) -> Any:
+    _switch.start(options(method))
+    return run_checks(rank, {name: CHECKS[name] for name in names})
+
+
+@pytest.fixture(scope="module", params=METHODS)
+def outcomes(request: pytest.FixtureRequest) -> list[Any]:
+    return run_ranks(2, with_the_prefix, request.param, selected(request, CHECKS, "name"))
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_on_two_ranks(outcomes: list[Any], name: str) -> None:
+    for has_passed, text in (each[name] for each in outcomes):
+        assert has_passed, text
+
+
+def beside_our_lines(rank: int, method: str, size: int, records: Path) -> None:
+    """The edited script lets DDP average its first gradients too, and so has the same numbers."""
+    _switch.start(f"{options(method, size=size)},records={bytes(records).hex()}")
+    unedited = expected()
+    ddp = DDP(network())
+    loss_of(ddp, 0).backward()
+    settings = {"replica_size": size, "total_steps": STEPS, "broadcast": False}
+    optimizer = ConsensusOptimizer(adam(ddp), read_method(method), model=ddp, **settings)
+    optimizer._keeper.context.diagnostics.watch(None)
+    optimizer.step()
+    train(ddp, optimizer, steps=range(1, STEPS))
+    optimizer.synchronize()
+    assert torch.equal(unedited, state_of(ddp))
+
+
+@pytest.mark.parametrize(
+    ("method", "size"),
+    [("controlled_streaming", 2), ("dppf(period=2)", 1), ('consensus_control("ring")', 1)],
+)
+def test_it_is_bitwise_the_edited_script_and_its_records_can_be_drawn(
+    method: str, size: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    records = tmp_path / "a folder, new" / "run.jsonl"
+    run_ranks(4, beside_our_lines, method, size, records)
+    lines = list(map(json.loads, records.read_text().splitlines()))
+    assert {(each["rank"], each["workers"]) for each in lines} == {(0, 4 // size)}
+    assert sum(each["gradient_bytes"] for each in lines) == MODEL_BYTES * 3 / 2
+    assert main(["report", str(records)]) == 0
+    assert method.partition("(")[0] in capsys.readouterr().out
+
+
+def without_total_steps(rank: int, method: str) -> None:
+    _switch.start(options(method, steps=None))
+    if method == "dppf":
+        with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
+            expected()
+    else:
+        with saying("is worker 0's model, which streaming keeps close"):
+            assert not are_equal(expected())
+
+
+@pytest.mark.parametrize("method", ["controlled_streaming", "dppf"])
+def test_only_streaming_runs_without_the_number_of_steps(method: str) -> None:
+    run_ranks(2, without_total_steps, method)
+
+
+def with_master_weights(rank: int) -> None:
+    _switch.start(options("dppf"))
+    ddp = DDP(network())
+    with saying("no torch.optim.Optimizer updates the parameters of DistributedDataParallel"):
+        train(ddp, adam(copy.deepcopy(ddp.module)), steps=range(3))
+    assert are_equal(ddp.module[0].weight.grad)
+
+
+def test_ddp_goes_on_averaging_if_no_optimizer_holds_its_parameters() -> None:
+    run_ranks(2, with_master_weights)
+
+
+def compiled(rank: int) -> None:
+    _switch.start(options("controlled_streaming"))
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    optimizer.step = torch.compile(optimizer.step, backend="eager")
+    train(torch.compile(ddp, backend="eager"), optimizer)
+    assert_ended_in_mean(ddp)
+
+
+def test_the_model_and_the_step_may_be_compiled() -> None:
+    run_ranks(2, compiled)
+
+
+def quantized(rank: int, records: Path) -> None:
+    _switch.start(f"{options('quantized_gradients(8)')},records={bytes(records).hex()}")
+    expected()
+
+
+def test_quantized_gradients_take_the_same_options(tmp_path: Path) -> None:
+    run_ranks(2, quantized, records := tmp_path / "run.jsonl")
+    lines = list(map(json.loads, records.read_text().splitlines()))
+    assert [(each["step"], int(each["bits"])) for each in lines] == [
+        (1 + i, 8) for i in range(STEPS)
+    ]
+    assert main(["report", str(records)]) == 0

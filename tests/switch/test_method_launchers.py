@@ -1,0 +1,79 @@
+"""``consensus-opt run --method`` before real launchers and frameworks."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from consensus_opt import consensus_control
+from consensus_opt.integrations.autopatch._switch_options import Options
+from tests.benchmarks.test_network import as_root  # noqa: F401
+from tests.switch import RUN
+from tests.switch.test_launchers import BIN, START, lines_of, on_first_node, output_of  # noqa: F401
+
+PYTHON = [sys.executable, "-m", "tests.switch.applications_with_method"]
+
+
+def assert_no_warning(output: str) -> None:
+    for text in "no effect", "Training ended", "Training goes on", "never", "bitwise identical":
+        assert text not in output, output
+
+
+def test_trainer_and_lightning_tell_their_last_step(tmp_path: Path) -> None:
+    output = output_of(*RUN, "--method=controlled_streaming", *PYTHON, "frameworks", tmp_path)
+    said = lines_of(output)
+    assert all(f"{START} (backend gloo) with controlled_streaming" in e for e in said.values())
+    last_steps = {"Trainer": 4, "Lightning": 6, "Lightning resumes": 12, "two optimizers": 7}
+    for name, step in last_steps.items():
+        assert f"Step {step} averages the workers" in said[name]
+    assert "ended at step 4. Since step 2," in output
+    assert_no_warning(output)
+
+
+def test_accelerate_accumulates_and_skips_a_step_on_one_rank(tmp_path: Path) -> None:
+    output = output_of(*RUN, "--method=dppf(2)", "--total-steps=7", *PYTHON, "accelerate", tmp_path)
+    assert "Gradients that were still averaged between workers took 132 kB" in output
+    assert_no_warning(output)
+
+
+@pytest.mark.horovod
+def test_horovodrun_takes_a_call_to_another_node(
+    on_first_node: Callable[..., str],  # noqa: F811
+    tmp_path: Path,
+) -> None:
+    options = "--gloo -np 2 --network-interface eth0 --disable-cache --start-timeout 300"
+    launcher = BIN / "horovodrun", *options.split(), "--hostfile", tmp_path / "hosts"
+    flags = "--method", "dppf(period=2, state='local')", "--total-steps=7"
+    output = on_first_node(*RUN, *flags, *launcher, *PYTHON, "horovod", tmp_path)
+    assert output.count("with dppf [timing.period=2]") == 2
+    assert_no_warning(output)
+
+
+@pytest.mark.mpi
+@pytest.mark.horovod
+def test_horovod_streams_under_mpirun(tmp_path: Path) -> None:
+    flags = "--method=controlled_streaming", "--total-steps=7", f"--records={tmp_path}/run.jsonl"
+    output = output_of(*RUN, *flags, "mpirun", "-n", 2, *PYTHON, "horovod", tmp_path)
+    assert output.count("with controlled_streaming") == 2
+    assert {each.name for each in tmp_path.glob("*.jsonl")} == {"run.jsonl", "run_1.jsonl"}
+    assert_no_warning(output)
+
+
+@pytest.mark.deepspeed
+def test_the_options_survive_the_list_that_deepspeed_gives_to_srun(tmp_path: Path) -> None:
+    for name in "srun", "sinfo":
+        (tmp_path / name).write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
+        (tmp_path / name).chmod(0o755)
+    (hosts := tmp_path / "hosts").write_text("first slots=1\nsecond slots=1\n")
+    options = "--launcher=slurm", "--no_ssh_check", "--master_addr=first", f"--hostfile={hosts}"
+    flags = "--method", 'consensus_control("ring", 0.5)', "--replica-size=2"
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    output = output_of(*RUN, *flags, BIN / "deepspeed", *options, "train.py", PATH=path)
+    (listed,) = [line for line in output.splitlines() if line.startswith("--export=")]
+    variables = dict(each.partition("=")[::2] for each in listed.split(","))
+    found = Options.parse(variables["PYTHON_CONSENSUS_OPT"])
+    assert (found.method, found.replica_size) == (consensus_control("ring", 0.5), 2)
