@@ -11,8 +11,8 @@ UNDER_PREFIX = threading.Event()
 """It is set by ``consensus-opt run``, and cleared if the script has its own method."""
 DIVERGING_RANKS = (
     "With local steps the workers' models differ, so ranks that branch on their own validation "
-    "result (to save the best model, or to stop early) can take different branches, and wait for "
-    "each other. Turn that off with the application's flags, or leave --method out"
+    "result (to save the best model, or to stop early) or on their own gradients (to skip step()) "
+    "can wait for each other. Turn that off with the application's flags, or leave --method out"
 )
 
 

@@ -18,6 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
+from consensus_opt._advice import advice
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.launcher import local_rank
@@ -232,7 +233,8 @@ def _average_in_worker(state: _HookState, bucket: Any) -> Any:
     if is_out_of_data and has_other_workers(ddp) and bucket.index() == 0:
         _SPARE_STEPS[ddp] = _SPARE_STEPS.get(ddp, 0) - 1
         if _SPARE_STEPS[ddp] < 0:  # the others would wait for this rank in their round
-            raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {JOIN_ADVICE}")
+            how = advice(JOIN_ADVICE, "local steps need equally many batches; leave --method out")
+            raise RuntimeError(f"rank {dist.get_rank()} has run out of data; {how}")
     return noop_hook(None, bucket) if state.group is None else allreduce_hook(state.group, bucket)
 
 

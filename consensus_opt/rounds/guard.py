@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from consensus_opt._advice import advice
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
@@ -71,11 +72,14 @@ class Guard:
     def _interrupted_error(self, error: BaseException) -> PeerError:
         cause = f"{type(error).__name__} {error}".strip().split("\n")[0]
         kind = type(error) if isinstance(error, PeerError) else PeerError  # engines catch their own
+        other_way = advice(
+            ", or load it and give all of them a new transport: write "
+            "optimizer.connect(TorchTransport()), for sharded replicas "
+            "optimizer.connect(transport, shards)"
+        )
         return kind(
             f"an earlier call of rank {self._rank} broke off in the middle ({cause}), so its "
             "messages and those of the other ranks no longer match, and parameters may be half "
-            "averaged; start all ranks again from the last checkpoint, or load it and give all "
-            "of them a new transport: write optimizer.connect(TorchTransport()), for sharded "
-            "replicas optimizer.connect(transport, shards)",
+            f"averaged; start all ranks again from the last checkpoint{other_way}",
             getattr(error, "ranks", ()),
         )

@@ -17,6 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed._composable import replicate
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
@@ -32,7 +33,7 @@ from tests.support.shared_jobs import selected
 CHECKS = Checks()
 STEPS = 9
 """No round of a period of 2 falls into the last step."""
-METHODS = ["controlled_streaming", "dppf(2, lam=Linear(0.1))"]
+METHODS = ["controlled_streaming", "dppf(2, lam=Linear(0.03))"]
 MODEL_BYTES = 4 * (16 * 64 + 64 + 2 * 64 + 64 * 16 + 16)
 
 
@@ -160,7 +161,8 @@ def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
                     loss_of(ddp, passes * step + part).backward()
             optimizer.step()
         assert_ended_in_mean(ddp)
-        with saying("In addition, DDP broadcast 1"):  # 9.5 kB at first, and 0.5 kB in a pass
+        # The model has 9.5 kB with its buffers, which DDP sends again in the first passes.
+        with saying("In addition, DDP broadcast 1", "The final average took another 9.5"):
             hidden(optimizer).log_summary()
         return hidden(optimizer).summary()["gradient_bytes"]
 
@@ -227,6 +229,51 @@ def a_script_may_rebuild_ddp_and_its_optimizer(rank: int) -> None:
         train(DDP(model), optimizer, steps=range(3, STEPS))
         assert_ended_in_mean(model)
         assert MODEL_BYTES <= hidden(optimizer).summary()["gradient_bytes"] < 2 * MODEL_BYTES
+
+
+@CHECKS.add
+def a_new_ddp_may_hold_more_of_the_optimizers_parameters(rank: int) -> None:
+    model = network()
+    optimizer = adam(model)
+    train(nn.Sequential(model[:3], DDP(model[3])), optimizer, steps=range(3))
+    train(DDP(model), optimizer, steps=range(3, STEPS))
+    assert_ended_in_mean(model)
+
+
+@CHECKS.add
+def replicate_ends_with_the_mean_of_its_buffers(rank: int) -> None:
+    model = replicate(network())
+    train(model, adam(model))
+    assert_ended_in_mean(model)
+
+
+@CHECKS.add
+def an_optimizer_around_another_may_overflow_and_has_the_clock(rank: int) -> None:
+    class Outer(torch.optim.Optimizer):
+        """Like Lookahead, it leaves out torch's constructor, and keeps slow weights."""
+
+        def __init__(self, base: Any) -> None:
+            self.base = base
+            self.param_groups = base.param_groups
+
+        def step(self) -> None:
+            self.base.step()
+            for p in self.param_groups[0]["params"]:
+                self.base.state[p].setdefault("lookahead_slow_buff", p.detach().clone())
+
+    ddp = DDP(network())
+    outer = Outer(adam(ddp, fused=True))
+    saved = torch.optim.SGD(ddp.parameters())
+    saved.param_groups = outer.param_groups  # as SAM has it
+    scaler = torch.amp.GradScaler("cpu", 1024.0)
+    for step in range(STEPS):
+        ddp.zero_grad()
+        scaler.scale(loss_of(ddp, step) * (torch.inf if (rank, step) == (1, 3) else 1)).backward()
+        scaler.step(outer)
+        scaler.update()
+    assert_ended_in_mean(ddp)
+    assert all(torch.equal(p, s["lookahead_slow_buff"]) for p, s in outer.base.state.items())
+    assert json.loads(saved.state_dict()["param_groups"][0]["consensus"])["clock"] == STEPS
 
 
 @CHECKS.add
@@ -387,8 +434,8 @@ def test_it_is_bitwise_the_edited_script_and_its_records_can_be_drawn(
     run_ranks(4, beside_our_lines, method, size, records)
     lines = list(map(json.loads, records.read_text().splitlines()))
     assert {(each["rank"], each["workers"]) for each in lines} == {(0, 4 // size)}
-    assert sum(each["gradient_bytes"] for each in lines) == MODEL_BYTES * 3 / 2
-    assert main(["report", str(records)]) == 0
+    assert sum(each["gradient_bytes"] for each in lines) == MODEL_BYTES * 3 / 2 / size
+    assert main(["report", str(records), f"--out={tmp_path}/report.png"]) == 0
     assert method.partition("(")[0] in capsys.readouterr().out
 
 
@@ -443,4 +490,4 @@ def test_quantized_gradients_take_the_same_options(tmp_path: Path) -> None:
     assert [(each["step"], int(each["bits"])) for each in lines] == [
         (1 + i, 8) for i in range(STEPS)
     ]
-    assert main(["report", str(records)]) == 0
+    assert main(["report", str(records), f"--out={tmp_path}/report.png"]) == 0

@@ -19,7 +19,13 @@ PYTHON = [sys.executable, "-m", "tests.switch.applications_with_method"]
 
 
 def assert_no_warning(output: str) -> None:
-    for text in "no effect", "Training ended", "Training goes on", "never formed", "bitwise identical":
+    for text in (
+        "no effect",
+        "Training ended",
+        "Training goes on",
+        "never formed",
+        "bitwise identical",
+    ):
         assert text not in output, output
 
 

@@ -31,6 +31,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor
 
+from consensus_opt._advice import advice
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
@@ -171,12 +172,15 @@ class Coordinator:
             calls = self._calls_in(rows)
             self._awaited = max(calls) if max(calls) >= Call.COLLECTIVE else None
         if self._awaited is Call.JOIN:
+            how = advice(
+                "with replica_size, give the ranks of a worker equally many steps, and write 'with "
+                "optimizer.join():' around the loop. Under quantized_gradients(), leave "
+                'transport="horovod" out, or give all ranks of the job equally many steps',
+                "write --replica-size 1, or leave --method out",
+            )
             self._transport.give_up(
                 "a rank waits in hvd.join() while another rank of its worker goes on training, and "
-                "the two would no longer hold one model; with replica_size, give the ranks of a "
-                "worker equally many steps, and write 'with optimizer.join():' around the loop. "
-                'Under quantized_gradients(), leave transport="horovod" out, or give all ranks of '
-                "the job equally many steps"
+                f"the two would no longer hold one model; {how}"
             )
         if self._awaited is None:
             is_same = bool(rows.eq(rows[0]).all())

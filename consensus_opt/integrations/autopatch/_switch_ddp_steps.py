@@ -16,6 +16,7 @@ from consensus_opt.backends import ddp
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.integrations.autopatch._switch_ddp import Placeholder, Wrappers
 from consensus_opt.integrations.autopatch._switch_job import Job
+from consensus_opt.integrations.autopatch._switch_models import find_model
 from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import HierarchicalTransport, Transport
@@ -36,6 +37,13 @@ def adopt(job: Job, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer
         job.step_aside(obstacles[0])
         return None
     return _OptimizerOfDDP(job, wrappers, optimizer, found)
+
+
+def _modules(found: list[Placeholder]) -> list[nn.Module]:
+    """Return what these DDPs wrap. An optimizer must not keep a replaced DDP itself alive."""
+    modules = dict.fromkeys(each.ddp().module for each in found)
+    # replicate() gives its DDP only a list of parameters.
+    return [find_model(each) if isinstance(each, nn.ParameterList) else each for each in modules]
 
 
 class _Engine(Engine):
@@ -64,8 +72,7 @@ class _OptimizerOfDDP(HiddenOptimizer):
         transport: Transport = (
             HierarchicalTransport(*workers.levels()) if workers else TorchTransport(None, timeout)
         )
-        # The optimizer must not keep a DDP alive that the script replaces.
-        modules = list(dict.fromkeys(each.ddp().module for each in found))
+        modules = _modules(found)
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         engine = _Engine(optimizer, wrappers)
         super().__init__(job, optimizer, model=model, transport=transport, engine=engine)
@@ -88,6 +95,8 @@ class _OptimizerOfDDP(HiddenOptimizer):
             rebuilt = [each for each in found if each not in self._known]
             self._limit(rebuilt)
             if rebuilt:  # its constructor has given all workers the weights of rank 0
+                self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
+                self._keeper.context.inventory.keep_local([])  # it may hold more parameters now
                 self.reset_memory()
                 self.expect_averaged_gradients()
         self._wrappers.report_traffic(self._keeper.monitor.log)

@@ -7,22 +7,18 @@ imported only when the script creates an optimizer.
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from inspect import getmodule, signature
 from threading import current_thread, main_thread
 from typing import Any
-
-import torch
-from torch import nn
 
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
 from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.autopatch._switch_job import LACKS_COMMAND, Job
+from consensus_opt.integrations.autopatch._switch_models import find_model
 from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.quantized._limits import check_fixed_size
@@ -103,7 +99,10 @@ def _create_optimizer(
 
     replica_size = _agree_on_replica_size(job)
     arguments["named_parameters"] = named = list(arguments["named_parameters"] or ())
-    model = _find_model(arguments["optimizer"], named) if job.options.has_local_steps else None
+    model = None
+    if job.options.has_local_steps:
+        others = [pair[1] for pair in named if isinstance(pair, tuple)]
+        model = find_model(Engine(arguments["optimizer"]).parameters(), others)
     optimizer = hvd.DistributedOptimizer(
         **arguments,
         method=method,
@@ -124,36 +123,6 @@ def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
     if optimizer.method.keeps_workers_identical:
         return optimizer.inner.state_dict()
     return without_entry(state)
-
-
-def _find_model(optimizer: Any, named: list[Any]) -> nn.Module:
-    """Return the modules that an optimizer trains, because their buffers belong to the mean model.
-
-    Horovod is given only parameters, which do not know their module. So this takes the largest
-    modules that train nothing else, without any wrapper that only some ranks may have.
-    """
-    position = {id(p): index for index, p in enumerate(Engine(optimizer).parameters())}
-    allowed = position.keys() | {id(pair[1]) for pair in named if isinstance(pair, tuple)}
-    modules = [each for each in gc.get_objects() if issubclass(type(each), nn.Module)]
-    candidates = []
-    for module in modules:
-        with suppress(AttributeError):  # a module whose constructor has not run
-            trained = {id(p) for p in nn.Module.parameters(module) if p.requires_grad}
-            if trained <= allowed and trained & position.keys():
-                candidates.append(module)
-    chosen: dict[int, nn.Module] = {}  # by the position of its first parameter
-    for module in sorted(candidates, key=_preference):
-        new = [position.pop(id(p)) for p in module.parameters() if id(p) in position]
-        if new:
-            chosen[min(new)] = module
-    ordered = [chosen[first] for first in sorted(chosen)]
-    return ordered[0] if len(ordered) == 1 else nn.ModuleList(ordered)
-
-
-def _preference(module: nn.Module) -> tuple[int, bool, int]:
-    """Sort modules with more tensors first, and a model before its traces and wrappers."""
-    tensors = len([*module.parameters(), *module.buffers()])
-    return -tensors, isinstance(module, torch.jit.ScriptModule), len(list(module.modules()))
 
 
 def _agree_on_replica_size(job: Job) -> ReplicaSize:

@@ -25,7 +25,7 @@ from consensus_opt.integrations.replicas import compute_gradients_first
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import SCALER_ATTRIBUTES, forget
-from consensus_opt.patching import patched, wrap
+from consensus_opt.patching import instances, patched, wrap
 from consensus_opt.rounds.engine import Engine
 
 
@@ -44,16 +44,15 @@ class HiddenOptimizer(ConsensusOptimizer):
         self._load(carried)
         self.expect_averaged_gradients()
         if job.options.has_local_steps:
-            optimizer.register_state_dict_post_hook(self._add_clock)
+            for each in {optimizer, *_sharing_groups(optimizer)}:
+                each.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)
         compute_gradients_first(self)
         job.follow(self)
 
     def expect_averaged_gradients(self) -> None:
         """Take note that all workers have the same gradients in this step, and rightly so."""
-        diagnostics = self._keeper.context.diagnostics
-        diagnostics.watch(None)
-        diagnostics.gradients.skip_next()
+        self._keeper.context.diagnostics.gradients.skip_next()
 
     def _add_clock(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         return state_dicts.without_entry(state_dicts.with_rounds(state, self._keeper))
@@ -72,6 +71,14 @@ class HiddenOptimizer(ConsensusOptimizer):
             return self.step(*args, **kwargs)
         finally:
             forget(self)
+
+
+def _sharing_groups(optimizer: Optimizer) -> Iterator[Optimizer]:
+    """Yield the optimizers with the same parameter groups: a script saves SAM, and not its base."""
+    for each in instances(Optimizer):
+        has_hooks = "_optimizer_state_dict_post_hooks" in vars(each)
+        if has_hooks and vars(each).get("param_groups") is optimizer.param_groups:
+            yield each
 
 
 Adopter: TypeAlias = Callable[[Optimizer], HiddenOptimizer | None]
@@ -126,9 +133,12 @@ class _Steps:
     ) -> Any:
         """After an overflow, skip this rank's update, but take part in the round."""
         hidden = self._find(optimizer)
-        if hidden is not None and any(state["found_inf_per_device"].values()):
-            return hidden.step_scaled({"found_inf": 1})
-        return original(scaler, optimizer, state, *args, **kwargs)
+        flags = [] if hidden is None else state["found_inf_per_device"].values()
+        overflow = next(filter(None, flags), None)
+        if overflow is None:
+            return original(scaler, optimizer, state, *args, **kwargs)
+        with patched(self._thread, is_in_step=True):
+            return hidden.step_scaled({"found_inf": overflow})
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _find(self, optimizer: Any) -> Any:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.errors import TIMEOUT
@@ -21,16 +22,17 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import after_import, wrap
 
 _SAVES_MEAN = (
-    "Step {} averages the workers, so that the script ends with their mean model. What rank 0 "
-    "evaluates or saves before that is worker 0's model."
+    "Step {} averages the workers, so that the script then saves their mean model. Earlier "
+    "evaluations and checkpoints, also a best one that it reloads, and a moving average of the "
+    "weights are worker 0's."
 )
 _SAVES_OWN = (
     "What rank 0 evaluates and saves is worker 0's model, which streaming keeps close to the mean. "
     "With --total-steps N, the last step would average the workers."
 )
 _GOES_ON = (
-    "Training goes on after step {}, which should have been its last, so the script will end with "
-    "worker 0's model. --total-steps has to count all steps, also those before a resume."
+    "Training goes on after step {}, which should have been its last, so the workers differ "
+    "again. --total-steps has to count all steps, also those before a resume."
 )
 
 
@@ -47,7 +49,8 @@ class _Progress:
 
     Attributes:
         clock: Its clock after its latest step.
-        training_step: The largest clock of all optimizers at that time.
+        training_step: The largest clock at that time of the optimizers that train beside it.
+        of_others: The largest clock that another optimizer has reached since then.
         last_step: The step with which training should end, if that is known.
         loop: The number of the framework's loop from which it has its ``last_step``.
         needs_average: Whether the workers differ, and no later optimizer has taken over.
@@ -55,6 +58,7 @@ class _Progress:
 
     clock: int = 0
     training_step: int = 0
+    of_others: int = 0
     last_step: int | None = None
     loop: int | None = None
     needs_average: bool = False
@@ -67,9 +71,14 @@ class _Progress:
         """Return what to say at exit if the script has not got the mean model that it expected."""
         if not self.needs_average or self.last_step is None:
             return ""
-        when = "early " if self.training_step < self.last_step else ""
+        if self.training_step > self.last_step:
+            return (
+                f"Training ended at step {self.training_step}. Only what was saved right "
+                f"after step {self.last_step} is the mean model, and anything later is worker 0's. "
+                f"If it saves at its end, write --total-steps {self.training_step}."
+            )
         return (
-            f"Training ended {when}at step {self.training_step}, and not at step {self.last_step}, "
+            f"Training ended early at step {self.training_step}, and not at step {self.last_step}, "
             "so the script has ended with worker 0's model and not with the mean. If that was the "
             f"whole training, write --total-steps {self.training_step}."
         )
@@ -110,7 +119,10 @@ class Training:
         total = trainer.estimated_stepping_batches
         if trainer.max_steps > 0:
             total = min(total, math.ceil(trainer.max_steps / optimizers))
-        self._begin_loop(trainer.global_step // optimizers, total)
+        done = trainer.global_step
+        if optimizers > 1:
+            done = trainer.fit_loop.epoch_loop._batches_that_stepped
+        self._begin_loop(done, total)
         original(strategy)
 
     def _begin_loop(self, done: int, total: float) -> None:
@@ -123,6 +135,7 @@ class Training:
         progress = _Progress()
         monitor = optimizer._keeper.monitor
         monitor.saves.stop()
+        optimizer._keeper.context.diagnostics.watch(None)  # the first step may be the same on all
         monitor.log.missing_mean = progress.final_warning
         hook = optimizer.register_step_pre_hook(partial(self._before_step, progress))
         # An adapter's own hook may need total_steps already.
@@ -148,8 +161,8 @@ class Training:
         progress.loop = self._loop
         progress.last_step = last_step
         progress.clock = optimizer.clock
+        progress.training_step = optimizer.clock
         self._running.append(progress)
-        progress.training_step = self._training_step()
         for parameter in optimizer.workers.engine.parameters():
             self._trained_by[parameter] = progress
         say_on_rank_0(_SAVES_OWN if last_step is None else _SAVES_MEAN.format(last_step))
@@ -181,27 +194,28 @@ class Training:
         """
         engine = optimizer.workers.engine
         counts = [0 if self._length is None else self._length.done]
+        if self._length is None:
+            states = [each for each in engine.state.values() if isinstance(each, dict)]
+            of_adam = max((int(each.get("step", 0)) for each in states), default=0)
+            if of_adam > optimizer.clock + 1:  # torch.distributed.checkpoint may have added one
+                counts.append(of_adam)
         if optimizer.clock > 0:
-            return counts[0]
+            return max(counts)
         earlier = {self._trained_by.get(parameter) for parameter in engine.parameters()}
         for replaced in earlier.intersection(self._running):
             if replaced.clock > 1:  # otherwise the two begin together, and share some parameters
                 replaced.needs_average = False
                 counts.append(replaced.clock)
-        if self._length is None:
-            states = [each for each in engine.state.values() if isinstance(each, dict)]
-            counts += [int(each.get("step", 0)) for each in states]  # as Adam counts them
         return max(counts)
-
-    def _training_step(self) -> int:
-        return max(each.clock for each in self._running)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
         if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
             return
         progress.clock = optimizer.clock
-        step = max(progress.clock, self._training_step())
+        step = max(progress.clock, progress.of_others)
+        for each in self._running:
+            each.of_others = 0 if each is progress else max(each.of_others, progress.clock)
         interval = step - progress.training_step
         progress.training_step = step
         progress.needs_average = True
@@ -223,8 +237,17 @@ def _average(optimizer: ConsensusOptimizer) -> None:
     The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
     that BatchNorm's statistics have changed, although it does not use them.
     """
+    keeper = optimizer._keeper
+    keeper.drain()
+    sent_before, _ = keeper.context.traffic()
     with ExitStack() as stack:
         for buffer in (each for model in optimizer.models for each in model.buffers()):
             if not buffer.is_inference():
-                stack.enter_context(torch.autograd._unsafe_preserve_version_counter(buffer))
+                stack.enter_context(_unsafe_preserve_version_counter(buffer))
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
+    sent, _ = keeper.context.traffic()
+    keeper.monitor.log.final_average_bytes += sent - sent_before
+    # timm's Lookahead would pull each worker back toward its own slow weights.
+    for parameter, state in keeper.context.engine.state.items():
+        if isinstance(state, dict) and "lookahead_slow_buff" in state:
+            state["lookahead_slow_buff"].copy_(parameter.detach())

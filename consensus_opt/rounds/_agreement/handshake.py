@@ -17,6 +17,7 @@ from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
 
+from consensus_opt._advice import DIVERGING_RANKS, advice
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
@@ -228,12 +229,13 @@ def _minority(values: Sequence[Hashable]) -> tuple[int, ...]:
 
 def _different_calls(calls: list[Call]) -> str:
     each = ", ".join(f"rank {m}: {call.value}" for m, call in enumerate(calls))
-    return (
-        f"ranks are in different calls ({each}), and all of these are collective: make them on all "
-        "ranks, outside 'if rank == 0'. If ranks have different numbers of batches, write 'with "
-        "optimizer.join():' around the loop. If they stop early, let all decide together: 'if "
-        "optimizer.mean_of(value) < limit:'"
+    how = advice(
+        "make them on all ranks, outside 'if rank == 0'. If ranks have different numbers of "
+        "batches, write 'with optimizer.join():' around the loop. If they stop early, let all "
+        "decide together: 'if optimizer.mean_of(value) < limit:'",
+        f"all ranks need equally many steps. {DIVERGING_RANKS}",
     )
+    return f"ranks are in different calls ({each}), and all of these are collective: {how}"
 
 
 def _different_texts(texts: list[str], odd: tuple[int, ...]) -> str:

@@ -73,6 +73,7 @@ class RunLog:
         self._trainer = ""
         self._total_steps_example = ""
         self._workers = 0
+        self._ranks_per_node = 1
         self._is_rank_0 = False
         self._is_resumed = False
         self._are_identical = False
@@ -101,7 +102,8 @@ class RunLog:
         self._gradient_bytes = 0
         self._recorded_gradient_bytes = 0
         self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
-        # What consensus-opt run has seen DDP send.
+        # What only consensus-opt run counts.
+        self.final_average_bytes = 0
         self._ddp_gradient_bytes = 0
         self._ddp_broadcast_bytes = 0
         # Times.
@@ -167,6 +169,7 @@ class RunLog:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = job.workers
         self._workers = n
+        self._ranks_per_node = job.ranks_per_node
         self.set_rank(job)
         dense = dense_bytes - self._sparse_as_dense
         self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
@@ -196,7 +199,8 @@ class RunLog:
     @property
     def _averaged_bytes(self) -> int:
         """The bytes of averaged gradients; those that were inferred include the counted ones."""
-        return max(self._gradient_bytes, self._ddp_gradient_bytes)
+        counted = self._ddp_gradient_bytes // self._ranks_per_node  # a ring leaves each node once
+        return max(self._gradient_bytes, counted)
 
     def _count_gradients(self, are_averaged: bool | None) -> int:
         """Return the bytes of averaged gradients since the last record, at DDP's size.
@@ -326,6 +330,8 @@ class RunLog:
             text += f" Gradients that were still averaged between workers took {_size(averaged)}."
         if broadcast := self._ddp_broadcast_bytes:
             text += f" In addition, DDP broadcast {_size(broadcast)} of parameters and buffers."
+        if final := self.final_average_bytes:
+            text += f" The final average took another {_size(final)}."
         if (measured := self._measured) is not None:
             when = "" if measured is self._last else f" at step {measured.step}"
             target = f", and its target was {found['target']:.3g}" if "target" in found else ""
