@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -195,7 +195,7 @@ class Context:
         """Split tensors into buckets of the transport's size."""
         for tensor in tensors:
             mesh = getattr(tensor, "device_mesh", None)
-            if mesh is not None and mesh.size() != self.shards.size:
+            if mesh is not None and mesh.size() != self.shards.size and not self._is_hybrid(tensor):
                 raise TypeError(
                     f"a parameter of shape {tuple(tensor.shape)} is a DTensor on {mesh.size()} "
                     f"ranks, and a replica lies on {self.shards.size}; with fully_shard(model, "
@@ -204,6 +204,11 @@ class Context:
                 )
         uncounted = self.uncounted(tensors)
         return Buckets(tensors, self.transport.batch, self.transport.bucket_bytes, uncounted)
+
+    def _is_hybrid(self, tensor: Any) -> bool:
+        """Tell whether a DTensor has one replica on each worker, as under ``consensus-opt run``."""
+        shape = (self.transport.size, self.shards.size)
+        return bool(tensor.device_mesh.shape == shape and tensor.placements[0].is_replicate())
 
     def uncounted(self, tensors: Sequence[Tensor]) -> set[int]:
         """Return the indices of replicated tensors, which only shard 0 counts in norms.

@@ -190,7 +190,9 @@ class Training:
                 counts.append(replaced.clock)
         if self._length is None:
             states = [each for each in engine.state.values() if isinstance(each, dict)]
-            counts += [int(each.get("step", 0)) for each in states]  # as Adam counts them
+            steps = [int(each.get("step", 0)) for each in states]  # as Adam counts them
+            # torch.distributed.checkpoint takes one step to create the state of a new optimizer.
+            counts += [each for each in steps if each > 1]
         return max(counts)
 
     def _training_step(self) -> int:
