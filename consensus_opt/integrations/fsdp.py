@@ -119,18 +119,20 @@ def consensus(
         optimizer,
         method,
         model=model,
-        transport=_transport(mesh[replicate], timeout),
-        shards=_transport(mesh[shard], timeout),
+        transport=transport_along(mesh, replicate, timeout),
+        shards=transport_along(mesh, shard, timeout),
         timeout=timeout,
         engine=FullyShardedEngine(optimizer, model),
         **options,
     )
 
 
-def _transport(dimension: DeviceMesh, timeout: float | None) -> TorchTransport:
+def transport_along(
+    mesh: DeviceMesh, dimension: str | int, timeout: float | None = None
+) -> TorchTransport:
     """Connect the ranks of a mesh dimension, whose group has torch's default timeout if not set."""
-    group: Any = dimension.get_group()
-    options = getattr(group._get_backend(torch.device(dimension.device_type)), "options", None)
+    group: Any = mesh.get_group(dimension)
+    options = getattr(group._get_backend(torch.device(mesh.device_type)), "options", None)
     defaults = (default_pg_timeout, default_pg_nccl_timeout)
     if timeout is None and options is not None and options._timeout not in defaults:
         timeout = options._timeout.total_seconds()
@@ -291,7 +293,7 @@ def _check(parameter: Tensor, mesh: DeviceMesh, shard: str) -> None:
         given = "is not sharded"
     elif (actual := parameter.device_mesh.mesh.flatten().tolist()) != ranks:
         given = f"is on the ranks {actual} and not on those of this replica, {ranks}"
-    elif not isinstance(parameter.placements[0], Shard):
+    elif not any(isinstance(each, Shard) for each in parameter.placements):
         given = f"is placed as {parameter.placements}"
     else:
         return

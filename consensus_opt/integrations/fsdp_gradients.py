@@ -26,21 +26,20 @@ class ShardAverager(HookedAverager):
     def __init__(
         self, model: nn.Module, parameters: list[Any], exchange: Exchange, transport: Transport
     ) -> None:
-        self._groups = WeakSet(_parameter_groups(model))  # they refer to the model
+        self._groups = WeakSet(parameter_groups(model))  # they refer to the model
         for parameter in parameters:
             if parameter.is_floating_point():
                 _check_device(parameter)
         super().__init__(parameters, exchange, transport)
         self.replicas = transport.size
         for group in self._groups:
-            if hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
-                group._all_reduce_hook = _Rescale(group, self)
+            keep_divide_factor(group, self)
 
     def _make_plan(self) -> None:
         super()._make_plan()
         for group in self._groups:
             is_rescaled = isinstance(getattr(group, "_all_reduce_hook", None), _Rescale)
-            factor = _divide_factor(group)
+            factor = divide_factor(group)
             if factor is not None and not is_rescaled:
                 raise ValueError(
                     f"FSDP's gradient divide factor is {factor}, and quantized_gradients() applies "
@@ -57,6 +56,12 @@ class ShardAverager(HookedAverager):
         return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
 
 
+def keep_divide_factor(group: Any, owner: Any) -> None:
+    """Let a divide factor apply to the sum of ``owner.replicas`` replicas, while that lives."""
+    if hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
+        group._all_reduce_hook = _Rescale(group, owner)
+
+
 class _Rescale:
     """An all-reduce hook that makes the mean of the replicas a sum, if a divide factor is set.
 
@@ -64,35 +69,36 @@ class _Rescale:
     sees a pass's gradient before FSDP adds it to those that have been averaged already.
     """
 
-    def __init__(self, group: Any, averager: ShardAverager) -> None:
+    def __init__(self, group: Any, owner: Any) -> None:
         # This is the script's hook, or the _Rescale of an earlier optimizer.
         earlier = group._all_reduce_hook
         self._scripts_hook: Any = getattr(earlier, "_scripts_hook", earlier)
         self._group = ref(group)
-        self._averager = ref(averager)
+        self._owner = ref(owner)
 
     def __call__(self, reduced: Tensor) -> None:
         if reduced.is_cuda:  # with a hook, FSDP moves on to another stream, and may free it there
             reduced.record_stream(torch.cuda.current_stream(reduced.device))
-        averager = self._averager()
-        if averager is not None and _divide_factor(self._group()) is not None:
-            reduced.mul_(averager.replicas)
+        owner = self._owner()
+        if owner is not None and divide_factor(self._group()) is not None:
+            reduced.mul_(owner.replicas)
         if self._scripts_hook is not None:
             self._scripts_hook(reduced)
 
 
-def _divide_factor(group: Any) -> float | None:
+def divide_factor(group: Any) -> float | None:
+    """Return the gradient divide factor that the script has set for a group, if any."""
     older = getattr(group, "reduce_scatter_divide_factor", None)
     return getattr(group, "gradient_divide_factor", older)
 
 
-def _parameter_groups(model: nn.Module) -> Iterator[Any]:
+def parameter_groups(model: nn.Module) -> Iterator[Any]:
     """Yield FSDP's groups of parameters; in older releases of torch a module has at most one."""
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            state: Any = module._get_fsdp_state()
-            groups = getattr(state, "_fsdp_param_groups", None)
-            yield from filter(None, [state._fsdp_param_group] if groups is None else groups)
+    sharded = (module for module in model.modules() if isinstance(module, FSDPModule))
+    states: dict[Any, None] = dict.fromkeys(module._get_fsdp_state() for module in sharded)
+    for state in states:  # modules that were sharded in one call share theirs
+        groups = getattr(state, "_fsdp_param_groups", None)
+        yield from filter(None, [state._fsdp_param_group] if groups is None else groups)
 
 
 def _check_device(parameter: Any) -> None:

@@ -269,7 +269,7 @@ def without_ddp(rank: int, way: str, said: str) -> None:
 @pytest.mark.parametrize(
     ("ranks", "way", "said"),
     [
-        (2, "FSDP2", "under FSDP; with FSDP2, write"),
+        (2, "FSDP2", "shards over all 2 ranks; write --replica-size N"),
         (2, "FSDP1", "under FSDP"),
         (2, "all-reduce", "in place of an all-reduce of your own, write"),
         (1, "alone", "Nothing is quantized in a job of one process"),

@@ -18,6 +18,7 @@ from consensus_opt.integrations.autopatch import (
     _switch_ddp_steps,
     _switch_deepspeed,
     _switch_env_file,
+    _switch_fsdp,
     _switch_horovod,
     _switch_step,
 )
@@ -31,10 +32,7 @@ _SUBGROUP = (
     "over a sub-group of the ranks; write ddp.register_comm_hook(QuantizedState(), "
     "quantized_hook), or under Horovod use our DistributedOptimizer with quantized_gradients()"
 )
-_FSDP = (
-    "under FSDP; with FSDP2, write optimizer = consensus_opt.integrations.fsdp.consensus(model, "
-    "optimizer, quantized_gradients(), mesh)"
-)
+_FSDP = "under FSDP1, tensor parallelism or other sharding than that of FSDP2's fully_shard"
 _UNKNOWN = (
     "in this job, whose gradients take no way that consensus-opt run knows; in place of an "
     "all-reduce of your own, write model = DistributedDataParallel(model), or under MPI optimizer "
@@ -49,9 +47,10 @@ def start(options: str) -> Job:
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
     wrappers = _switch_ddp.install(job)
+    sharded = _switch_fsdp.install(job)
     if job.options.has_local_steps:
         job.training.ask_frameworks()
-        _switch_step.install([partial(_switch_ddp_steps.adopt, job, wrappers)])
+        _switch_step.install([partial(_switch_ddp_steps.adopt, job, wrappers), sharded.adopt])
     _switch_horovod.install(job)
     _switch_deepspeed.install(job)
     _switch_env_file.install()
@@ -87,5 +86,5 @@ def _reason(job: Job, optimizer: Any) -> str:
 
 
 def _is_sharded(parameter: Any) -> bool:
-    """Recognize the DTensors of FSDP2, and the flattened parameters of FSDP1."""
+    """Recognize DTensors, and the flattened parameters of FSDP1."""
     return hasattr(parameter, "placements") or hasattr(parameter, "_fsdp_flattened")

@@ -1,0 +1,218 @@
+"""``consensus-opt run`` under FSDP2: finds the sharded models, and gives them replicas if asked.
+
+The patches are on the classes behind ``fully_shard``, because a script has usually imported that
+function before they start. A model stays plain HSDP until a hidden optimizer steps its parameters
+(``_switch_fsdp_steps.py``). So a script that we cannot take over never trains without averaging.
+"""
+
+from __future__ import annotations
+
+import sys
+from datetime import timedelta
+from functools import partial
+from inspect import Signature, signature
+from itertools import compress
+from typing import Any
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.backends import process_groups
+from consensus_opt.integrations.autopatch import _switch_fsdp_checkpoints
+from consensus_opt.integrations.autopatch._switch_job import Job
+from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
+from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.patching import after_import, wrap
+from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.transports.tensors import checksum, local
+
+_PACKAGE = "torch.distributed.fsdp._fully_shard"
+
+
+def install(job: Job) -> ShardedModels:
+    """Wait for the first ``fully_shard``, which installs the other patches of FSDP2."""
+    models = ShardedModels(job)
+    after_import(f"{_PACKAGE}._fsdp_state", lambda state: wrap(state.FSDPState, "init", models.add))
+    if job.options.has_local_steps:
+        _switch_fsdp_checkpoints.install()
+    return models
+
+
+class ShardedModels:
+    """The modules that FSDP2 has sharded, and the wrappers of torch's functions that follow them.
+
+    Attributes:
+        obstacles: For each model and optimizer that stays with plain FSDP, the reason.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self.obstacles: Any = WeakIdKeyDictionary()
+        self._is_patched = False
+        self._modules: Any = WeakIdKeyDictionary()  # its keys have the same order on all ranks
+        self._decided: Any = WeakIdKeyDictionary()  # its keys are optimizers
+        self._meshes: dict[tuple[Any, ...], DeviceMesh] = {}
+        self._may_differ: WeakSet[Any] = WeakSet()
+        self._gradient_bytes = 0
+
+    def add(self, original: Any, state: Any, modules: Any, *args: Any, **kwargs: Any) -> None:
+        """Remember the modules of one call of ``fully_shard``."""
+        original(state, modules, *args, **kwargs)
+        if dist.get_world_size() == 1:
+            return
+        self._modules.update(dict.fromkeys(modules))
+        if not self._is_patched:
+            self._is_patched = True
+            self.job.announce_rank()
+            groups = sys.modules[f"{_PACKAGE}._fsdp_param_group"]
+            wrap(groups.FSDPParamGroup, "__init__", self._construct_group)
+            wrap(groups.FSDPParamGroup, "lazy_init", self._start_group)
+            wrap(groups, "foreach_reduce", partial(self._reduce, signature(groups.foreach_reduce)))
+            register_optimizer_step_pre_hook(self._before_step)
+
+    def roots(self) -> list[nn.Module]:
+        """Return the sharded modules that are not inside another one."""
+        modules = list(self._modules)
+        inner = {id(each) for outer in modules for each in outer.modules() if each is not outer}
+        return [each for each in modules if id(each) not in inner]
+
+    # ------------------------------------------------------------------ --replica-size
+
+    def _construct_group(self, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Construct a group of parameters, on a hybrid mesh in place of one over all ranks."""
+        from torch.distributed.fsdp._fully_shard._fsdp_common import HSDPMeshInfo
+
+        given = signature(original).bind(group, *args, **kwargs).arguments
+        size = self.job.options.replica_size
+        if size is not None and self._can_divide(given, size):
+            mesh = self._hybrid_mesh(given["mesh_info"].mesh, size)
+            hybrid = HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
+            given["mesh_info"] = hybrid
+            after_forward = given["post_forward_mesh_info"]
+            if after_forward and not _is_proper_divisor(after_forward.shard_mesh_size, size):
+                given["post_forward_mesh_info"] = hybrid
+            self._may_differ.add(group)
+        original(**given)
+
+    def _can_divide(self, given: dict[str, Any], size: int) -> bool:
+        ranks = dist.get_world_size()
+        spans_job = getattr(given["mesh_info"], "shard_mesh_size", 1) == ranks
+        if Connection.is_in_use or not (spans_job and _is_proper_divisor(size, ranks)):
+            return False
+        place = given["shard_placement_fn"] or (lambda _: None)
+        has_other_mesh = any(
+            hasattr(each, "placements") or hasattr(place(each), "mesh_info")
+            for each in given["params"]
+        )
+        return not has_other_mesh and self.allows(given["offload_policy"])
+
+    def allows(self, offload_policy: Any) -> bool:
+        """Tell whether the method works with this policy; a GPU quantizes its own gradients."""
+        from torch.distributed.fsdp import CPUOffloadPolicy
+
+        return self.job.options.has_local_steps or not isinstance(offload_policy, CPUOffloadPolicy)
+
+    def _hybrid_mesh(self, whole: DeviceMesh, size: int) -> DeviceMesh:
+        """Return a mesh of the same ranks with replicas of this size; collective the first time."""
+        rows = whole.mesh.reshape(-1, size)
+        key = (dist.group.WORLD, whole.device_type, *rows.flatten().tolist())
+        if key not in self._meshes:
+            self.job.agree_on_replica_size(have_met=False)
+            with torch.device("cpu"):  # the script may be building its model on the meta device
+                mesh = DeviceMesh(whole.device_type, rows, mesh_dim_names=("replica", "shard"))
+            timeout = timedelta(seconds=process_groups.job_timeout(*whole.get_all_groups()))
+            for group in mesh.get_all_groups():
+                dist.distributed_c10d._set_pg_timeout(timeout, group)
+            self._meshes[key] = mesh
+            say_on_rank_0(
+                f"With --replica-size {size}, FSDP keeps {len(rows)} replicas of the model, so a "
+                f"rank holds {len(rows)} times as much of the weights, gradients and optimizer "
+                "state."
+            )
+        return self._meshes[key]
+
+    def _start_group(self, original: Any, group: Any) -> None:
+        """Precede the first forward pass. A script without replicas need not seed ranks alike."""
+        original(group)
+        if group in self._may_differ:
+            self._may_differ.remove(group)
+            copy_first_replica(group)
+
+    # ------------------------------------------------------------------ optimizers
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """See each step, also that by which ``torch.distributed.checkpoint`` creates the state."""
+        if Connection.is_in_use:
+            return
+        is_training = Engine(optimizer).begin_step()
+        if self.job.options.has_local_steps:
+            if not is_training and self._has_replicas(optimizer):
+                _switch_fsdp_checkpoints.ask_for_clock(optimizer)
+        elif is_training:
+            self.adopt(optimizer)
+        if optimizer in self.obstacles and any(g.get("lr") != 0 for g in optimizer.param_groups):
+            self.job.step_aside(self.obstacles.pop(optimizer))
+
+    @staticmethod
+    def _has_replicas(optimizer: Optimizer) -> bool:
+        parameters: list[Any] = Engine(optimizer).parameters()
+        return any(hasattr(p, "placements") and p.placements[0].is_replicate() for p in parameters)
+
+    def adopt(self, optimizer: Optimizer) -> HiddenOptimizer | None:
+        """Return a hidden optimizer if these parameters have replicas; then it is collective."""
+        if not self._modules or optimizer in self._decided:
+            return None
+        # That module imports FSDP, which most jobs do not need.
+        from consensus_opt.integrations.autopatch import _switch_fsdp_steps
+
+        self._decided[optimizer] = None
+        return _switch_fsdp_steps.adopt(self, optimizer)
+
+    # ------------------------------------------------------------------ bytes
+
+    def _reduce(self, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Count what this rank sends when HSDP all-reduces a group's gradients."""
+        given = names.bind(*args, **kwargs).arguments
+        if given["all_reduce_group"] is not None and given["all_reduce_grads"]:
+            replicas = given["all_reduce_group"].size()
+            dtype = given["reduce_dtype"] or given["unsharded_grads"][0].dtype
+            values = sum(each.padded_sharded_param_size.numel() for each in given["fsdp_params"])
+            self._gradient_bytes += 2 * (replicas - 1) * values * dtype.itemsize // replicas
+        return original(*args, **kwargs)
+
+    def report_traffic(self, log: RunLog) -> None:
+        """Add to a summary what FSDP itself has sent between the replicas since the last call."""
+        log.count_ddp(self._gradient_bytes, 0)
+        self._gradient_bytes = 0
+
+
+def _is_proper_divisor(part: int, whole: int) -> bool:
+    return part < whole and whole % part == 0
+
+
+@torch.no_grad()
+def copy_first_replica(group: Any) -> None:
+    """Broadcast those parameters of an HSDP group that differ between the replicas; collective."""
+    replicas = group.mesh_info.replicate_process_group
+    shards = [local(each.sharded_param) for each in group.fsdp_params]
+    shards = [each for each in shards if each.numel()]
+    if not shards:
+        return
+    own = torch.stack([checksum(each).to(group.device) for each in shards])
+    rows = [torch.empty_like(own) for _ in range(replicas.size())]
+    dist.all_gather(rows, own, replicas)
+    differs = (torch.stack(rows) != own).any(0).tolist()
+    for shard in compress(shards, differs):
+        say_on_rank_0("FSDP's replicas have different weights, so the first broadcasts its own.")
+        values = shard.to(group.device).contiguous()
+        dist.broadcast(values, dist.get_global_rank(replicas, 0), replicas)
+        shard.copy_(values)

@@ -1,0 +1,49 @@
+"""Local steps under ``consensus-opt run``, for a script with ``torch.distributed.checkpoint``.
+
+That library takes replicas to be identical, and lets each write some of the tensors. It also loads
+exactly the keys that a new optimizer has, and these do not include the clock.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.optim import Optimizer
+
+from consensus_opt.optimizer import KEY
+from consensus_opt.patching import after_import, wrap
+
+
+def install() -> None:
+    """Patch the default planners, also in a process that only writes for ``async_save``."""
+    after_import("torch.distributed.checkpoint.default_planner", _patch_planners)
+
+
+def _patch_planners(module: Any) -> None:
+    wrap(module, "dedup_save_plans", _save_worker_0)
+    wrap(module, "create_default_local_load_plan", _load_clock_if_saved)
+
+
+def _save_worker_0(original: Any, all_plans: Any, *_: Any, **__: Any) -> Any:
+    return original(all_plans, save_to_lowest_rank=True)
+
+
+def _load_clock_if_saved(
+    original: Any, state_dict: dict[str, Any], metadata: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Plan a load that also accepts the checkpoint of a job without the prefix."""
+    missing = state_dict.keys() - metadata.state_dict_metadata.keys()
+    clocks = {key for key in missing if "param_groups." in key and key.endswith(f".{KEY}")}
+    wanted = {key: value for key, value in state_dict.items() if key not in clocks}
+    return original(wanted, metadata, *args, **kwargs)
+
+
+def ask_for_clock(optimizer: Optimizer) -> None:
+    """Give this optimizer's state dicts an entry into which a saved clock can be loaded."""
+    if _add_entry not in optimizer._optimizer_state_dict_pre_hooks.values():
+        optimizer.register_state_dict_pre_hook(_add_entry)
+
+
+def _add_entry(optimizer: Optimizer) -> None:
+    """Add it to the group itself: of a flattened state, torch loads only the keys of the group."""
+    optimizer.param_groups[0].setdefault(KEY, "")
