@@ -24,8 +24,8 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
   length of training.
 - FSDP2's ``FSDPState.init`` finds the sharded modules. From then on, ``FSDPParamGroup.__init__``
   applies ``--replica-size``, its ``lazy_init`` makes those replicas identical, ``foreach_reduce``
-  counts its bytes, and a global step hook finds the optimizers. A group's ``mesh_info`` is
-  replaced, so that HSDP leaves out its all-reduce.
+  counts its bytes and keeps the divide factor, and a global step hook finds the optimizers. A
+  group's ``mesh_info`` is replaced, so that HSDP leaves out its all-reduce.
 - With local steps, ``dedup_save_plans`` of ``torch.distributed.checkpoint`` saves worker 0 alone,
   and ``create_default_local_load_plan`` accepts a checkpoint without our clock.
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.

@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.state_dict import (
     set_optimizer_state_dict,
 )
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.testing import assert_close
 
@@ -289,6 +289,18 @@ def test_a_resumed_job_averages_in_its_last_step(method: str, tmp_path: Path) ->
 
 def with_special_cases(rank: int) -> None:
     start(1, f"local_sgd({PERIOD})")
+    # The model is built on the meta device, with each rank's own seed, and computes in bf16.
+    mesh = init_device_mesh("cpu", (2,))
+    with torch.device("meta"):
+        model = sharded(mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+    torch.manual_seed(rank)
+    for parameter in model.to_empty(device="cpu").parameters():
+        parameter.detach().to_local().normal_(std=0.1)
+    optimizer = SGD(model.parameters())
+    train(model, optimizer, steps=range(1))
+    assert are_identical(model)
+    assert hidden(optimizer).summary()["gradient_bytes"] == 2 * len(whole(model))
+
     # The second optimizer cannot take local steps, after the first has begun with them.
     model = sharded()
     outside = nn.Parameter(torch.zeros(rank + 1))
@@ -311,14 +323,14 @@ def with_special_cases(rank: int) -> None:
     if hasattr(model, "set_force_sum_reduction_for_comms"):  # gloo has no other way to divide
         model = fully_shard(network())
         model.set_force_sum_reduction_for_comms(True)
-        model.set_gradient_divide_factor(1.0)
+        model.set_gradient_divide_factor(8.0)
         SGD(model.parameters()).step(lambda: loss_of(model, rank, 0).backward())
         plain = network()
         loss_of(plain, rank, 0).backward()
-        assert_close(model[0].weight.grad.full_tensor(), 2 * plain[0].weight.grad)
+        assert_close(model[0].weight.grad.full_tensor(), 2 / 8 * plain[0].weight.grad)
 
 
-def test_local_steps_with_an_obstacle_an_overflow_and_a_divide_factor() -> None:
+def test_local_steps_with_a_meta_model_an_obstacle_an_overflow_and_a_divide_factor() -> None:
     run_ranks(2, with_special_cases)
 
 

@@ -11,7 +11,6 @@ import sys
 from datetime import timedelta
 from functools import partial
 from inspect import Signature, signature
-from itertools import compress
 from typing import Any
 from weakref import WeakSet
 
@@ -32,7 +31,6 @@ from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring.run_log import RunLog
-from consensus_opt.transports.tensors import checksum, local
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
 
@@ -141,6 +139,8 @@ class ShardedModels:
 
     def _start_group(self, original: Any, group: Any) -> None:
         """Precede the first forward pass. A script without replicas need not seed ranks alike."""
+        from consensus_opt.integrations.autopatch._switch_fsdp_steps import copy_first_replica
+
         original(group)
         if group in self._may_differ:
             self._may_differ.remove(group)
@@ -187,7 +187,9 @@ class ShardedModels:
             dtype = given["reduce_dtype"] or given["unsharded_grads"][0].dtype
             values = sum(each.padded_sharded_param_size.numel() for each in given["fsdp_params"])
             self._gradient_bytes += 2 * (replicas - 1) * values * dtype.itemsize // replicas
-        return original(*args, **kwargs)
+        if self._meshes and self.job.options.replica_size == 1:
+            _divide_once(given)
+        return original(**given)
 
     def report_traffic(self, log: RunLog) -> None:
         """Add to a summary what FSDP itself has sent between the replicas since the last call."""
@@ -195,24 +197,14 @@ class ShardedModels:
         self._gradient_bytes = 0
 
 
+def _divide_once(given: dict[str, Any]) -> None:
+    """Apply a reduction's divide factor here: on a replica of one rank, torch may do it twice."""
+    factor = given.get("gradient_divide_factor")
+    shards = given["reduce_scatter_group"]
+    if factor is not None and shards is not None and shards.size() == 1:
+        torch._foreach_div_(given["unsharded_grads"], factor)
+        given["gradient_divide_factor"] = 1.0
+
+
 def _is_proper_divisor(part: int, whole: int) -> bool:
     return part < whole and whole % part == 0
-
-
-@torch.no_grad()
-def copy_first_replica(group: Any) -> None:
-    """Broadcast those parameters of an HSDP group that differ between the replicas; collective."""
-    replicas = group.mesh_info.replicate_process_group
-    shards = [local(each.sharded_param) for each in group.fsdp_params]
-    shards = [each for each in shards if each.numel()]
-    if not shards:
-        return
-    own = torch.stack([checksum(each).to(group.device) for each in shards])
-    rows = [torch.empty_like(own) for _ in range(replicas.size())]
-    dist.all_gather(rows, own, replicas)
-    differs = (torch.stack(rows) != own).any(0).tolist()
-    for shard in compress(shards, differs):
-        say_on_rank_0("FSDP's replicas have different weights, so the first broadcasts its own.")
-        values = shard.to(group.device).contiguous()
-        dist.broadcast(values, dist.get_global_rank(replicas, 0), replicas)
-        shard.copy_(values)

@@ -7,7 +7,8 @@ FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.co
 from __future__ import annotations
 
 import re
-from typing import Any
+from itertools import compress
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -17,7 +18,7 @@ from torch.optim import Optimizer
 
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.elastic.store import configured_address
-from consensus_opt.integrations.autopatch._switch_fsdp import ShardedModels, copy_first_replica
+from consensus_opt.integrations.autopatch._switch_job import Job
 from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
 from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
 from consensus_opt.integrations.fsdp import FullyShardedEngine, transport_along
@@ -28,6 +29,8 @@ from consensus_opt.integrations.fsdp_gradients import (
 )
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.transports.tensors import checksum, local
 
 _OTHER_PARALLELISM = (
     "under FSDP2 unless fully_shard has put all parameters on one mesh of all ranks, without "
@@ -37,7 +40,18 @@ _SHARES_WORK = re.compile("muon|dion|shampoo|soap|zeroredundancy", re.IGNORECASE
 """The optimizers that may split an update among the replicas, as DTensor's matrix products do."""
 
 
-def adopt(models: ShardedModels, optimizer: Optimizer) -> HiddenOptimizer | None:
+class Models(Protocol):
+    """What the optimizers need of ``_switch_fsdp.ShardedModels``."""
+
+    job: Job
+    obstacles: Any
+
+    def roots(self) -> list[nn.Module]: ...
+    def allows(self, offload_policy: Any) -> bool: ...
+    def report_traffic(self, log: RunLog) -> None: ...
+
+
+def adopt(models: Models, optimizer: Optimizer) -> HiddenOptimizer | None:
     """Return a hidden optimizer, or note why these sharded parameters get none; collective."""
     held = set(map(id, Engine(optimizer).parameters()))
     roots = [root for root in models.roots() if held.intersection(map(id, _sharded(root)))]
@@ -79,7 +93,7 @@ def _as_one_module(roots: list[nn.Module]) -> nn.Module:
 # ---------------------------------------------------------------------- what cannot work
 
 
-def _obstacle(models: ShardedModels, model: nn.Module, engine: FullyShardedEngine) -> str:
+def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> str:
     """Return why the job has to train as it does without the prefix; empty if it need not."""
     if configured_address():
         return "under FSDP in an elastic job"
@@ -103,7 +117,7 @@ def _obstacle(models: ShardedModels, model: nn.Module, engine: FullyShardedEngin
     return ""
 
 
-def _obstacle_in_group(models: ShardedModels, group: Any) -> str:
+def _obstacle_in_group(models: Models, group: Any) -> str:
     info = group.mesh_info
     ranks = dist.get_world_size()
     if info.mesh.size() < ranks or info.shard_mesh_dim is None:
@@ -156,10 +170,29 @@ def _set_mesh_info(group: Any, info: Any) -> None:
     group.mesh_info = info
 
 
+@torch.no_grad()
+def copy_first_replica(group: Any) -> None:
+    """Broadcast those parameters of an HSDP group that differ between the replicas; collective."""
+    replicas = group.mesh_info.replicate_process_group
+    shards = [local(each.sharded_param) for each in group.fsdp_params]
+    shards = [each for each in shards if each.numel()]
+    if not shards:
+        return
+    own = torch.stack([checksum(each).to(group.device) for each in shards])
+    rows = [torch.empty_like(own) for _ in range(replicas.size())]
+    dist.all_gather(rows, own, replicas)
+    differs = (torch.stack(rows) != own).any(0).tolist()
+    for shard in compress(shards, differs):
+        say_on_rank_0("FSDP's replicas have different weights, so the first broadcasts its own.")
+        values = shard.to(group.device).contiguous()
+        dist.broadcast(values, dist.get_global_rank(replicas, 0), replicas)
+        shard.copy_(values)
+
+
 class _OptimizerOfFSDP(HiddenOptimizer):
     """Runs the method between the replicas of a hybrid mesh."""
 
-    def __init__(self, models: ShardedModels, model: nn.Module, engine: FullyShardedEngine) -> None:
+    def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
         job = models.job
         job.agree_on_replica_size(have_met=False)
         groups = list(parameter_groups(model))
@@ -191,7 +224,7 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     scheduler holds the original function by then.
     """
 
-    def __init__(self, models: ShardedModels, model: nn.Module, engine: FullyShardedEngine) -> None:
+    def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
         super().__init__(models, model, engine)
         self._open_step: Step | None = None
         engine.optimizer.register_step_pre_hook(self._before_update)
