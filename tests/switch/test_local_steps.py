@@ -16,9 +16,11 @@ from weakref import ref
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import Tensor, nn
 from torch.distributed._composable import replicate
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -437,6 +439,27 @@ def test_it_is_bitwise_the_edited_script_and_its_records_can_be_drawn(
     assert sum(each["gradient_bytes"] for each in lines) == MODEL_BYTES * 3 / 2 / size
     assert main(["report", str(records), f"--out={tmp_path}/report.png"]) == 0
     assert method.partition("(")[0] in capsys.readouterr().out
+
+
+def with_distributed_checkpoints(rank: int, folder: Path) -> None:
+    def state(model: DDP, optimizer: Any) -> dict[str, Any]:
+        names = "model_state_dict", "optim_state_dict"
+        return dict(zip(names, get_state_dict(model, optimizer), strict=True))
+
+    _switch.start(options("dppf(2)"))
+    first, resumed = DDP(network()), DDP(network())
+    train(first, optimizer := torch.optim.SGD(first.parameters(), 0.1, 0.9), steps=range(5))
+    dcp.save(state(first, optimizer), checkpoint_id=folder)
+    optimizer = torch.optim.SGD(resumed.parameters(), 0.1, 0.9)
+    dcp.load(loaded := state(resumed, optimizer), checkpoint_id=folder)
+    set_state_dict(resumed, optimizer, **loaded)
+    assert torch.equal(state_of(resumed), of_ranks(state_of(first))[0])
+    train(resumed, optimizer, steps=range(5, STEPS))
+    assert_ended_in_mean(resumed)
+
+
+def test_a_distributed_checkpoint_holds_worker_0_and_the_clock(tmp_path: Path) -> None:
+    run_ranks(2, with_distributed_checkpoints, tmp_path)
 
 
 def without_total_steps(rank: int, method: str) -> None:

@@ -14,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt.integrations.autopatch import (
+    _switch_checkpoints,
     _switch_ddp,
     _switch_ddp_steps,
     _switch_deepspeed,
@@ -50,6 +51,7 @@ def start(options: str) -> Job:
     sharded = _switch_fsdp.install(job)
     if job.options.has_local_steps:
         job.training.ask_frameworks()
+        _switch_checkpoints.install()
         _switch_step.install([partial(_switch_ddp_steps.adopt, job, wrappers), sharded.adopt])
     _switch_horovod.install(job)
     _switch_deepspeed.install(job)

@@ -23,7 +23,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.backends import process_groups
-from consensus_opt.integrations.autopatch import _switch_fsdp_checkpoints
 from consensus_opt.integrations.autopatch._switch_job import Job
 from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
 from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
@@ -39,8 +38,6 @@ def install(job: Job) -> ShardedModels:
     """Wait for the first ``fully_shard``, which installs the other patches of FSDP2."""
     models = ShardedModels(job)
     after_import(f"{_PACKAGE}._fsdp_state", lambda state: wrap(state.FSDPState, "init", models.add))
-    if job.options.has_local_steps:
-        _switch_fsdp_checkpoints.install()
     return models
 
 
@@ -150,22 +147,13 @@ class ShardedModels:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        """See each step, also that by which ``torch.distributed.checkpoint`` creates the state."""
+        """Adopt an optimizer for quantized gradients, or say why it stays with plain FSDP."""
         if Connection.is_in_use:
             return
-        is_training = Engine(optimizer).begin_step()
-        if self.job.options.has_local_steps:
-            if not is_training and self._has_replicas(optimizer):
-                _switch_fsdp_checkpoints.ask_for_clock(optimizer)
-        elif is_training:
+        if not self.job.options.has_local_steps and Engine(optimizer).begin_step():
             self.adopt(optimizer)
         if optimizer in self.obstacles and any(g.get("lr") != 0 for g in optimizer.param_groups):
             self.job.step_aside(self.obstacles.pop(optimizer))
-
-    @staticmethod
-    def _has_replicas(optimizer: Optimizer) -> bool:
-        parameters: list[Any] = Engine(optimizer).parameters()
-        return any(hasattr(p, "placements") and p.placements[0].is_replicate() for p in parameters)
 
     def adopt(self, optimizer: Optimizer) -> HiddenOptimizer | None:
         """Return a hidden optimizer if these parameters have replicas; then it is collective."""

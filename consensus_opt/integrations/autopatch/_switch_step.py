@@ -20,6 +20,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt.integrations.autopatch._switch_checkpoints import ask_for_clock
 from consensus_opt.integrations.autopatch._switch_job import Job
 from consensus_opt.integrations.replicas import compute_gradients_first
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
@@ -150,7 +151,10 @@ class _Steps:
         if not hasattr(type(optimizer).step, "is_redirected"):  # a wrapper, as timm's Lookahead
             found = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
             return self._find(found[0]) if len(found) == 1 else None
-        if Connection.is_in_use or not Engine(optimizer).begin_step():
+        if Connection.is_in_use:
+            return None
+        if not Engine(optimizer).begin_step():  # torch.distributed.checkpoint prepares to load
+            ask_for_clock(optimizer)
             return None
         for adopt in self._adopters:
             hidden = adopt(optimizer)
