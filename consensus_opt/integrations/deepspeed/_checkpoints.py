@@ -12,16 +12,24 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from consensus_opt._advice import advice
 from consensus_opt.checkpoint.files import read, write
+from consensus_opt.integrations.deepspeed import _identical_files as identical_files
 from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed import _universal as universal
 from consensus_opt.integrations.deepspeed._legacy_links import link_worker, prune
+from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
+from consensus_opt.integrations.deepspeed._saved_mean import mean_of_workers
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import patched
+
+_FOR_THE_MEAN = (
+    ". For the mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
+)
 
 
 def keep_checkpoints(engine: Any, consensus: EngineOptimizer, replica_links: bool = True) -> None:
@@ -42,6 +50,7 @@ class _Checkpoints:
         self._worker = consensus.transport.rank
         self._rank = engine.mpu.get_data_parallel_rank()
         self._links = replica_links and self._rank == 0
+        self._leads_other_worker = self._worker > 0 and self._rank == 0
         self._leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
 
     def save(
@@ -58,7 +67,7 @@ class _Checkpoints:
         root = Path(save_dir)
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         engine._checkpoint_tag_validation(tag)
-        tag = _all_gather(tag)[0]
+        tag = all_gather(tag)[0]
         if self._links:  # before the new files need the space
             prune(root, self._worker, tag)
         in_background = engine.checkpoint_engine.is_decoupled()  # it writes "latest" itself, later
@@ -66,6 +75,8 @@ class _Checkpoints:
         target = folder if in_background or folder == root else self._unused(folder)
         own = layout.worker_folder(target, self._worker)
         own.mkdir(parents=True, exist_ok=True)
+        if self._leads_other_worker:
+            identical_files.unlink_from_worker_0(target, self._worker)
         write(layout.state_file(own, self._rank), self._consensus.state_dict())
         if self._leads_node:
             layout.write_text(target / layout.COUNT, f"{self._consensus.transport.size}\n")
@@ -94,13 +105,16 @@ class _Checkpoints:
         """Return the folder, or its draft if it holds a checkpoint that a kill must not destroy."""
         if self._leads_node:
             layout.clean(folder)
-        used = any(_all_gather(self._leads_node and layout.holds_checkpoint(folder)))
+        used = any(all_gather(self._leads_node and layout.holds_checkpoint(folder)))
         return layout.draft(folder) if used else folder
 
     def _publish(self, root: Path, tag: str, is_latest: bool, is_complete: bool) -> None:
         dist.barrier()
         if is_latest and self._leads_node:
             layout.write_text(root / "latest", tag)
+        are_identical = self._consensus.method.keeps_workers_identical
+        if are_identical and is_complete and self._leads_other_worker:
+            identical_files.link_to_worker_0(root / tag, self._worker)
         if self._links and root / tag != root and not Path(tag).is_absolute():
             link_worker(root, tag, self._worker, self._consensus.transport.size, is_complete)
             if is_latest:
@@ -110,15 +124,16 @@ class _Checkpoints:
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Load this worker; where fewer workers saved, worker m loads number m modulo them.
 
-        A checkpoint of DeepSpeed alone is loaded by all workers.
+        A checkpoint of DeepSpeed alone is loaded by all workers. So is one with another number of
+        shards, after a conversion.
         """
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
         loaded = self._load_worker(self._worker, load_dir, tag, *args, **kwargs)
-        if self._consensus.is_apart and any(_all_gather(self._engine.skipped_steps)):
+        if self._consensus.is_apart and any(all_gather(self._engine.skipped_steps)):
             warnings.warn(
                 "the saved workers have skipped steps, each with its own loss scale and schedule, "
-                "and quantized gradients need identical workers; all start from worker 0. For the "
-                "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()",
+                "and quantized gradients need identical workers; all start from worker 0"
+                + advice(_FOR_THE_MEAN),
                 stacklevel=2,
             )
             return self._load_worker(0, load_dir, tag, *args, **kwargs)
@@ -128,13 +143,22 @@ class _Checkpoints:
         self, worker: int, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any
     ) -> Any:
         given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
-        tag = self._tag_of(worker, Path(load_dir), tag)
-        path, client_state = self._load_files(load_dir, tag, *args, **kwargs)
+        del given["load_dir"], given["tag"]
+        root = Path(load_dir)
+        tag = self._latest(worker, root) if tag is None else tag
+        to_convert = universal.find_other_sharding(self._engine, root, tag, given)
+        if to_convert is None:
+            tag = self._tag_of(worker, root, tag)
+            path, client_state = self._load_files(load_dir, tag, *args, **kwargs)
+        else:
+            path, client_state = universal.load(self._engine, self._load, to_convert, given)
         if path is None:
             return path, client_state
         embedded = client_state.pop(KEY, None)
         if not given.get("load_module_only"):
-            if self._engine.load_universal_checkpoint():
+            if to_convert is not None:
+                self._start_at_engines_step()
+            elif self._engine.load_universal_checkpoint():
                 self._start_from_universal()
             elif embedded is None:
                 self._load_state(Path(path).parent)
@@ -161,16 +185,20 @@ class _Checkpoints:
                 path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
             return os.readlink(path) if path and plain != folder else path, client_state
 
+    def _latest(self, worker: int, root: Path) -> str | None:
+        """Return the tag of the last checkpoint; None leaves the search to DeepSpeed."""
+        if self._engine.load_universal_checkpoint():
+            return None
+        tag = layout.latest(root, worker)
+        if self._engine.use_node_local_storage():  # a kill may have left the disks different
+            tags = all_gather(tag)
+            return next((each for each in tags if each is not None), None)
+        return tag
+
     def _tag_of(self, worker: int, root: Path, tag: Any) -> Any:
         """Return the tag that leads DeepSpeed to a worker's files."""
-        if self._engine.load_universal_checkpoint():
+        if tag is None or self._engine.load_universal_checkpoint():
             return tag
-        if tag is None:
-            tag = layout.latest(root, worker)
-            if self._engine.use_node_local_storage():  # a kill may have left the disks different
-                tag = next((each for each in _all_gather(tag) if each is not None), None)
-        if tag is None:
-            return None
         folders = layout.worker_folders(root, str(tag))
         own = folders[worker % len(folders)]
         if len(folders) > 1:
@@ -180,20 +208,32 @@ class _Checkpoints:
     def _load_state(self, folder: Path) -> None:
         """Load the state of consensus; without ZeRO a smaller replica may have saved it."""
         files = (layout.state_file(folder, rank) for rank in (self._rank, 0))
-        self._consensus.load_state_dict(next((read(each) for each in files if each.is_file()), {}))
+        state: dict[str, Any] = next((read(each) for each in files if each.is_file()), {})
+        consensus = self._consensus
+        if state or consensus._is_scripts_own or consensus.method.keeps_workers_identical:
+            consensus.load_state_dict(state)
+        else:  # the job has added the prefix, whose --total-steps includes the earlier steps
+            self._start_at_engines_step()
 
-    def _start_from_universal(self) -> None:
-        """Continue at the engine's step: the conversion keeps no state of consensus."""
+    def _start_at_engines_step(self) -> None:
+        """Continue the clock after loading a checkpoint that has no state of consensus."""
+        self._set_clock()
+        self._consensus._keeper.begin_period(self._consensus.clock)
+
+    def _set_clock(self) -> None:
         self._consensus.reset_memory()
         state = self._consensus.state_dict()
         state[KEY]["clock"] = self._engine.global_steps
         self._consensus.load_state_dict(state)
+
+    def _start_from_universal(self) -> None:
+        """Continue from a user's own conversion; a round that is overdue follows the next step."""
+        self._set_clock()
         if self._consensus.method.keeps_workers_identical:
             return
         warnings.warn(
             "a universal checkpoint holds one model, from which all workers start; of a run with "
-            "consensus it is worker 0's. For the mean, call consensus_of(engine).synchronize() "
-            "before engine.save_checkpoint()",
+            "consensus it is worker 0's" + advice(_FOR_THE_MEAN),
             stacklevel=4,
         )
 
@@ -213,13 +253,6 @@ class _Checkpoints:
             )
 
 
-def _all_gather(value: Any) -> list[Any]:
-    values = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
-
-
-@torch.no_grad()
 def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:
     """Return the mean of all workers' weights in ``checkpoint_dir``, by default of the latest tag.
 
@@ -232,41 +265,4 @@ def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[
         raise FileNotFoundError(
             f"there is no {root / 'latest'}; pass the folder that save_checkpoint() got, and tag="
         )
-    first, *others = layout.worker_folders(root, tag)
-    mean = {
-        name: value.to(torch.float32, copy=True) if _has_mean(value) else value
-        for name, value in _weights(first).items()
-    }
-    for count, folder in enumerate(others, 2):
-        for name, value in _weights(folder).items():
-            if _has_mean(value) and not torch.equal(mean[name], value):  # masks hold infinities
-                mean[name].lerp_(value.float(), 1 / count)
-    return mean
-
-
-def _has_mean(value: object) -> bool:
-    return isinstance(value, Tensor) and value.is_floating_point()
-
-
-def _weights(folder: Path) -> Any:
-    """Return the state dict of one worker's model."""
-    layout.check_present(folder)
-    if any(folder.glob("*expert_*_model_states.pt")):
-        raise ValueError(
-            f"{folder} holds a model with experts, whose files only an engine can load; for the "
-            "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
-        )
-    with layout.without_prefixes(folder) as plain:
-        return _consolidated(plain)
-
-
-def _consolidated(folder: Path) -> Any:
-    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
-
-    weights: dict[str, Any] = {}
-    unsharded = folder / "mp_rank_00_model_states.pt"
-    if unsharded.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
-        weights = torch.load(unsharded, map_location="cpu", weights_only=False)["module"]
-    if any(folder.glob("*zero_pp_rank_*_optim_states.pt")):
-        weights |= get_fp32_state_dict_from_zero_checkpoint(str(folder), tag="")
-    return weights
+    return mean_of_workers(layout.worker_folders(root, tag))

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from consensus_opt._advice import advice
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch.block import BLOCK, at
 from consensus_opt.integrations.from_json.values import SWITCHES
@@ -31,7 +32,7 @@ ELEMENTWISE = ("SGD", "Adam", "AdamW", "NAdam", "RAdam", "RMSprop", "Adagrad", "
 _FP32 = ("fp32", "float32", "float", "torch.float32", torch.float32)
 _COMPRESSED = re.compile("one.?bit|1.?bit|zero.?one", re.IGNORECASE)
 
-_ONE_MODEL = "a worker's model is sharded by ZeRO alone, over 'replica_size' ranks"
+_ONE_MODEL = "a worker's model is sharded by ZeRO alone, over the worker's ranks"
 _SPLIT = f"it splits a model over several ranks, and here {_ONE_MODEL}; leave it out"
 _OFFLOAD = (
     'only the whole optimizer can be offloaded, and only to the CPU; write "offload_optimizer": '
@@ -100,6 +101,21 @@ def zero_settings(config: Mapping[str, Any]) -> Mapping[str, Any]:
     return zero if isinstance(zero, Mapping) else {}
 
 
+def zero_stage(config: Mapping[str, Any]) -> int:
+    """Return ZeRO's stage, which is 0 without ZeRO."""
+    return int(zero_settings(config).get("stage") or 0)
+
+
+def has_16_bit_weights(config: Mapping[str, Any]) -> bool:
+    """Return whether the engine casts the model to fp16 or bf16."""
+    return any(_is_on(at(config, f"{key}.enabled")) for key in ("fp16", "bf16", "bfloat16"))
+
+
+def has_fp32_gradients(config: Mapping[str, Any]) -> bool:
+    """Return whether gradients accumulate in fp32, whatever the dtype of the weights."""
+    return at(config, "data_types.grad_accum_dtype") in _FP32
+
+
 def offloads_optimizer(config: Mapping[str, Any]) -> bool:
     """Return whether ZeRO keeps the master weights and the optimizer's state off the GPU."""
     keys = ("offload_optimizer", "cpu_offload")
@@ -138,9 +154,10 @@ def expert_ranks(model: nn.Module) -> int:
 
 def _check_experts(experts: int, size: int, world: int) -> None:
     if size % experts:
+        setting = advice(f'"replica_size": {experts}', f"--replica-size {experts}")
         raise ValueError(
             f"'replica_size' is {size}, and the experts span {experts} ranks (ep_size), which have "
-            f'to be in one worker; write "replica_size": {experts} or a multiple of it'
+            f"to be in one worker; write {setting} or a multiple of it"
         )
     if experts == world > 1:
         warnings.warn(
@@ -157,18 +174,19 @@ def check_model(model: Any, mpu: Any, mesh_param: Any) -> None:
     if mpu is not None or mesh_param is not None:
         raise ValueError(
             f"mpu and mesh_param say which ranks share a model, and here {_ONE_MODEL}, for which "
-            f"initialize creates the mpu; leave them out, and write the size in the {BLOCK!r} block"
+            "initialize creates the mpu"
+            + advice(f"; leave them out, and write the size in the {BLOCK!r} block")
         )
     if any(kind.__name__ == "PipelineModule" for kind in type(model).__mro__):
         raise ValueError(
-            f"model is a PipelineModule, whose stages are on several ranks, and here {_ONE_MODEL}; "
-            "write torch.nn.Sequential(*layers), and save memory with ZeRO stage 3"
+            f"model is a PipelineModule, whose stages are on several ranks, and here {_ONE_MODEL}"
+            + advice("; write torch.nn.Sequential(*layers), and save memory with ZeRO stage 3")
         )
     # tp_model_init() only records its arguments, which every later initialize() applies.
     recorder = sys.modules.get("deepspeed.runtime.tensor_parallel.init_utils")
     recorded = getattr(recorder, "_TP_MODEL_INIT_ARGS", None)
     if recorded and (recorded["tp_size"] > 1 or recorded["tp_group"] is not None):
-        raise ValueError(f"deepspeed.tp_model_init() cannot be combined with {BLOCK!r}: {_SPLIT}")
+        raise ValueError(f"deepspeed.tp_model_init() cannot be combined with {_ours()}: {_SPLIT}")
 
 
 def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]) -> None:
@@ -200,20 +218,20 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
     if offloads:
         given = " and ".join(map(repr, offloads))
         raise ValueError(
-            f'"method": "quantized_gradients" cannot be combined with {given}; leave out all '
-            'offloading, or write "method": "controlled_streaming" with "offload_optimizer": '
-            '{"device": "cpu"} alone'
+            f"{_method('quantized_gradients')} cannot be combined with {given}; leave out all "
+            f"offloading, or write {_method('controlled_streaming')} with "
+            '"offload_optimizer": {"device": "cpu"} alone'
         )
     if expert_sizes(model):
         raise ValueError(
-            '"method": "quantized_gradients" cannot be combined with MoE layers; use a dense '
-            'model, or write "method": "controlled_streaming"'
+            f"{_method('quantized_gradients')} cannot be combined with MoE layers; use a dense "
+            f"model, or write {_method('controlled_streaming')}"
         )
 
 
 def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
     """Raise ``ValueError`` for gradients that ``quantized_gradients()`` cannot send."""
-    stage = int(zero_settings(config).get("stage") or 0)
+    stage = zero_stage(config)
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
     is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))
@@ -223,15 +241,23 @@ def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
     elif stage and (has_muon or str(at(config, "optimizer.type")).lower() == "muon"):
         given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
         instead = 'write "stage": 0'
-    elif stage == 1 and is_bf16 and at(config, "data_types.grad_accum_dtype") in _FP32:
+    elif stage == 1 and is_bf16 and has_fp32_gradients(config):
         given = "'grad_accum_dtype' fp32 in bf16 at stage 1, where gradients are not sharded"
         instead = 'write "stage": 2'
     else:
         return
     raise ValueError(
-        f'"method": "quantized_gradients" cannot be combined with {given}; {instead}, or write '
-        '"method": "controlled_streaming"'
+        f"{_method('quantized_gradients')} cannot be combined with {given}; {instead}, or write "
+        f"{_method('controlled_streaming')}"
     )
+
+
+def _method(name: str) -> str:
+    return advice(f'"method": "{name}"', f"--method {name}")
+
+
+def _ours() -> str:
+    return advice(repr(BLOCK), "the prefix")
 
 
 def _has_defaults(path: str, value: Any) -> bool:
@@ -244,12 +270,12 @@ def _refuse(config: Mapping[str, Any]) -> None:
         splits_nothing = path.endswith("_size") and str(at(config, path)) == "1"
         value = at(config, path)
         if (_has_defaults(path, value) or _is_on(value)) and not splits_nothing:
-            raise ValueError(f"{path!r} cannot be combined with {BLOCK!r}: {reason}")
+            raise ValueError(f"{path!r} cannot be combined with {_ours()}: {reason}")
     offload = at(config, "zero_optimization.offload_optimizer")
     is_partial = at(offload, "ratio") is not None and float(offload["ratio"]) < 1
     if _is_on(offload) and (at(offload, "device") == "nvme" or is_partial):
         raise ValueError(
-            f"'zero_optimization.offload_optimizer' cannot be combined with {BLOCK!r}: {_OFFLOAD}"
+            f"'zero_optimization.offload_optimizer' cannot be combined with {_ours()}: {_OFFLOAD}"
         )
     kind = str(at(config, "optimizer.type"))
     if _COMPRESSED.search(kind):

@@ -135,8 +135,11 @@ def draft(folder: Path, kind: str = "draft") -> Path:
     return folder.with_name(f".{folder.name}.{kind}")
 
 
-def replace_by_draft(folder: Path) -> None:
-    """Replace the folder by its complete draft, and keep the user's own files in it."""
+def replace_by_draft(folder: Path, keep_as: Path | None = None) -> None:
+    """Replace the folder by its complete draft, and keep the user's own files in it.
+
+    The earlier checkpoint is deleted, or moved to ``keep_as``.
+    """
     folder, ready, old = folder.resolve(), draft(folder, "ready"), draft(folder, "old")
     try:
         draft(folder).rename(ready)
@@ -145,6 +148,10 @@ def replace_by_draft(folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     folder.rename(old)
     ready.rename(folder)
+    if keep_as is not None:
+        _restore_users_files(folder)
+        shutil.rmtree(keep_as, ignore_errors=True)
+        old.rename(keep_as)
     clean(folder)
 
 
@@ -158,6 +165,12 @@ def recover(folder: Path) -> None:
 def clean(folder: Path) -> None:
     """Remove the hidden folders of a save, also of one that was interrupted."""
     recover(folder)
+    _restore_users_files(folder)
+    for kind in ("draft", "ready", "old"):
+        shutil.rmtree(draft(folder, kind), ignore_errors=True)
+
+
+def _restore_users_files(folder: Path) -> None:
     old = draft(folder, "old")
     for each in [*_entries(old), *_of_other_workers(old)]:
         kept = folder / each.relative_to(old)
@@ -165,8 +178,6 @@ def clean(folder: Path) -> None:
             with suppress(FileNotFoundError):
                 kept.parent.mkdir(exist_ok=True)
                 each.rename(kept)
-    for kind in ("draft", "ready", "old"):
-        shutil.rmtree(draft(folder, kind), ignore_errors=True)
 
 
 def write_text(file: Path, text: str) -> None:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import importlib
+import os
 import re
 from collections.abc import Mapping
 from typing import Any
 
+import torch.distributed as dist
+
+from consensus_opt._advice import advice
 from consensus_opt.integrations.autopatch.block import BLOCK
 from consensus_opt.patching import importing
 
@@ -24,8 +28,9 @@ def check_version() -> None:
     version = str(getattr(import_deepspeed(), "__version__", ""))
     minor = re.match(r"0\.(\d+)\.", version)
     if minor and int(minor[1]) < 19:
+        user = advice(f"the {BLOCK!r} block", "consensus-opt run")
         raise ImportError(
-            f"the {BLOCK!r} block needs DeepSpeed 0.19 or later, and {version} is installed; "
+            f"{user} needs DeepSpeed 0.19 or later, and {version} is installed; "
             f"run {_INSTALL} 'deepspeed>=0.19'"
         )
 
@@ -37,3 +42,19 @@ def init_distributed(arguments: Mapping[str, Any]) -> None:
     names = ("distributed_port", "dist_init_required")
     options = {name: arguments[name] for name in names if name in arguments}
     deepspeed.init_distributed(dist_backend=backend, **options)
+
+
+def select_device(arguments: Mapping[str, Any]) -> None:
+    """Select the GPU that the engine will take, so that collective calls can precede it."""
+    index = getattr(arguments.get("args"), "device_rank", None)
+    if index is None:
+        index = int(os.environ.get("LOCAL_RANK", os.environ.get("OMPI_COMM_WORLD_LOCAL_RANK", -1)))
+    if index >= 0:
+        import_deepspeed().get_accelerator().set_device(index)
+
+
+def all_gather(value: Any) -> list[Any]:
+    """Return the value of each rank in the job; collective."""
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values

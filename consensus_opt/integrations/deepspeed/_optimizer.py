@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from consensus_opt._advice import advice
 from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
 from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights
 from consensus_opt.integrations.from_json.values import open_sinks
@@ -108,9 +109,11 @@ def _check_without_total_steps(method: Method) -> None:
     try:
         method.control.validate(None)
     except ValueError:
+        subject = advice('the "consensus" block', "--method")
+        example = advice('"total_steps": 10000, or "during": [0.0, 1.0]', "--total-steps 10000")
         raise ValueError(
-            'the "consensus" block controls the distance "during" a part of training, whose length '
-            'is not known; write for example "total_steps": 10000, or "during": [0.0, 1.0]'
+            f'{subject} controls the distance "during" a part of training, whose length is not '
+            f"known; write for example {example}"
         ) from None
 
 
