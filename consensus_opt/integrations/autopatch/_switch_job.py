@@ -90,6 +90,13 @@ class Job:
                 "--method, --total-steps and --records."
             )
 
+    def yield_to_block(self) -> None:
+        """Leave the method to the block in DeepSpeed's configuration."""
+        self.is_handled = True
+        UNDER_PREFIX.clear()
+        if self.options.has_local_steps:
+            say_on_rank_0("DeepSpeed's configuration names a method, which wins over --method.")
+
     def await_optimizer(self) -> None:
         """Note that a DDP averages gradients; if no optimizer takes over, say so at exit."""
         if not (self.is_handled or self.awaits_optimizer):
@@ -111,6 +118,17 @@ class Job:
             self.training.follow(optimizer)
         elif self.options.total_steps is not None:
             optimizer.total_steps = self.options.total_steps
+
+    def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:
+        """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
+        monitor = optimizer._keeper.monitor
+        monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
+        self._optimizers += 1
+        if self.options.total_steps is None:
+            return
+        optimizer.total_steps = self.options.total_steps
+        if not optimizer.method.keeps_workers_identical and optimizer.transport.size > 1:
+            self.training.follow(optimizer, names_saved_model)
 
     def sinks(self, number: int = 0) -> list[Sink]:
         """Return what writes this rank's records; each further optimizer has a numbered file."""

@@ -54,6 +54,7 @@ class _Progress:
         last_step: The step with which training should end, if that is known.
         loop: The number of the framework's loop from which it has its ``last_step``.
         needs_average: Whether the workers differ, and no later optimizer has taken over.
+        names_saved_model: Whether its first step says whose model the script saves.
     """
 
     clock: int = 0
@@ -62,6 +63,7 @@ class _Progress:
     last_step: int | None = None
     loop: int | None = None
     needs_average: bool = False
+    names_saved_model: bool = True
 
     @property
     def has_ended(self) -> bool:
@@ -130,9 +132,9 @@ class Training:
         self._loop += 1
         self._running = []
 
-    def follow(self, optimizer: ConsensusOptimizer) -> None:
+    def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> None:
         """Give an optimizer the length of training, and average the workers in its last step."""
-        progress = _Progress()
+        progress = _Progress(names_saved_model=names_saved_model)
         monitor = optimizer._keeper.monitor
         monitor.saves.stop()
         optimizer._keeper.context.diagnostics.watch(None)  # the first step may be the same on all
@@ -165,7 +167,8 @@ class Training:
         self._running.append(progress)
         for parameter in optimizer.workers.engine.parameters():
             self._trained_by[parameter] = progress
-        say_on_rank_0(_SAVES_OWN if last_step is None else _SAVES_MEAN.format(last_step))
+        if progress.names_saved_model:
+            say_on_rank_0(_SAVES_OWN if last_step is None else _SAVES_MEAN.format(last_step))
 
     def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""
