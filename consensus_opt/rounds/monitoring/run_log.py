@@ -70,6 +70,7 @@ class RunLog:
 
     def __init__(self) -> None:
         # The job.
+        self.start_note = ""  # what consensus-opt run adds to the start line
         self._trainer = ""
         self._total_steps_example = ""
         self._workers = 0
@@ -149,7 +150,8 @@ class RunLog:
         self._are_identical = job.method.keeps_workers_identical
         self._total_steps_example = total_steps_example
         self._trainer = trainer
-        self._print(logging.INFO, f"{_start_line(job, trainer)} {advice}".rstrip())
+        sentences = [_start_line(job, trainer), self.start_note, advice]
+        self._print(logging.INFO, " ".join(filter(None, sentences)))
 
     def set_rank(self, job: Job) -> None:
         """Decide whether this process prints."""
