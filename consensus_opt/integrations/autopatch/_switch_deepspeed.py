@@ -6,18 +6,23 @@ creates an engine.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
+from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.autopatch._switch_job import Job
 from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.methods import Method
+
+if TYPE_CHECKING:
+    from consensus_opt.integrations.autopatch._switch_deepspeed_memory import Workers
 
 _SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
 _SAVES_OWN = (
@@ -48,33 +53,63 @@ def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -
     init_distributed(arguments)
     replica_size = job.agree_on_replica_size(have_met=False)
     if has_block:
-        job.yield_to_script()
-        return _start_with_scripts_block(arguments)
+        job.yield_to_block()
+        return _start_with_scripts_block(job, arguments)
     if dist.get_world_size() == 1:
         return plain()
+    size = ranks_per_worker(replica_size, dist.get_world_size())
     try:
         _check(arguments, config, job.options.method)
+        workers = _workers(job, arguments, config, size)
     except (ImportError, ValueError) as error:
         job.step_aside(f"under DeepSpeed: {error}")
         return plain()
 
-    config[block.BLOCK] = {"method": job.options.method, "replica_size": replica_size}
+    config[block.BLOCK] = {"method": job.options.method, "replica_size": workers.size}
     job.is_handled = True
     with block.only_config(arguments):
         result = start(arguments | {"config": config}, _is_scripts_own=False)
-    job.follow(consensus_of(result[0]))
+    optimizer = consensus_of(result[0])
+    optimizer._keeper.monitor.log.start_note = workers.note
+    job.follow(optimizer)
     return result
 
 
-def _start_with_scripts_block(arguments: dict[str, Any]) -> Any:
+def _workers(job: Job, arguments: dict[str, Any], config: dict[str, Any], size: int) -> Workers:
+    """Enlarge the default workers until they hold the model, or raise ValueError; collective."""
+    from consensus_opt.integrations.autopatch._switch_deepspeed_memory import Workers, choose
+    from consensus_opt.integrations.deepspeed import _config as configuration
+    from consensus_opt.integrations.deepspeed import _library as library
+    from consensus_opt.integrations.deepspeed._memory import TrainingState, smallest_room
+
+    world = dist.get_world_size()
+    is_given = job.options.replica_size is not None
+    if not is_given:
+        size = math.lcm(size, configuration.expert_ranks(arguments["model"]))
+        if size >= world:
+            raise ValueError(
+                f"a worker holds all experts, which takes all {world} ranks; use a smaller ep_size"
+            )
+    if size == world or not configuration.zero_stage(config):
+        return Workers(size)
+    library.select_device(arguments)
+    own = TrainingState.of(arguments["model"], arguments.get("optimizer"), config)
+    states = library.all_gather(own)
+    room = smallest_room()
+    return choose(states[0], room, job.options.method, world, size, is_given)
+
+
+def _start_with_scripts_block(job: Job, arguments: dict[str, Any]) -> Any:
     """Create the engine. If its workers will differ, say which model the application exports."""
     from consensus_opt.integrations.deepspeed import consensus_of, start
 
     result = start(arguments)
-    engine = result[0]
-    if not consensus_of(engine).method.keeps_workers_identical:
-        is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
+    optimizer = consensus_of(result[0])
+    is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
+    has_line = is_trainer or job.options.total_steps is None
+    if has_line and not optimizer.method.keeps_workers_identical:
         say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN)
+    job.follow_block(optimizer, names_saved_model=not has_line)
     return result
 
 
@@ -84,6 +119,7 @@ def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) ->
     from consensus_opt.integrations.deepspeed._library import check_version
 
     check_version()
+    block.consensus({block.BLOCK: {"method": method}})
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
     if method.keeps_workers_identical:
