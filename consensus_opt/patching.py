@@ -31,6 +31,7 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
 - Horovod's collectives, ``join`` and ``shutdown`` then act like our adapter's, also in ``mpi_ops``
   and ``functions``. Otherwise a rank that skips ``backward()`` would deadlock with the others.
+- With ``--to-plain``, an engine's ``load_checkpoint`` also saves, and its ``step`` ends the job.
 - In DeepSpeed's launcher, ``DS_ENV_FILE`` names a temporary copy of ``.deepspeed_env``. Accelerate
   would otherwise leave our variables in that file for later jobs.
 - torch's global hook for an optimizer's step says why the command has no effect.
@@ -57,6 +58,8 @@ For the duration of one call (:func:`patched`):
 - torch's name and store for a new process group, so that only its members have to take part.
 - DeepSpeed's global ``mpu`` and expert groups, which differ between engines, and the tag from which
   it loads weights alone. Accelerate's ``ddp_handler``, for DDP's process group.
+- An engine's ``load_universal_checkpoint``, and ``sys.argv`` for ``ds_to_universal``, while a
+  checkpoint with another number of shards is converted and loaded.
 - ``_DistWrapper.__init__`` of torch 2.6, whose checkpoints send to global rank 0.
 
 Four places inspect the call stack, because the library offers no other way to know:

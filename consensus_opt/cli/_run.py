@@ -63,6 +63,12 @@ except ValueError as error:
     default=True,
     help="Warn if the workers' parameters differ.  [default: on]",
 )
+@click.option(
+    "--to-plain",
+    is_flag=True,
+    help="Do not train, but convert the ZeRO checkpoint from which COMMAND resumes, so that "
+    "COMMAND can then resume without this prefix.",
+)
 @click.argument("command", nargs=-1, required=True)
 def run(
     method: str | None,
@@ -71,6 +77,7 @@ def run(
     bits: str | None,
     replica_size: int | None,
     check_identical: bool,
+    to_plain: bool,
     command: tuple[str, ...],
 ) -> None:
     """Run an unedited training COMMAND with a method of this package.
@@ -82,6 +89,8 @@ def run(
     options = f"bits={bits or 4},replica-size={replica_size or 'auto'}"
     if not check_identical:
         options += ",check-identical=no"
+    if to_plain:
+        options += ",to-plain=yes"
     if method is not None:
         _check_method(method, bits)
         options += f",method={_encoded(method)}"

@@ -47,6 +47,12 @@ def start(options: str) -> Job:
     job = Job(Options.parse(options))
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
+    if job.options.to_plain:
+        from consensus_opt.integrations.autopatch import _switch_deepspeed_plain
+
+        _switch_deepspeed_plain.install()
+        _switch_env_file.install()
+        return job
     wrappers = _switch_ddp.install(job)
     sharded = _switch_fsdp.install(job)
     if job.options.has_local_steps:

@@ -21,6 +21,7 @@ class Options:
         replica_size: The number of ranks per worker, or None to derive it from the nodes.
         total_steps: The number of optimizer steps of the whole training, if it is given.
         records: The path of the file for ``consensus-opt report``, if it is given.
+        to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
     """
 
     text: str
@@ -28,6 +29,7 @@ class Options:
     replica_size: int | None
     total_steps: int | None
     records: str | None
+    to_plain: bool = False
 
     @classmethod
     def parse(cls, text: str) -> Options:
@@ -47,6 +49,7 @@ class Options:
             replica_size=None if size == "auto" else int(size),
             total_steps=int(values["total-steps"]) if "total-steps" in values else None,
             records=records or None,
+            to_plain="to-plain" in values,
         )
 
     @property

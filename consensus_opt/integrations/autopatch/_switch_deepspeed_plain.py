@@ -1,0 +1,117 @@
+"""``consensus-opt run --to-plain``: rewrites the checkpoint that a job loads for plain DeepSpeed.
+
+Only an engine can write ZeRO's shards. So the script creates a plain engine, which loads the
+checkpoint through a universal one and saves it again. The job ends before its first update, by
+which time all of its engines have loaded.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
+from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
+from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed import _universal as universal
+from consensus_opt.integrations.deepspeed import start
+from consensus_opt.optimizer import KEY
+
+_ENGINE_KEYS = (
+    "buffer_names",
+    "checkpoint_parallel_dimensions",
+    "frozen_param_fragments",
+    "frozen_param_shapes",
+    "param_shapes",
+    "shared_params",
+    "ds_config",
+    "ds_version",
+    KEY,
+)
+"""What ``load_checkpoint`` returns among the script's ``client_state`` about the saved engine."""
+_NOTHING_LOADED = (
+    "consensus_opt: --to-plain has converted nothing, because the job has loaded no DeepSpeed "
+    "checkpoint before its first step. Add the application's flag for resuming. Checkpoints of "
+    "other libraries need no conversion."
+)
+
+
+def install() -> None:
+    """Handle the calls of ``deepspeed.initialize``, and end the job in its first step."""
+    INITIALIZE.handle_with(_Rewriter().initialize)
+
+
+class _Rewriter:
+    """Creates plain engines that rewrite what they load, and that do not train."""
+
+    def __init__(self) -> None:
+        self._has_loaded = False
+        self._hook_without_engine = register_optimizer_step_pre_hook(self._end)
+
+    def initialize(self, arguments: dict[str, Any], _: Callable[[], Any]) -> Any:
+        """Create an engine, whatever block the configuration has."""
+        self._hook_without_engine.remove()
+        config = block.read_config(arguments) | {block.BLOCK: {"enabled": False}}
+        with block.only_config(arguments):
+            result = start(arguments | {"config": config})
+        engine = result[0]
+        engine.load_checkpoint = partial(self._load, engine, engine.load_checkpoint)
+        engine.step = self._end
+        return result
+
+    def _load(self, engine: Any, plain_load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        options = inspect.signature(plain_load).bind(*args, **kwargs).arguments
+        root = Path(options.pop("load_dir"))
+        tag = options.pop("tag", None)
+        tag = layout.latest(root) if tag is None else tag
+        saved = universal.find_other_sharding(engine, root, tag, options)
+        if saved is None:
+            path, client_state = plain_load(*args, **kwargs)
+        else:
+            path, client_state = universal.load(engine, plain_load, saved, options)
+            _rewrite(engine, (root / str(tag)).resolve(), saved, client_state)
+        self._has_loaded |= path is not None
+        return path, client_state
+
+    def _end(self, *_: Any, **__: Any) -> None:
+        if not self._has_loaded:
+            sys.exit(_NOTHING_LOADED)
+        say_on_rank_0("The job ends here. Start the same command without the prefix to resume.")
+        dist.barrier()
+        sys.exit(0)
+
+
+def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: dict[str, Any]) -> None:
+    """Save the engine in place of the checkpoint that it has loaded, and keep that; collective."""
+    leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
+    if leads_node:
+        layout.clean(folder)
+    dist.barrier()
+    frozen = {name for name, each in engine.module.named_parameters() if not each.requires_grad}
+    draft = layout.draft(folder)
+    draft.mkdir(exist_ok=True)
+    engine.save_checkpoint(
+        str(draft.parent),
+        draft.name,
+        client_state={key: value for key, value in loaded.items() if key not in _ENGINE_KEYS},
+        save_latest=False,
+        exclude_frozen_parameters=bool(frozen - saved.names),
+    )
+    if engine.checkpoint_engine.is_decoupled():
+        engine._commit_decoupled_checkpoint()
+    original = layout.draft(folder, "original")
+    if leads_node:
+        layout.replace_by_draft(folder, keep_as=original)
+    dist.barrier()
+    say_on_rank_0(
+        f"{folder} is now a checkpoint of plain DeepSpeed on {dist.get_world_size()} ranks. Its "
+        f"earlier files are in {original}, which you can delete."
+    )
