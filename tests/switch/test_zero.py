@@ -1,0 +1,127 @@
+"""ZeRO jobs that add and drop the prefix. ``zero_jobs.py`` asserts what each of them has loaded."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.common import launchers
+from tests.support.launchers import launch_loosely
+from tests.support.preload import FRESH
+from tests.switch import RUN
+from tests.switch.test_launchers import lines_of, output_of
+
+pytestmark = pytest.mark.deepspeed
+MODULE = "tests.switch.zero_jobs"
+AUTO = "bits=4,replica-size=auto"
+NO_COMPILER = {"TORCHDYNAMO_DISABLE": "1"}
+Lines = dict[str, str]
+
+
+def run(name: str, folder: Path, options: str = "", ranks: int = 2) -> Lines:
+    variables = NO_COMPILER | {"PREFIX_OPTIONS": options}
+    job = launch_loosely("torchrun", ranks, MODULE, [name, str(folder)], 400, variables)
+    assert job.status == 0, job.output[-8000:]
+    return lines_of(job.output)
+
+
+def with_method(name: str, folder: Path) -> Lines:
+    records = bytes(folder / f"{name}.jsonl").hex()
+    options = f"{AUTO},method={name.encode().hex()},total-steps=12,records={records}"
+    return run(name, folder, options)
+
+
+def steps_in(file: Path) -> list[int]:
+    return [json.loads(line)["step"] for line in file.read_text().splitlines()]
+
+
+def links_in(tag: Path) -> list[int]:
+    return [file.stat().st_nlink for file in tag.glob("replica_1/*_states.pt")]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Holds the checkpoints of a job without the prefix."""
+    made = tmp_path_factory.mktemp("zero")
+    run("plain", made)
+    return made
+
+
+@pytest.fixture(scope="module")
+def quantized(folder: Path) -> Lines:
+    return run("quantized", folder, AUTO)
+
+
+@pytest.fixture(scope="module")
+def dppf(folder: Path) -> Lines:
+    return with_method("dppf", folder)
+
+
+def test_adding_the_prefix_converts_and_leaves_no_files(folder: Path, quantized: Lines) -> None:
+    for name in "plain 1", "plain 2", "plain 3", "plain local", "Trainer quantized":
+        assert "number of shards changes from 2 to 1" in quantized[name]
+    assert "converted" not in quantized["plain 0"] + quantized["quantized 2"]
+    assert not list(folder.rglob("*universal*"))
+
+
+def test_identical_workers_store_their_files_once(folder: Path, quantized: Lines) -> None:
+    for name in "123":
+        assert links_in(folder / "quantized" / name / "last") == [2, 2]
+    assert links_in(folder / "quantized" / "local1" / "last") == [1, 1]
+    assert sorted(links_in(folder / "in place")) == [1, 2]  # the client_state differs
+
+
+def test_the_start_line_gives_the_state_before_and_after(quantized: Lines) -> None:
+    """403 weights, of which 331 have a gradient, a master, two moments and then a residual."""
+    assert "from about 4.26 kB to 8.23 kB" in quantized["plain 2"]
+    assert "from about 3.45 kB to 8.23 kB" in quantized["plain 3"]  # under zero.Init
+    assert "ZeRO" not in quantized["plain 0"]
+
+
+def test_stepping_aside_advises_flags(quantized: Lines) -> None:
+    assert "there is 6 kB" in quantized["small node"]
+    assert quantized["small node"].endswith("write --replica-size 1.")
+    assert "write --method controlled_streaming" in quantized["offloading"]
+
+
+def test_dppf_continues_the_clock_of_either_kind_of_checkpoint(folder: Path, dppf: Lines) -> None:
+    for suffix in "", "_1", "_2", "_3", "_4", "_5":
+        assert steps_in(folder / f"dppf{suffix}.jsonl") == [8, 12]
+    assert links_in(folder / "dppf" / "2" / "last") == [1, 1]
+
+
+def test_a_block_keeps_its_method_and_gets_the_other_flags(folder: Path, dppf: Lines) -> None:
+    assert "wins over --method" in dppf["block"]
+    assert steps_in(folder / "dppf_6.jsonl") == [5, 10]
+
+
+def test_streaming_resumes_and_ends_with_the_mean(folder: Path) -> None:
+    said = with_method("controlled_streaming", folder)
+    assert all("with controlled_streaming" in said[f"plain {stage}"] for stage in "023")
+    assert min(steps_in(folder / "controlled_streaming_2.jsonl")) > 5
+
+
+def test_one_command_drops_the_prefix(
+    folder: Path, quantized: Lines, dppf: Lines, tmp_path: Path
+) -> None:
+    output_of("cp", "-a", folder / "quantized", folder / "dppf", tmp_path)
+    root = tmp_path / "quantized" / "2"
+    (root / "last" / "notes.txt").touch()
+    port = launchers.free_port()
+    line = launchers.command("torchrun", 2, MODULE, ["without_prefix", str(tmp_path)], port)
+    ended = launchers.execute([*RUN, "--to-plain", *line], 400, FRESH | NO_COMPILER, port)
+    assert "The job ends here" in ended.checked().output
+    assert not list(tmp_path.glob("dropped/checkpoint*"))
+    assert (root / "last" / "notes.txt").exists()
+    assert links_in(root / ".last.original") == [2, 2]
+    assert not any(run("without_prefix", tmp_path).values())
+    assert (tmp_path / "dropped" / "checkpoint-6").is_dir()
+
+
+def test_all_ranks_take_the_smallest_worker_that_fits_one_of_them(tmp_path: Path) -> None:
+    said = run("four_ranks", tmp_path, AUTO, ranks=4)
+    for stage in "23":
+        assert "Training starts on 2 workers of 2 ranks" in said[f"four {stage}"]
+        assert set(links_in(tmp_path / "pairs" / stage / "last")) == {2}

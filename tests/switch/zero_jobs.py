@@ -1,0 +1,256 @@
+"""DeepSpeed jobs that do not use the package: ``python -m tests.switch.zero_jobs NAME FOLDER``.
+
+Each job resumes what the one before it has saved, and asserts that it has loaded the same state.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import shutil
+import sys
+import warnings
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import deepspeed
+import pytest
+import torch
+import torch.distributed as dist
+from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
+from torch import nn
+
+from tests.switch.applications import FOLDER, ZERO, case
+
+RANK = int(os.environ["RANK"])
+assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0)
+
+
+class Setup(NamedTuple):
+    stage: int
+    optimizer: Any = torch.optim.AdamW
+    is_bf16: bool = False
+    is_node_local: bool = False
+
+
+MOMENTUM = partial(torch.optim.SGD, momentum=0.9)
+SETUPS = {
+    "0": Setup(0, MOMENTUM),
+    "1": Setup(1, is_bf16=True),
+    "2": Setup(2),
+    "3": Setup(3),
+    "lr=1e+0 (SGD)": Setup(2, MOMENTUM),
+    "stateless": Setup(3, torch.optim.SGD, is_bf16=True),
+    "local": Setup(2, is_node_local=True),
+}
+
+
+def network(seed: int) -> nn.Module:
+    """It has a frozen layer, a buffer, and sizes that ZeRO has to pad."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 33), nn.Tanh(), nn.Linear(33, 1))
+    model[0].requires_grad_(False)
+    model.register_buffer("table", torch.randn(3))
+    return model
+
+
+def make(setup: Setup, seed: int = 0, **more: Any) -> Any:
+    config = ZERO | {
+        "zero_optimization": {"stage": setup.stage, "reduce_bucket_size": 1000},
+        "gradient_accumulation_steps": 2,
+        "zero_allow_untested_optimizer": True,
+        "bf16": {"enabled": setup.is_bf16},
+        "checkpoint": {"use_node_local_storage": setup.is_node_local},
+    }
+    with deepspeed.zero.Init(config_dict_or_path=config, enabled=setup.stage == 3):
+        model = network(seed)
+    groups = [{"params": [*model[n].parameters()], "weight_decay": n / 10} for n in (1, 3)]
+    optimizer = setup.optimizer(groups, lr=0.01)
+    with patch.dict(os.environ, {"LOCAL_RANK": "0"} if setup.is_node_local else {}):
+        return deepspeed.initialize(model=model, optimizer=optimizer, config=config | more)[0]
+
+
+def train(engine: Any, until: int) -> Any:
+    torch.manual_seed(10 * until + RANK)
+    while engine.global_steps < until:
+        x = torch.randn(8, 8, dtype=engine.get_data_types()[0])
+        engine.backward((engine(x) - x[:, :1]).square().mean())
+        engine.step()
+    return engine
+
+
+def state_of(engine: Any) -> dict[str, Any]:
+    """Return the whole state, as DeepSpeed's own functions gather it."""
+    optimizer = engine.basic_optimizer
+    states = list(optimizer.state.values())
+    assert all(each["step"] == engine.global_steps for each in states if "step" in each)
+    keys = sorted({key for each in states for key in each} - {"step"})
+    trained = [each for each in engine.parameters() if each.requires_grad]
+    if engine.zero_optimization_stage() in (1, 2):
+        engine.optimizer._hp_optimizer_states_linked = False  # a step links only the first group
+        engine.optimizer._lazy_init_hp_params_optimizer_state()
+    if engine.zero_optimization():
+        masters = [safe_get_full_fp32_param(each) for each in trained]
+        moments = [safe_get_full_optimizer_state(each, key) for each in trained for key in keys]
+    else:
+        masters = trained
+        moments = [optimizer.state[each][key] for each in trained for key in keys]
+    with deepspeed.zero.GatheredParameters(list(engine.module[0].parameters())):
+        frozen = engine.module[0].weight.detach().clone()
+    return {
+        "masters": torch.cat([each.detach().flatten() for each in masters]),
+        "moments": copy.deepcopy(moments),
+        "frozen": frozen,
+        "buffer": engine.module.table.clone(),
+        "decay": [group["weight_decay"] for group in optimizer.param_groups],
+        "counts": [engine.global_steps, engine.global_samples],
+    }
+
+
+def of_all_ranks(value: Any) -> list[Any]:
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values
+
+
+def are_identical(engine: Any) -> bool:
+    first, *others = of_all_ranks(state_of(engine)["masters"])
+    return all(torch.equal(first, each) for each in others)
+
+
+def place(job: str, name: str) -> Path:
+    return FOLDER / job / (f"{name}{RANK}" if SETUPS[name].is_node_local else name)
+
+
+def save(engine: Any, folder: Path) -> None:
+    states = of_all_ranks(state_of(engine))
+    engine.save_checkpoint(folder, "last", {"states": states})
+
+
+def resumed(job: str, name: str, worker: int = 0, takes_mean: bool = False) -> Any:
+    case(f"{job} {name}", RANK)
+    engine = make(SETUPS[name], seed=1)
+    path, client_state = engine.load_checkpoint(place(job, name), "last")
+    assert Path(path).parent.is_dir()
+    states = client_state["states"]
+    expected = dict(states[worker])
+    if takes_mean:
+        expected["masters"] = states[0]["masters"].lerp(states[-1]["masters"], 0.5)
+    assert_equal(state_of(engine), expected)
+    return engine
+
+
+def with_trainer(job: str, resume: str | None, steps: int) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    from tests.support.vit import Images, vit
+
+    case(f"Trainer {job}", RANK)
+    zero = {"stage": 3, "reduce_bucket_size": 1000}
+    config = ZERO | {"gradient_clipping": "auto", "zero_optimization": zero}
+    settings = {"max_steps": steps, "save_steps": 2, "report_to": [], "disable_tqdm": True}
+    arguments = TrainingArguments(str(FOLDER / job), use_cpu=True, deepspeed=config, **settings)
+    trainer = Trainer(vit(), arguments, train_dataset=Images())
+    trainer.train(resume and str(FOLDER / resume))
+    states = trainer.model_wrapped.basic_optimizer.state.values()
+    assert [each["step"] for each in states] == [steps] * 2
+    masters = [safe_get_full_fp32_param(each) for each in trainer.model.parameters()]
+    assert_equal(*of_all_ranks(masters))
+
+
+def plain() -> None:
+    for name, setup in SETUPS.items():
+        save(train(make(setup), 5), place("plain", name))
+    amsgrad = Setup(2, partial(torch.optim.Adam, amsgrad=True))
+    train(make(amsgrad), 1).save_checkpoint(FOLDER / "amsgrad")
+    with_trainer("plain", None, 2)
+
+
+def quantized() -> None:
+    for name in SETUPS:
+        engine = resumed("plain", name)
+        for step in 6, 7:  # the second save overwrites the tag
+            save(train(engine, step), place("quantized", name))
+        again = resumed("quantized", name)
+        assert_equal(state_of(train(again, 9)), state_of(train(engine, 9)))
+        assert are_identical(engine)
+
+    case("failures", RANK)
+    engine = make(SETUPS["2"])
+    with pytest.raises(RuntimeError, match=r"max_exp_avg_sq.*--replica-size 2"):
+        engine.load_checkpoint(FOLDER / "amsgrad")
+    if RANK == 0:
+        lost = shutil.ignore_patterns("zero_pp_rank_1*")
+        shutil.copytree(place("plain", "2"), FOLDER / "incomplete", ignore=lost)
+    dist.barrier()
+    with pytest.raises(RuntimeError, match="have 1 of its 2 optimizer files"):
+        engine.load_checkpoint(FOLDER / "incomplete")
+    engine = train(make(SETUPS["3"]), 1)
+    for own in 0, RANK:  # without a tag, the second save writes in place
+        engine.save_checkpoint(FOLDER / "in place", "", {"own": own})
+        assert engine.load_checkpoint(FOLDER / "in place", "")[1]["own"] == own
+
+    case("small node", RANK)
+    with simulated_memory(12_000):
+        assert train(make(SETUPS["2"]), 1).seq_dp_world_size == 2
+    case("offloading", RANK)
+    zero = {"stage": 2, "offload_optimizer": {"device": "cpu"}}
+    make(SETUPS["2"], zero_optimization=zero, zero_force_ds_cpu_optimizer=False)
+    with_trainer("quantized", "plain/checkpoint-2", 4)
+
+
+def simulated_memory(size: int) -> Any:
+    """Let the node seem to have this many bytes, to rank 1 alone."""
+    seen = size if RANK == 1 else 10**12
+    return patch.object(deepspeed.get_accelerator(), "total_memory", lambda: seen)
+
+
+def local_steps(job: str) -> None:
+    """The job has ``--total-steps 12``."""
+    for name in "023":
+        engine = train(resumed("plain", name), 7)
+        save(engine, place(job, name))
+        again = resumed(job, name, worker=RANK)
+        assert not are_identical(train(engine, 11))
+        assert are_identical(train(engine, 12))
+        train(again, 11)
+        assert_equal(state_of(train(again, 12)), state_of(engine))
+    case("block", RANK)
+    engine = make(SETUPS["2"], consensus={"method": "local_sgd", "period": 5})
+    assert not are_identical(train(engine, 11))
+    assert are_identical(train(engine, 12))
+    if job == "dppf":
+        with_trainer(job, "plain/checkpoint-2", 12)
+
+
+def without_prefix() -> None:
+    """With ``--to-plain`` this job ends in Trainer's first step."""
+    engines = [resumed("quantized", name) for name in SETUPS]
+    engines += [resumed("dppf", name, takes_mean=True) for name in "23"]
+    with_trainer("dropped", "quantized/checkpoint-4", 6)
+    assert all(are_identical(train(engine, 9)) for engine in engines)
+
+
+def four_ranks() -> None:
+    """Four shards become two, because a worker of one rank does not fit."""
+    for name in "23":
+        save(train(make(SETUPS[name], consensus={"enabled": False}), 2), place("four", name))
+        with simulated_memory(24_000):
+            engine = train(resumed("four", name), 4)
+        assert are_identical(engine)
+        save(engine, place("pairs", name))
+        resumed("pairs", name)
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore", FutureWarning)
+    if os.environ.get("PREFIX_OPTIONS"):  # a preloaded rank does not run the prefix's sitecustomize
+        from consensus_opt.integrations.autopatch import _switch
+
+        _switch.start(os.environ["PREFIX_OPTIONS"])
+    deepspeed.init_distributed("gloo")
+    name = sys.argv[-2]
+    globals().get(name, partial(local_steps, name))()
+    dist.barrier()
