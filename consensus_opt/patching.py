@@ -21,7 +21,7 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - With local steps, ``Optimizer._patch_step_function`` wraps each class's ``step``, so that a hidden
   ConsensusOptimizer takes it. ``GradScaler._maybe_opt_step`` runs the round of a skipped step.
   Trainer's ``CallbackHandler.on_train_begin`` and Lightning's ``Strategy.on_train_start`` tell the
-  length of training.
+  length of training, which holds until their ``on_train_end``.
 - FSDP2's ``FSDPState.init`` finds the sharded modules. From then on, ``FSDPParamGroup.__init__``
   applies ``--replica-size``, its ``lazy_init`` makes those replicas identical, ``foreach_reduce``
   counts its bytes and keeps the divide factor, and a global step hook finds the optimizers. A

@@ -98,15 +98,21 @@ class Training:
 
     def ask_frameworks(self) -> None:
         """Learn the length of training from Trainer and Lightning, whenever their loops begin."""
-        after_import(
-            "transformers.trainer_callback",
-            lambda module: wrap(module.CallbackHandler, "on_train_begin", self._from_trainer),
-        )
+        after_import("transformers.trainer_callback", self._patch_trainer)
         for package in "lightning.pytorch", "pytorch_lightning":
-            after_import(
-                f"{package}.strategies.strategy",
-                lambda module: wrap(module.Strategy, "on_train_start", self._from_lightning),
-            )
+            after_import(f"{package}.strategies.strategy", self._patch_lightning)
+
+    def _patch_trainer(self, module: Any) -> None:
+        wrap(module.CallbackHandler, "on_train_begin", self._from_trainer)
+        wrap(module.CallbackHandler, "on_train_end", self._end_loop)
+
+    def _patch_lightning(self, module: Any) -> None:
+        wrap(module.Strategy, "on_train_start", self._from_lightning)
+        wrap(module.Strategy, "on_train_end", self._end_loop)
+
+    def _end_loop(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        self._length = None  # the script may go on with a loop of its own
+        return original(*args, **kwargs)
 
     def _from_trainer(
         self, original: Any, handler: Any, args: Any, state: Any, *more: Any, **keywords: Any
