@@ -17,12 +17,24 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
   of DeepSpeed and Horovod. For that, ``sitecustomize`` runs this file by itself.
 - ``DistributedDataParallel.__init__`` and ``__setstate__`` register a communication hook, to which
   torch's ``_register_comm_hook`` and ``_register_builtin_comm_hook`` then hand the script's.
+  ``__getstate__`` pickles the script's own settings, and ``_broadcast_coalesced`` counts its bytes.
+- With local steps, ``Optimizer._patch_step_function`` wraps each class's ``step``, so that a hidden
+  ConsensusOptimizer takes it. ``GradScaler._maybe_opt_step`` runs the round of a skipped step.
+  Trainer's ``CallbackHandler.on_train_begin`` and Lightning's ``Strategy.on_train_start`` tell the
+  length of training, which holds until their ``on_train_end``.
+- FSDP2's ``FSDPState.init`` finds the sharded modules. From then on, ``FSDPParamGroup.__init__``
+  applies ``--replica-size``, its ``lazy_init`` makes those replicas identical, ``foreach_reduce``
+  counts its bytes and keeps the divide factor, and a global step hook finds the optimizers. A
+  group's ``mesh_info`` is replaced, so that HSDP leaves out its all-reduce.
+- With local steps, ``dedup_save_plans`` of ``torch.distributed.checkpoint`` saves worker 0 alone,
+  and ``create_default_local_load_plan`` accepts a checkpoint without our clock.
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
 - Horovod's collectives, ``join`` and ``shutdown`` then act like our adapter's, also in ``mpi_ops``
   and ``functions``. Otherwise a rank that skips ``backward()`` would deadlock with the others.
+- With ``--to-plain``, an engine's ``load_checkpoint`` also saves, and its ``step`` ends the job.
 - In DeepSpeed's launcher, ``DS_ENV_FILE`` names a temporary copy of ``.deepspeed_env``. Accelerate
   would otherwise leave our variables in that file for later jobs.
-- torch's global hook for an optimizer's step says why nothing is quantized.
+- torch's global hook for an optimizer's step says why the command has no effect.
 
 Using an adapter or backend changes more:
 
@@ -46,6 +58,8 @@ For the duration of one call (:func:`patched`):
 - torch's name and store for a new process group, so that only its members have to take part.
 - DeepSpeed's global ``mpu`` and expert groups, which differ between engines, and the tag from which
   it loads weights alone. Accelerate's ``ddp_handler``, for DDP's process group.
+- An engine's ``load_universal_checkpoint``, and ``sys.argv`` for ``ds_to_universal``, while a
+  checkpoint with another number of shards is converted and loaded.
 - ``_DistWrapper.__init__`` of torch 2.6, whose checkpoints send to global rank 0.
 
 Four places inspect the call stack, because the library offers no other way to know:

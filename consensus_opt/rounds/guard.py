@@ -7,9 +7,11 @@ from a second thread or a signal handler.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from consensus_opt._advice import advice
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
@@ -26,7 +28,9 @@ class Guard:
 
     def __init__(self, transport: Transport, shards: Transport) -> None:
         self._transports = [t for t in (transport, shards) if t.size > 1 and not t.batch]
-        self._transport, self._rank, self._busy = transport, transport.rank, False
+        self._transport = transport
+        self._rank = transport.rank
+        self.held_since: float | None = None  # by the monotonic clock
         self._broken: PeerError | None = None
 
     @contextmanager
@@ -37,7 +41,7 @@ class Guard:
             RuntimeError: If another collective call is running.
             PeerError: After an interrupted call.
         """
-        if self._busy:
+        if self.held_since is not None:
             raise RuntimeError(
                 f"the optimizer was called while rank {self._rank} is in step(), averaged(), "
                 "synchronize() or consensus_distance(), from another thread or a signal handler; "
@@ -47,7 +51,7 @@ class Guard:
             )
         if self._broken is not None:
             raise self._broken
-        self._busy = True
+        self.held_since = time.monotonic()
         try:
             with without_autocast():
                 if self._transport.drain is not None:
@@ -63,16 +67,19 @@ class Guard:
                 transport.abandon()
             raise
         finally:
-            self._busy = False
+            self.held_since = None
 
     def _interrupted_error(self, error: BaseException) -> PeerError:
         cause = f"{type(error).__name__} {error}".strip().split("\n")[0]
         kind = type(error) if isinstance(error, PeerError) else PeerError  # engines catch their own
+        other_way = advice(
+            ", or load it and give all of them a new transport: write "
+            "optimizer.connect(TorchTransport()), for sharded replicas "
+            "optimizer.connect(transport, shards)"
+        )
         return kind(
             f"an earlier call of rank {self._rank} broke off in the middle ({cause}), so its "
             "messages and those of the other ranks no longer match, and parameters may be half "
-            "averaged; start all ranks again from the last checkpoint, or load it and give all "
-            "of them a new transport: write optimizer.connect(TorchTransport()), for sharded "
-            "replicas optimizer.connect(transport, shards)",
+            f"averaged; start all ranks again from the last checkpoint{other_way}",
             getattr(error, "ranks", ()),
         )

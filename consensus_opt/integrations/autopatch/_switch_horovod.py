@@ -18,8 +18,11 @@ from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.autopatch._switch_job import LACKS_COMMAND, Job
+from consensus_opt.integrations.autopatch._switch_models import find_model
+from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.quantized._limits import check_fixed_size
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
@@ -79,32 +82,47 @@ def _create_optimizer(
     bound = signature(original).bind(*args, **kwargs)
     bound.apply_defaults()
     arguments = bound.arguments
-    method = job.options.method()
+    method = job.options.method
     if arguments["process_set"].process_set_id != 0:
         job.has_unreported_subgroup = True
         return original(*args, **kwargs)
     if hvd.size() == 1:
         return original(*args, **kwargs)
+    if job.options.has_local_steps:  # these two only change how gradients would be sent
+        arguments |= {"compression": hvd.Compression.none, "gradient_predivide_factor": 1.0}
     try:
         check_fixed_size()
         refuse_gradient_options(arguments["compression"], arguments["op"], 1.0, method)
     except ValueError as error:
-        job.report_unquantized(f"under Horovod: {error}")
+        job.step_aside(f"under Horovod: {error}")
         return original(*args, **kwargs)
 
     replica_size = _agree_on_replica_size(job)
-    job.is_handled = True
+    arguments["named_parameters"] = named = list(arguments["named_parameters"] or ())
+    model = None
+    if job.options.has_local_steps:
+        others = [pair[1] for pair in named if isinstance(pair, tuple)]
+        model = find_model(Engine(arguments["optimizer"]).parameters(), others)
     optimizer = hvd.DistributedOptimizer(
         **arguments,
         method=method,
         replica_size=replica_size,
+        model=model,
+        transport="gloo",  # so that no round comes between the script's own calls of Horovod
         broadcast=False,
         _is_scripts_own=False,
     )
-    # The script's checkpoints hold the same state as without the command.
-    optimizer.register_state_dict_post_hook(lambda *_: optimizer.inner.state_dict())
+    optimizer.register_state_dict_post_hook(_scripts_state)
+    job.follow(optimizer)
     guards.activate()
     return optimizer
+
+
+def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
+    """Return the same state as without the command. Local steps add their clock, as text."""
+    if optimizer.method.keeps_workers_identical:
+        return optimizer.inner.state_dict()
+    return without_entry(state)
 
 
 def _agree_on_replica_size(job: Job) -> ReplicaSize:
