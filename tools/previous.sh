@@ -26,6 +26,9 @@ git archive "$commit" | tar -x -C "$tree"
 rm -r "$tree/consensus_opt"
 find "$tree" -name '*.py' -exec sed -i -E -f tools/previous/renamed.sed {} +
 cp -a consensus_opt consensus_opt_command.py setup.py tools/previous/known_failures.py "$tree"
+if [[ -e tools/previous/$release.sed ]]; then
+    find "$tree" -name '*.py' -exec sed -i -E -f "tools/previous/$release.sed" {} +
+fi
 cp "$known" "$tree/known_failures.txt"
 ln -s "$VENV" "$tree/.venv"
 
