@@ -6,3 +6,6 @@ s/^( +self\.column_scales = )column_scales and bits == 4$/\1False/
 s/^from consensus_opt\.integrations import (gradient_buckets)$/from consensus_opt.quantized import _buckets as \1/
 s/\.inner\.exchange\b/._keeper.exchange/
 s/('offload_optimizer'\.\*; leave) it out/\1 out/
+
+# A test that patches a private constant needs the module itself, and not its old path.
+s/^(from consensus_opt\.backends import failure_detection), quantized$/\1\nfrom consensus_opt.quantized import _ddp as quantized/
