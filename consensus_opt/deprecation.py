@@ -158,6 +158,17 @@ def _is_moved_module(old: str) -> bool:
     return ":" not in (_successor(old) or ":")
 
 
+class _OldModule(ModuleType):
+    """Passes assignments on, because the code that reads a constant has moved to the successor."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        successor = sys.modules[str(_successor(self.__name__))]
+        is_set_by_import = name.startswith("__") or isinstance(value, ModuleType)
+        if name in vars(successor) and not is_set_by_import:
+            setattr(successor, name, value)
+
+
 class _MovedModules:
     """Finds and loads the modules of :data:`MOVED`, and no others."""
 
@@ -174,6 +185,7 @@ class _MovedModules:
         warn_replaced(module.__name__, successor.__name__)
         contents = {name: v for name, v in vars(successor).items() if not name.startswith("__")}
         vars(module).update(contents, __getattr__=moved(module.__name__))
+        module.__class__ = _OldModule
 
 
 sys.meta_path.insert(0, _MovedModules())  # first: a clone may still have the old, empty folders

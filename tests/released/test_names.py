@@ -158,3 +158,11 @@ def test_the_reducing_engine_imports_from_its_earlier_module() -> None:
     with pytest.warns(DeprecationWarning, match="ReducingEngine"):
         from consensus_opt.rounds.engine import ReducingEngine
     assert ReducingEngine is _steps.ReducingEngine
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_an_assignment_through_an_old_path_takes_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+    from consensus_opt.quantized import _buckets
+
+    monkeypatch.setattr("consensus_opt.integrations.gradient_buckets.BUCKET_VALUES", 7)
+    assert _buckets.BUCKET_VALUES == 7

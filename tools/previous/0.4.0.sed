@@ -2,10 +2,6 @@
 # scales off in the copy of the package, so that the tests of 0.4.0 check that promise bitwise.
 s/^( +self\.column_scales = )column_scales and bits == 4$/\1False/
 
-# Private names and a message's text, in a job of DeepSpeed that many tests share.
-s/^from consensus_opt\.integrations import (gradient_buckets)$/from consensus_opt.quantized import _buckets as \1/
+# A private name and a message's text, in a job of DeepSpeed that many tests share.
 s/\.inner\.exchange\b/._keeper.exchange/
 s/('offload_optimizer'\.\*; leave) it out/\1 out/
-
-# A test that patches a private constant needs the module itself, and not its old path.
-s/^(from consensus_opt\.backends import failure_detection), quantized$/\1\nfrom consensus_opt.quantized import _ddp as quantized/
