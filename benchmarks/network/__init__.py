@@ -57,14 +57,18 @@ def obstacle() -> str | None:
 
 
 @contextmanager
-def cluster(n: int, bandwidth: float, round_trip: float = 0.0) -> Iterator[list[str]]:
+def cluster(
+    n: int, bandwidth: float, round_trip: float = 0.0, label: str = ""
+) -> Iterator[list[str]]:
     """Make n namespaces whose links carry ``bandwidth`` bytes a second each way; yield their names.
 
     Worker m has the address 10.0.0.(m + 1) on the link ``eth0``, and an answer of another worker
     takes ``round_trip`` seconds more. All is removed at the end, with every process inside.
+    Clusters that one process has at the same time need different words as their ``label``.
     """
     remove_stale()
-    switch, *workers = names = [f"{_PREFIX}-{os.getpid()}-{each}" for each in ("switch", *range(n))]
+    stem = f"{_PREFIX}-{os.getpid()}-{label}".rstrip("-")
+    switch, *workers = names = [f"{stem}-{each}" for each in ("switch", *range(n))]
     with ExitStack() as stack:
         before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
         stack.callback(signal.signal, signal.SIGTERM, before)
@@ -111,11 +115,19 @@ def bytes_sent(worker: str) -> int:
     return int(link["stats64"]["tx"]["bytes"])
 
 
+def send_signal(workers: Sequence[str], number: signal.Signals) -> None:
+    """Send a signal to every process in these namespaces of a `cluster`."""
+    pids = [pid for worker in workers for pid in _run("ip", "netns", "pids", worker).split()]
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), number)
+
+
 def remove_stale() -> None:
     """Remove the namespaces of runs whose process is gone."""
     listed = _run("ip", "netns", "list").split()
     for name in listed:
-        match = re.fullmatch(rf"{_PREFIX}-(\d+)-\w+", name)
+        match = re.fullmatch(rf"{_PREFIX}-(\d+)-[\w-]+", name)
         if match and not Path("/proc", match[1]).exists():
             _remove(name)
 
@@ -146,9 +158,7 @@ def _remove(*names: str) -> None:
     """Remove namespaces with their processes and links; nothing to do where there is none."""
     for name in names:
         with suppress(subprocess.CalledProcessError):
-            for pid in _run("ip", "netns", "pids", name).split():
-                with suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
+            send_signal([name], signal.SIGKILL)
             _run("ip", "netns", "delete", name)
 
 

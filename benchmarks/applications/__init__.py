@@ -1,0 +1,1 @@
+"""Applications that others wrote, unedited under `consensus-opt run --method`."""
