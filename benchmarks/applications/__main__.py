@@ -69,13 +69,13 @@ def run_missing_jobs(applications: Sequence[Application], options: Namespace) ->
         bandwidth = stored(plain)[0]["bandwidth"]
         for method in application.methods:
             whole = replace(plain, method=method)
-            both = [whole, replace(whole, resumed=True)]
-            wanted += both
+            jobs = [whole, replace(whole, resumed=True)] if application.can_resume else [whole]
+            wanted += jobs
             if method == STREAMING and application.turn and not stored(whole):
                 store.extend(alone, measure.attempt, [(measure.in_turns, whole, bandwidth)], _DONE)
                 if not stored(whole):
                     continue
-            calls.append((measure.untimed, [job for job in both if not stored(job)], bandwidth))
+            calls.append((measure.untimed, [job for job in jobs if not stored(job)], bandwidth))
     calls.sort(key=lambda call: len(call[1]), reverse=True)  # the longest ones start first
     store.extend(options, measure.attempt, calls, _DONE)
     return [job for job in wanted if not stored(job)]

@@ -11,10 +11,11 @@ from pydoc_data.topics import topics
 
 from benchmarks.common.launchers import ROOT
 
-_CLASSES = 10
+_FEW_CLASSES = ("1", "7", "8")
+"""Trousers, sneakers and bags. ResNet-50 sees too few images here to learn all ten classes."""
 _VOCABULARY = 2048
 _CHARACTERS = 800
-"""A text of this length has more tokens than a sequence takes, so all steps do the same work."""
+"""Nearly all texts of this length fill a sequence, so all steps do the same work."""
 _HELD_OUT_TEXTS = 32
 
 
@@ -24,16 +25,28 @@ def write_images(folder: Path, train: int, val: int) -> None:
     subprocess.run([sys.executable, script, folder, f"--train={train}", f"--val={val}"], check=True)
 
 
+def write_few_classes(folder: Path, train: int, val: int) -> None:
+    """Write so many images of three classes into `train` and `val`."""
+    write_images(folder / "all", 10 * train, 10 * val)
+    for split, count in {"train": train, "val": val}.items():
+        for label in _FEW_CLASSES:
+            (folder / split / label).mkdir(parents=True)
+        images = sorted((folder / "all" / split).glob("*/*"), key=lambda image: image.name)
+        wanted = [image for image in images if image.parent.name in _FEW_CLASSES]
+        for image in wanted[:count]:
+            image.rename(folder / split / image.parent.name / image.name)
+
+
 def write_resnet(path: Path) -> None:
-    """Write a checkpoint of a pretrained ResNet-50, whose head finds ten classes equally likely."""
+    """Write a checkpoint of a pretrained ResNet-50, with a new head for those three classes."""
     import torch
     from huggingface_hub import hf_hub_download
     from safetensors.torch import load_file
 
     model = load_file(hf_hub_download("timm/resnet50.tv_in1k", "model.safetensors"))
-    model["fc.weight"].zero_()
-    model["fc.bias"][:_CLASSES] = 0.0
-    model["fc.bias"][_CLASSES:] = -10.0
+    model["fc.weight"].normal_(std=0.001, generator=torch.Generator().manual_seed(0))
+    model["fc.bias"][: len(_FEW_CLASSES)] = 0.0
+    model["fc.bias"][len(_FEW_CLASSES) :] = -10.0
     parameters = [value for name, value in model.items() if name.endswith(("weight", "bias"))]
     optimizer = torch.optim.SGD(parameters, momentum=0.9, weight_decay=5e-5)
     torch.save({"model": model, "optimizer": optimizer.state_dict()}, path)
@@ -72,13 +85,13 @@ def write_llama(folder: Path, texts: list[str]) -> None:
     LlamaForCausalLM(config).save_pretrained(folder)
 
 
-def write_sharding(folder: Path) -> None:
-    """Write the configurations of ZeRO 2, without and with our block, and that of FSDP2."""
+def write_zero(folder: Path) -> None:
+    """Write the configurations of ZeRO 2, without and with our block."""
     zero = {
         "train_micro_batch_size_per_gpu": "auto",
         "gradient_clipping": "auto",
         "zero_optimization": {"stage": 2, "reduce_bucket_size": 5_000_000},
     }
     block = {"consensus": {"method": "controlled_streaming"}}
-    for name, config in {"zero": zero, "zero_edited": zero | block, "fsdp": {"version": 2}}.items():
-        (folder / f"{name}.json").write_text(json.dumps(config))
+    (folder / "zero.json").write_text(json.dumps(zero))
+    (folder / "zero_edited.json").write_text(json.dumps(zero | block))

@@ -28,6 +28,7 @@ _PYTHONPATH = f"{VISION}:{Path(__file__).parent / 'modules'}"
 _ENVIRONMENT = {
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_DATASETS_CACHE": "datasets_cache",
+    "HOROVOD_GLOO_TIMEOUT_SECONDS": str(_TIMEOUT),  # its 30 s would end a suspended job
     "OMP_WAIT_POLICY": "PASSIVE",  # Horovod's example starts four threads on each rank
 }
 
@@ -109,7 +110,7 @@ class Running:
         steps = application.steps // 2 if job.resumed else application.steps
         if ended.status or len(self.ends) != steps:
             raise self.failure(f"took {len(self.ends)} of {steps} steps, status {ended.status}")
-        output = self._log.read_text(errors="replace").replace(str(job.folder), ".")
+        output = self._log.read_text(errors="replace")
         start = f"Training starts on {application.nodes} workers .*{job.method.partition('(')[0]}"
         if job.method != PLAIN and not re.search(start, output):
             raise self.failure(f"did not run {job.method} between its nodes")

@@ -6,6 +6,7 @@ middle of its training, and at the end.
 
 from __future__ import annotations
 
+import json
 import re
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
@@ -41,6 +42,7 @@ class Application(ABC):
     nodes: int = 2
     ranks: int = 1
 
+    can_resume: ClassVar[bool] = True
     package: ClassVar[str]
     parameters: ClassVar[int]
     step_pattern: ClassVar[str]
@@ -96,7 +98,7 @@ class Horovod(Application):
     }
 
     def write_inputs(self, folder: Path) -> None:
-        inputs.write_images(folder, self.samples_per_epoch(), val=48)
+        inputs.write_few_classes(folder, self.samples_per_epoch(), val=48)
         inputs.write_resnet(folder / "checkpoint-1.pth.tar")
 
     def arguments(self, folder: Path, edited: bool, earlier: Path | None) -> str:
@@ -124,7 +126,7 @@ class Timm(Application):
     }
 
     def write_inputs(self, folder: Path) -> None:
-        inputs.write_images(folder, self.samples_per_epoch(), val=1024)
+        inputs.write_images(folder, self.samples_per_epoch(), val=512)
 
     def arguments(self, folder: Path, edited: bool, earlier: Path | None) -> str:
         resume = f"--resume {earlier}/output/checkpoint-0.pth.tar" if earlier else ""
@@ -147,7 +149,7 @@ class TrlWithZero(Application):
     def write_inputs(self, folder: Path) -> None:
         texts = inputs.write_texts(folder / "texts")
         inputs.write_llama(folder / "llama", texts)
-        inputs.write_sharding(folder)
+        inputs.write_zero(folder)
 
     def arguments(self, folder: Path, edited: bool, earlier: Path | None) -> str:
         middle = self.steps // 2
@@ -176,8 +178,13 @@ class TrlWithZero(Application):
 
 
 class TrlWithFsdp(TrlWithZero):
+    """Accelerate ignores --fsdp on CPUs, so transformers shards the model while it loads it."""
+
+    can_resume = False  # Trainer refuses that for such a model
+
     def sharding(self, edited: bool) -> str:
-        return "--fsdp --fsdp_config ../inputs/fsdp.json"
+        options = {"distributed_config": {"fsdp_size": self.nodes * self.ranks}, "device_map": None}
+        return f"--save_strategy no --model_init_kwargs '{json.dumps(options)}'"
 
     def prefix_options(self) -> str:
         return f"--replica-size {self.ranks}"
@@ -185,11 +192,11 @@ class TrlWithFsdp(TrlWithZero):
 
 APPLICATIONS = (
     *(
-        Horovod(each, f"Horovod's ResNet-50, {each}", steps=32, batch=4, turn=4, launcher=each)
+        Horovod(each, f"Horovod's ResNet-50, {each}", steps=30, batch=4, turn=5, launcher=each)
         for each in ("horovodrun", "mpirun")
     ),
-    Timm("timm", "timm's ViT, DDP", steps=128, batch=32, turn=8),
-    TrlWithZero("zero", "`trl sft`, ZeRO 2", steps=96, batch=4, turn=8),
+    Timm("timm", "timm's ViT, DDP", steps=96, batch=32, turn=8),
+    TrlWithZero("zero", "`trl sft`, ZeRO 2", steps=80, batch=4, turn=8),
     TrlWithFsdp("fsdp", "`trl sft`, FSDP2", steps=32, batch=2, methods=(STREAMING,), ranks=2),
     Timm("gossip", "timm's ViT, four nodes", steps=32, batch=16, methods=(GOSSIP,), nodes=4),
 )
