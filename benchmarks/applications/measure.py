@@ -20,22 +20,20 @@ _SLOW_STEPS = 3
 
 
 def plain(job: Job, link: float) -> Iterator[Run]:
-    """Train without a limit, set the link by the median step, and end behind that link."""
+    """Train without a limit, and set the link by the median step. A timed job ends behind it."""
     steps = job.application.steps
     fast_steps = steps - _SLOW_STEPS
     with started(job, _NO_LIMIT) as running:
         advance([running], fast_steps)
         unlimited = median(running.step_time(step, step + 1) for step in range(1, fast_steps))
         bandwidth = round(network.bandwidth_for(4 * job.application.parameters, link * unlimited))
-        network.set_bandwidth(running.nodes, bandwidth)
-        advance([running], steps)
+        found = {"link": link, "bandwidth": bandwidth, "unlimited_step": round(unlimited, 4)}
+        if job.application.turn:
+            network.set_bandwidth(running.nodes, bandwidth)
+            advance([running], steps)
+            found["limited_step"] = running.step_time(fast_steps + 1, steps)
         release([running])
-        yield running.result() | {
-            "link": link,
-            "bandwidth": bandwidth,
-            "unlimited_step": round(unlimited, 4),
-            "limited_step": running.step_time(fast_steps + 1, steps),
-        }
+        yield running.result() | found
 
 
 def in_turns(job: Job, bandwidth: float) -> Iterator[Run]:
