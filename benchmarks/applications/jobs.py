@@ -22,12 +22,13 @@ from benchmarks.common import launchers, store
 from benchmarks.nodes.launch import VISION, on_nodes, write_ssh
 
 PLAIN = "plain"
-_TIMEOUT = 1200
+_TIMEOUT = 1800
 _PYTHONPATH = f"{VISION}:{Path(__file__).parent / 'modules'}"
 """The clone is not on it, so that the jobs import the installed package."""
 _ENVIRONMENT = {
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_DATASETS_CACHE": "datasets_cache",
+    "HOROVOD_CYCLE_TIME": "20",  # polling every millisecond slows a node of one core
     "HOROVOD_GLOO_TIMEOUT_SECONDS": str(_TIMEOUT),  # its 30 s would end a suspended job
     "OMP_WAIT_POLICY": "PASSIVE",  # Horovod's example starts four threads on each rank
 }

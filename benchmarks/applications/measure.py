@@ -15,7 +15,7 @@ from benchmarks.common.launchers import LaunchError
 from benchmarks.common.store import Run
 
 _NO_LIMIT = 1e10
-_SLOW_STEPS = 3
+_SLOW_STEPS = 2
 """The plain job takes its last steps behind the link. The first of them is not timed."""
 
 

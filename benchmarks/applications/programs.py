@@ -88,7 +88,8 @@ class Horovod(Application):
 
     package = "horovod"
     parameters = 25_557_032
-    step_pattern = r"Train Epoch.*\| (\d+)/(?!\1 )"  # a step completes the bar of the step before
+    step_pattern = r"Train Epoch.*\| (\d+)/(?!\1 )(?=.*\] *$)"
+    """A step ends the line with the previous count. A line that a message has ended is no step."""
     loss_pattern = r"Validate Epoch.*loss=([^,]+),"
     additions: ClassVar = {
         "import os": "import consensus_opt, consensus_opt.integrations.horovod as hvd",
@@ -98,7 +99,7 @@ class Horovod(Application):
     }
 
     def write_inputs(self, folder: Path) -> None:
-        inputs.write_few_classes(folder, self.samples_per_epoch(), val=48)
+        inputs.write_few_classes(folder, self.samples_per_epoch(), val=32)
         inputs.write_resnet(folder / "checkpoint-1.pth.tar")
 
     def arguments(self, folder: Path, edited: bool, earlier: Path | None) -> str:
@@ -192,11 +193,11 @@ class TrlWithFsdp(TrlWithZero):
 
 APPLICATIONS = (
     *(
-        Horovod(each, f"Horovod's ResNet-50, {each}", steps=30, batch=4, turn=5, launcher=each)
+        Horovod(each, f"Horovod's ResNet-50, {each}", steps=24, batch=3, turn=4, launcher=each)
         for each in ("horovodrun", "mpirun")
     ),
-    Timm("timm", "timm's ViT, DDP", steps=96, batch=32, turn=8),
-    TrlWithZero("zero", "`trl sft`, ZeRO 2", steps=80, batch=4, turn=8),
-    TrlWithFsdp("fsdp", "`trl sft`, FSDP2", steps=32, batch=2, methods=(STREAMING,), ranks=2),
-    Timm("gossip", "timm's ViT, four nodes", steps=32, batch=16, methods=(GOSSIP,), nodes=4),
+    Timm("timm", "timm's ViT, DDP", steps=80, batch=32, turn=8),
+    TrlWithZero("zero", "`trl sft`, ZeRO 2", steps=64, batch=4, turn=8),
+    TrlWithFsdp("fsdp", "`trl sft`, FSDP2", steps=20, batch=2, methods=(STREAMING,), ranks=2),
+    Timm("gossip", "timm's ViT, four nodes", steps=20, batch=16, methods=(GOSSIP,), nodes=4),
 )

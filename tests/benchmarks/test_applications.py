@@ -42,7 +42,8 @@ def test_a_progress_bar_that_is_drawn_twice_counts_each_step_once(tmp_path: Path
     job.folder.mkdir(parents=True)
     running = Running(job, [], "", Future())
     bars = [f"\rTrain Epoch #2: {50 * done}%|█| {done}/2 [00:01]" for done in range(3)]
-    for step, text in enumerate([bars[0], bars[0] + bars[1], bars[1] + bars[2] + "\n"]):
+    message = "mpirun: Forwarding signal 18 to job\n"
+    for step, text in enumerate([bars[0], bars[0] + bars[1] + message, bars[1] + bars[2] + "\n"]):
         with (job.folder / "node0.log").open("ab") as log:
             log.write(text.encode())
         running.read()
