@@ -148,6 +148,8 @@ class Rounds(RoundKeeper):
         method.control.validate(context.total_steps)
         self._has_stepped = True
         self.monitor.start(context, self.state)
+        if context.diagnostics.watched is not None:
+            context.diagnostics.watch(context.participants(self.state.moved).x.rows)
         if method.keeps and context.has_rounds:
             x = context.participants(self.state.moved).x
             x.load()

@@ -22,6 +22,7 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
     quadratic_sync,
+    streaming,
 )
 from consensus_opt.integrations.ddp import local_gradients
 from consensus_opt.integrations.torch_distributed import TorchTransport
@@ -293,3 +294,14 @@ def test_buffers_that_learn_are_told_of_in_training_unless_all_workers_learn_the
     for texts in run_ranks(2, learning_buffers):
         assert ["codebook_v" in text for text in texts[False]] == [True]
         assert texts[True] == []
+
+
+def load_before_the_first_step(rank: int) -> list[str]:
+    model = mlp()
+    optimizer = ConsensusOptimizer(SGD(model.parameters(), lr=0.1), streaming(), timeout=30)
+    model.load_state_dict(mlp(1).state_dict())
+    return told(lambda: train(model, optimizer, range(4), rank))
+
+
+def test_weights_that_all_ranks_load_are_not_taken_for_identical_steps() -> None:
+    assert run_ranks(2, load_before_the_first_step) == [[], []]
