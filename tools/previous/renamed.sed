@@ -7,6 +7,8 @@ s/\)\._call_roll\(/).agree_on_replica_size(/
 s/^(\s*from consensus_opt)\.transports\.quantized import _/\1.quantized import _/
 s/\.workers\._rounds\b/.workers._keeper/
 s/\bstate\._steps\.exchange\b/state._exchange/
+s/(layout import Gradient), _runs$/\1, _partitions/
+s/list\(_runs\(bucket, rank, ranks, owner, owners\)\)/[each.runs(rank)[owner] for each in _partitions(bucket, ranks, owners)]/
 
 # This refusal is gone, as the changelog says: a checkpointed layer may begin to repeat under ZeRO.
 # The check is left out here, because its failure would end a job that fifty tests share.
