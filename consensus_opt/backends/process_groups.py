@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import warnings
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -32,7 +33,7 @@ _DETACHED: dict[Any, Any] = {}
 """The open groups that torch does not know, each with its NCCL backend or None. They are held here,
 because a forked process that frees one would wait for threads that it does not have."""
 _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
-"""False in torch 2.6, where freeing a gloo group may deadlock: unused groups stay open."""
+"""False in torch 2.6, where freeing a gloo group takes care: see :func:`_free_gloo`."""
 
 
 def job_timeout(*groups: Any) -> float:
@@ -174,8 +175,26 @@ def is_open(group: Any) -> bool:
 
 def release(group: Any, pid: int) -> None:
     """Close an unused group that process ``pid`` created, unless torch has closed it."""
-    if _ABORTS_GLOO and os.getpid() == pid and is_open(group):
+    if os.getpid() != pid or not is_open(group):
+        return
+    if _ABORTS_GLOO:
         abort(group)
+    elif not (_DETACHED[group] if group in _DETACHED else "nccl" in dist.get_backend_config(group)):
+        _free_gloo(group)
+
+
+def _free_gloo(group: Any) -> None:
+    """Let torch 2.6 free a gloo group, whose threads would otherwise poll for ever.
+
+    The group's destructor holds the GIL while it waits for these threads, which may need it. That
+    of the backend's own Python object releases the GIL, so that object has to go last.
+    """
+    backend = group._get_backend(torch.device("cpu"))
+    weakref.finalize(group, lambda _: None, backend).atexit = False
+    if group in _DETACHED:
+        del _DETACHED[group]
+    else:
+        dist.destroy_process_group(group)
 
 
 def abort(group: Any) -> None:
