@@ -32,7 +32,7 @@ from consensus_opt.integrations.deepspeed import mean_state_dict
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from tests.frameworks import dropped_names
 from tests.frameworks.loops import LOOPS, SAVED, Net, arguments, data, sgd
-from tests.support.engines import closing_groups
+from tests.support.engines import closing_groups, wait_for_each_gather
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
 from tests.support.streamed import adamw
@@ -347,6 +347,7 @@ CHECKS.update(
 def main(folder: str, *names: str) -> None:
     for name in ("peft", "deepspeed") if find_spec("deepspeed") else ():
         import_module(name)
+    wait_for_each_gather()
     gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
     dist.init_process_group("gloo", timeout=timedelta(seconds=JOB_TIMEOUT))
     warnings.filterwarnings("error", category=UserWarning, module="consensus_opt")

@@ -6,11 +6,13 @@ import gc
 import os
 import sys
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
+from importlib.metadata import version
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 
 from consensus_opt.backends import process_groups
+from consensus_opt.patching import wrap
 
 Case = TypeVar("Case")
 
@@ -21,6 +23,28 @@ def forget_modules(coordinator: type) -> None:
         for cell in getattr(method, "__closure__", None) or ():
             if hasattr(cell.cell_contents, "cache_clear"):
                 cell.cell_contents.cache_clear()
+
+
+def is_lowest_deepspeed() -> bool:
+    """Tell whether DeepSpeed is the release of ``make oldest``, which lacks some later settings."""
+    return version("deepspeed") == "0.19.0"
+
+
+def wait_for_each_gather() -> None:
+    """Work around DeepSpeed 0.19.0, which waits only for the last of stage 3's all-gathers.
+
+    That is right under NCCL, but gloo completes them in any order, also without this package.
+    """
+
+    def gather(original: Any, *args: Any, **kwargs: Any) -> Any:
+        work = original(*args, **kwargs)
+        if work is not None:
+            work.wait()
+        return work
+
+    if "deepspeed" in sys.modules and is_lowest_deepspeed():
+        for name in "all_gather", "all_gather_into_tensor":
+            wrap(sys.modules["deepspeed.comm"], name, gather)
 
 
 def freeing(cases: Iterable[Case]) -> Iterator[Case]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import warnings
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -177,7 +178,7 @@ def streamed_twice(place: Path, stage: int, dtype: str, size: int, offload: bool
     )
     ends = []
     for _ in range(2):
-        engine = deepspeed.initialize(model=streamed.linear(), config=made)[0]
+        engine = deepspeed.initialize(model=streamed.linear(), config=deepcopy(made))[0]
         weight = engine.module.weight
         if engine.load_checkpoint(place)[0] is None:
             engine.lr_scheduler.step()  # DeepSpeed's schedulers use their first rate twice

@@ -25,7 +25,7 @@ from tests.engines.deepspeed.quantized import (
     exchange_of,
 )
 from tests.engines.deepspeed.rank import config, weights
-from tests.support.engines import freeing
+from tests.support.engines import freeing, is_lowest_deepspeed
 from tests.support.launchers import Checks
 
 CHECKS = Checks()
@@ -292,10 +292,11 @@ def quantized_takes_a_layer_that_repeats_in_a_later_step(folder: Path) -> None:
     cases = [
         (1, range(4), {}),
         (1, [3], accumulates),
-        (1, [0], scattered),
         (3, range(4), {}),  # stage 3 itself requires that all ranks run the same modules
         (3, range(4), accumulates),
     ]
+    if not is_lowest_deepspeed():  # which does not reduce scattered gradients on a CPU
+        cases.append((1, [0], scattered))
     # Without this buffer, stage 1 reduces only a temporary copy of its fp32 gradients.
     if hasattr(DeepSpeedZeroOptimizer, "_build_compact_grad_partition_buffer"):
         cases.append((1, [1, 2], {"dtype": "fp16", **IN_FP32}))

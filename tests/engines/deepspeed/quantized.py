@@ -23,7 +23,7 @@ from consensus_opt.quantized import _buckets as gradient_buckets
 from consensus_opt.quantized._reference import Reference
 from tests.engines.deepspeed.jobs import OFFLOAD
 from tests.engines.deepspeed.rank import config, loss_of, overflow, sgd, train, weights
-from tests.support.engines import freeing
+from tests.support.engines import freeing, is_lowest_deepspeed
 from tests.support.launchers import Checks
 from tests.support.problems import embedding, flat, gradient, mlp
 from tests.support.quantized import flip_a_bit, warning_of
@@ -81,7 +81,7 @@ def expected(stage: int, size: int) -> Tensor:
 def quantized_follows_the_reference(folder: Path) -> None:
     """The gradients are accumulated, sent once, and then clipped."""
     for stage, size in freeing([(0, 2), (1, 2), (2, 2), (3, 2), (0, 1), (2, 1)]):
-        is_managed = size == 2
+        is_managed = size == 2 or is_lowest_deepspeed()
         engine = make(
             stage,
             consensus=PAIRS | {"replica_size": size},
@@ -178,7 +178,7 @@ def quantized_sums_where_deepspeed_would(folder: Path) -> None:
     for stage, more in freeing([(0, sums), (1, sums), (2, sums), (0, mean)]):
         engine = make(stage, consensus=PAIRS | {"bits": 8}, gradient_clipping=0, **more)
         optimizer = sgd([exact := nn.Parameter(start.clone())])
-        exact.grad = total if more is sums else total / 4
+        exact.grad = total if more is sums and not is_lowest_deepspeed() else total / 4
         optimizer.step()
         assert (weights(train(engine, [0])) - exact).norm() < 0.02 * (start - exact).norm()
 

@@ -7,6 +7,7 @@ import logging
 import os
 import traceback
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from deepspeed.accelerator import get_accelerator
 from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
-from tests.support.engines import freeing
+from tests.support.engines import freeing, wait_for_each_gather
 from tests.support.launchers import report
 from tests.support.problems import batch, mlp
 
@@ -35,6 +36,7 @@ def run(checks: Mapping[str, Callable[..., Any]], folder: str, *names: str) -> N
     deepspeed.utils.logger.setLevel(logging.ERROR)
     # The CPU computes in fp16, only slowly; DeepSpeed wants oneDNN to do it.
     get_accelerator().is_fp16_supported = lambda: True
+    wait_for_each_gather()
     results: dict[str, Any] = {}
     gc.freeze()  # DeepSpeed collects garbage for each engine, and would search all imports
     try:
@@ -60,6 +62,8 @@ def config(
     zero = {"stage": stage, "reduce_bucket_size": 10_000, **more.pop("zero", {})}
     made = {"train_micro_batch_size_per_gpu": 8, "zero_optimization": zero}
     made |= {"gradient_clipping": 0.0, **more}  # DeepSpeed clips at norm 1 by default
+    if "optimizer" in made:  # DeepSpeed 0.19.0 removes "torch_adam" from the caller's dict
+        made["optimizer"] = deepcopy(made["optimizer"])
     if dtype != "fp32":
         made[dtype] = {"enabled": True, **({"loss_scale": 128.0} if dtype == "fp16" else {})}
     return {**made, "consensus": {"timeout": 30, **(consensus or RING)}}

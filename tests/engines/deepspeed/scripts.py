@@ -47,7 +47,7 @@ from tests.engines.deepspeed.rank import (
     weights,
 )
 from tests.support.dropped import without
-from tests.support.engines import freeing
+from tests.support.engines import freeing, is_lowest_deepspeed
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -143,7 +143,8 @@ def unusual(block: Block, stage: int, place: Path) -> dict[str, Any]:
         engine.scale(loss_of(engine, 1)).backward()
         engine.step()
         found["loss.backward()"] = weights(engine)
-    with engine.coalesce_grad_reduction() if stage else engine.no_sync():
+    coalescing = nullcontext if is_lowest_deepspeed() else engine.coalesce_grad_reduction
+    with coalescing() if stage else engine.no_sync():
         engine.backward(loss_of(engine, 2))
         engine.backward(loss_of(engine, 3))
     if not stage:
@@ -189,7 +190,8 @@ def with_experts(block: Block, stage: int, place: Path) -> dict[str, Any]:
     first = weights(engine)
     train(engine, range(2)).save_checkpoint(place)
     engine = start(block, stage, model=Experts())
-    engine.load_checkpoint(place)
+    # Without ZeRO, the bare engine of DeepSpeed 0.19.0 cannot load the optimizer of such a model.
+    engine.load_checkpoint(place, load_optimizer_states=stage > 0 or not is_lowest_deepspeed())
     return {"start": first, "weights": weights(train(engine, [2]))}
 
 

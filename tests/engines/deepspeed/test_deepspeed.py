@@ -28,6 +28,7 @@ from consensus_opt import (
 )
 from tests.engines.deepspeed.jobs import RESUMED, Reports, launch, rows
 from tests.engines.deepspeed.oracle import STEPS, close, stacked, torch_distributed
+from tests.support.engines import is_lowest_deepspeed
 from tests.support.harness import run_ranks
 from tests.support.problems import DTYPES, gradient, mlp
 from tests.support.shared_jobs import needs, selected
@@ -176,6 +177,9 @@ def test_the_gradient_target_follows_the_norms_before_clipping(four: Reports, ki
 @needs("no_norm")
 def test_a_gradient_target_without_the_norm_is_refused(four: Reports) -> None:
     for report in four:
+        if is_lowest_deepspeed():  # it refuses the setting itself
+            assert "compute_grad_norm\n  Extra inputs are not permitted" in report["no_norm"]
+            continue
         assert "compute_grad_norm' is false" in report["no_norm"]
         assert 'write "compute_grad_norm": true' in report["no_norm"]
 

@@ -34,7 +34,7 @@ from tests.engines.deepspeed.rank import (
     train,
     weights,
 )
-from tests.support.engines import freeing
+from tests.support.engines import freeing, is_lowest_deepspeed
 from tests.support.launchers import Checks
 from tests.support.problems import mlp
 
@@ -170,7 +170,7 @@ def r150(folder: Path) -> dict[str, Any]:
     own = make(consensus=MEAN, gradient_accumulation_steps=4, managed_gradient_accumulation=False)
     for step in range(8):
         own.backward(loss_of(own, step))
-        if step % 4 == 3:
+        if step % 4 == 3 or is_lowest_deepspeed():
             own.step()
     clocks = [consensus_of(own).clock, consensus_of(own).rounds]
     return {
