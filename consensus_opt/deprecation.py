@@ -101,6 +101,7 @@ MOVED = {
     "transports.quantized.residuals": "quantized._residuals",
     "transports.quantized.self_check": "quantized._self_check",
     "transports.quantized.stages": "quantized._stages",
+    "cli.interfaces.advice": "cli.meeting:interface_advice",
     "rounds.worker.Worker": "rounds.rounds:Rounds",
     "rounds.kept.Kept": "rounds.buffers:BufferStore",
     "rounds.pace.Pace": "rounds.step_timer:StepTimer",

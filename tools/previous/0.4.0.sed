@@ -2,6 +2,10 @@
 # scales off in the copy of the package, so that the tests of 0.4.0 check that promise bitwise.
 s/^( +self\.column_scales = )column_scales and bits == 4$/\1False/
 
-# A private name and a message's text, in a job of DeepSpeed that many tests share.
+# Private names and a message's text, in jobs that many tests share.
 s/\.inner\.exchange\b/._keeper.exchange/
 s/('offload_optimizer'\.\*; leave) it out/\1 out/
+s/\._rounds\.context\.exchange\b/._keeper.exchange/
+
+# The simulated GPU lacks a function that a real one has.
+s/^( +)"current_stream": .*/&\n\1"is_current_stream_capturing": lambda: False,/
