@@ -9,3 +9,7 @@ s/\._rounds\.context\.exchange\b/._keeper.exchange/
 
 # The simulated GPU lacks a function that a real one has.
 s/^( +)"current_stream": .*/&\n\1"is_current_stream_capturing": lambda: False,/
+
+# A private tuple has more fields.
+s/for _, length in runs/for _, length, *_ in runs/
+s/^        for start, length in runs:/        for start, length, *_ in runs:/
