@@ -13,3 +13,6 @@ s/^( +)"current_stream": .*/&\n\1"is_current_stream_capturing": lambda: False,/
 # A private tuple has more fields.
 s/for _, length in runs/for _, length, *_ in runs/
 s/^        for start, length in runs:/        for start, length, *_ in runs:/
+
+# This test expects a broadcast, so its ranks must not happen to have the same seed.
+s/^    transport = MPITransport\(Recorder\(WORLD\), bucket_bytes=1000.*/&\n    torch.manual_seed(RANK)/
