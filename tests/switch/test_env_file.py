@@ -51,7 +51,7 @@ def test_a_killed_accelerate_leaves_the_users_files_as_they_were(tmp_path: Path)
     assert {path: path.read_text() for path in files} == files
     assert (found["FIRST"], found["SECOND"]) == ("home", "project")
     assert found["ACCELERATE_USE_DEEPSPEED"] == "true"
-    assert found["PYTHON_CONSENSUS_OPT"] == "bits=4,replica-size=auto"
+    assert found["PYTHON_CONSENSUS_OPT"] == "bits=4+replica-size=auto"
     assert _run._SITE in found["PYTHONPATH"]
     assert "DS_ENV_FILE" not in found
 
@@ -60,5 +60,5 @@ def test_lines_of_the_users_file_do_not_hide_the_commands_variables(tmp_path: Pa
     (tmp_path / "own").write_text("PYTHONPATH=/own\nPYTHON_CONSENSUS_OPT=bits=8,replica-size=2\n")
     found = exported_by_killed(DEEPSPEED, tmp_path, DS_ENV_FILE="own", GLOO_SOCKET_IFNAME="lo")
     assert found["PYTHONPATH"] == f"{_run._SITE}:/own"
-    assert found["PYTHON_CONSENSUS_OPT"] == "bits=4,replica-size=auto"
+    assert found["PYTHON_CONSENSUS_OPT"] == "bits=4+replica-size=auto"
     assert found["PYTHON_CONSENSUS_OPT_IFNAME"] == "lo"
