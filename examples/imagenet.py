@@ -52,7 +52,8 @@ def command_line() -> argparse.ArgumentParser:
     add("--fp16-allreduce", action="store_true", help="the baseline sends its gradients in fp16")
     add("--powersgd", type=int, metavar="RANK", help="the baseline uses DDP's PowerSGD hook")
     add("--powersgd-start", type=int, metavar="N", help="steps in fp32 before it (a tenth of all)")
-    add("--no-broadcast-buffers", action="store_true", help="DDP does not broadcast buffers")
+    add("--powersgd-bf16", action="store_true", help="PowerSGD sends its factors in bf16")
+    add("--no-broadcast-buffers", action="store_true", help="average them only to evaluate")
     add("--replica-size", type=value, help="ranks that are one worker: node, or a number")
     per_step = "images of a rank in a step (128, or 16 in the short recipes)"
     add("--batch-size", type=int, default=128, help=per_step)
@@ -61,6 +62,7 @@ def command_line() -> argparse.ArgumentParser:
     add("--model", help="another model of torchvision, or OWNER/NAME or a folder of Hugging Face")
     add("--size", type=int, help="side of all images, in place of the recipe's")
     add("--epochs", type=int, help="in place of the recipe's")
+    add("--iterations", type=int, metavar="N", help="an epoch takes only the next N batches")
     add("--lr", type=float, help="in place of the recipe's, for the recipe's batch")
     add("--head-factor", type=float, help="the last layer's learning rate is this multiple (1)")
     add("--weight-decay", type=float, help="in place of the recipe's")
@@ -72,9 +74,9 @@ def command_line() -> argparse.ArgumentParser:
     return parser
 
 
-def parse() -> argparse.Namespace:
+def parse(parser: argparse.ArgumentParser | None = None) -> argparse.Namespace:
     """The options, with the recipe's defaults. Flags that conflict end the program."""
-    parser = command_line()
+    parser = parser or command_line()
     given = parser.parse_args()
     if given.recipe in SHORT:
         parser.set_defaults(batch_size=16, jobs=0)
@@ -94,6 +96,10 @@ def parse() -> argparse.Namespace:
             f"--powersgd-start {options.powersgd_start} needs --powersgd RANK, and has to be at "
             "least 2; write for example --powersgd 4 --powersgd-start 2"
         )
+    if options.powersgd_bf16 and not options.powersgd:
+        parser.error("--powersgd-bf16 needs --powersgd RANK; add for example --powersgd 4")
+    if options.iterations is not None and options.iterations < 1:
+        parser.error(f"--iterations is {options.iterations}; write 1 or more, or leave it out")
     try:
         options.method = None if options.baseline or options.deepspeed else method_of(options)
     except ValueError as error:
@@ -206,6 +212,7 @@ def connect(options: argparse.Namespace, recipe: Recipe) -> Job:
     job.fp16_allreduce = options.fp16_allreduce
     job.powersgd = options.powersgd
     job.powersgd_start = options.powersgd_start
+    job.powersgd_bf16 = options.powersgd_bf16
     job.broadcast_buffers = not options.no_broadcast_buffers
     return job
 
@@ -242,7 +249,7 @@ def main() -> None:
         forward = 0.0
         draw = options.seed * recipe.epochs + epoch  # a resumed job draws the same batches
         torch.manual_seed(draw * job.size + job.rank)
-        train.sampler.set_epoch(draw)
+        train.sampler.set_epoch(epoch if options.iterations else draw)
         model.train()
         for number, (images, labels) in enumerate(train):
             scheduled = lr * recipe.lr_factor(epoch + number / len(train))

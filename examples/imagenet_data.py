@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
+from itertools import count, islice
 from typing import Any
 
 import torch
@@ -31,10 +33,13 @@ def training_batches(
     classes = len(images.classes)
     mix = [v2.MixUp(alpha=recipe.mixup, num_classes=classes)] if recipe.mixup else []
     mix += [v2.CutMix(alpha=recipe.cutmix, num_classes=classes)] if recipe.cutmix else []
+    sampler = DistributedSampler(images, ranks, rank, drop_last=True)
+    if options.iterations:
+        sampler = ShortEpochs(sampler, options.iterations * options.batch_size, options.seed)
     return _loader(
         images,
         options,
-        sampler=DistributedSampler(images, ranks, rank, drop_last=True),
+        sampler=sampler,
         drop_last=True,
         collate_fn=Mixed(mix) if mix else None,
     )
@@ -53,6 +58,31 @@ def held_out(
 def _loader(images: Dataset[Any], options: argparse.Namespace, **more: Any) -> DataLoader[Any]:
     pin = torch.cuda.is_available()
     return DataLoader(images, options.batch_size, num_workers=options.jobs, pin_memory=pin, **more)
+
+
+class ShortEpochs:
+    """Gives each epoch the next `length` samples. None is repeated before all have been seen."""
+
+    def __init__(self, sampler: DistributedSampler, length: int, seed: int) -> None:
+        self.sampler = sampler
+        self.length = length
+        self.seed = seed
+        self.epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __iter__(self) -> Iterator[int]:
+        passes, start = divmod(self.epoch * self.length, len(self.sampler))
+        return islice(self._passes(first=passes), start, start + self.length)
+
+    def _passes(self, first: int) -> Iterator[int]:
+        for number in count(first):
+            self.sampler.set_epoch(self.seed * 2**16 + number)
+            yield from self.sampler
 
 
 class Mixed:

@@ -31,7 +31,9 @@ class Job:
     fp16_allreduce = False
     powersgd = None
     powersgd_start = None
+    powersgd_bf16 = False
     broadcast_buffers = True
+    bucket_cap_mb = None
 
     def __init__(self, folder: Path, replica_size: int | str | None, clip: float) -> None:
         self.folder, self.replica_size, self.clip = folder, replica_size, clip
@@ -54,7 +56,9 @@ class Job:
         sends_gradients = not method or method.keeps_workers_identical
         if dist.is_initialized() and (self.replica_size or sends_gradients):
             # All ranks have built the model from the same seed, so DDP need not broadcast it.
-            self.forward = DistributedDataParallel(model, init_sync=False)
+            self.forward = DistributedDataParallel(
+                model, init_sync=False, bucket_cap_mb=self.bucket_cap_mb
+            )
             # With a method, averaged() averages the buffers instead.
             self.forward.broadcast_buffers = self.broadcast_buffers and not method
             if self.fp16_allreduce:
@@ -62,7 +66,9 @@ class Job:
             if self.powersgd:
                 from imagenet_powersgd import register_powersgd
 
-                register_powersgd(self.forward, self.powersgd, steps, self.powersgd_start)
+                register_powersgd(
+                    self.forward, self.powersgd, steps, self.powersgd_start, self.powersgd_bf16
+                )
         if method:
             self.consensus = self.optimizer = ConsensusOptimizer(
                 optimizer, method, model=self.forward, **self.options(steps)
@@ -116,6 +122,9 @@ class Job:
             for each in older[:-1]:  # keeps the last two; another rank may delete it first
                 shutil.rmtree(each, ignore_errors=True)
             return
+        if not self.broadcast_buffers:
+            for buffer in filter(torch.is_floating_point, self.model.buffers()):
+                buffer.copy_(self.sum(buffer / self.size))
         evaluate()
         if self.rank == 0:
             states = self.model.state_dict(), self.optimizer.state_dict(), extra

@@ -20,7 +20,7 @@ from pathlib import Path
 from benchmarks import network
 from benchmarks.applications import measure, report
 from benchmarks.applications.jobs import PLAIN, Job
-from benchmarks.applications.programs import APPLICATIONS, STREAMING, Application
+from benchmarks.applications.programs import APPLICATIONS, REPEATS, STREAMING, TIMM, Application
 from benchmarks.common import store
 
 _DONE = "{application}, {method}, edited={edited}, resumed={resumed}: loss {loss} in {seconds} s"
@@ -76,6 +76,11 @@ def run_missing_jobs(applications: Sequence[Application], options: Namespace) ->
                 if not stored(whole):
                     continue
             calls.append((measure.untimed, [job for job in jobs if not stored(job)], bandwidth))
+    for application in REPEATS if TIMM in applications else ():
+        write_inputs(application, options)
+        jobs = [Job(application, options.folder, STREAMING, edited) for edited in (False, True)]
+        wanted += jobs
+        calls.append((measure.untimed, [job for job in jobs if not stored(job)], measure.NO_LIMIT))
     calls.sort(key=lambda call: len(call[1]), reverse=True)  # the longest ones start first
     store.extend(options, measure.attempt, calls, _DONE)
     return [job for job in wanted if not stored(job)]

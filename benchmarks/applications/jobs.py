@@ -63,6 +63,7 @@ class Job:
         whole = Job(application, self.root, self.method)
         earlier = Path("..", whole.folder.name) if self.resumed else None
         arguments = application.arguments(self.folder, self.edited, earlier)
+        arguments = f"{arguments.strip()} {application.flags}"
         lines = application.commands(arguments.strip(), self.folder, self.edited)
         if self.method == PLAIN or self.edited:
             return lines

@@ -14,7 +14,7 @@ from benchmarks.applications.jobs import Job, advance, release, started
 from benchmarks.common.launchers import LaunchError
 from benchmarks.common.store import Run
 
-_NO_LIMIT = 1e10
+NO_LIMIT = 1e10
 _SLOW_STEPS = 2
 """The plain job takes its last steps behind the link. The first of them is not timed."""
 
@@ -23,7 +23,7 @@ def plain(job: Job, link: float) -> Iterator[Run]:
     """Train without a limit, and set the link by the median step. A timed job ends behind it."""
     steps = job.application.steps
     fast_steps = steps - _SLOW_STEPS
-    with started(job, _NO_LIMIT) as running:
+    with started(job, NO_LIMIT) as running:
         advance([running], fast_steps)
         unlimited = median(running.step_time(step, step + 1) for step in range(1, fast_steps))
         bandwidth = round(network.bandwidth_for(4 * job.application.parameters, link * unlimited))

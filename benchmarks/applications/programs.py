@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -30,6 +30,7 @@ class Application(ABC):
         turn: The steps in a turn of the timed jobs, which must divide half of `steps`. Without it,
             no method is timed.
         ranks: The ranks on each node.
+        flags: Further arguments of the script.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Application(ABC):
     methods: tuple[str, ...] = (STREAMING, DPPF)
     nodes: int = 2
     ranks: int = 1
+    flags: str = ""
 
     can_resume: ClassVar[bool] = True
     package: ClassVar[str]
@@ -191,12 +193,15 @@ class TrlWithFsdp(TrlWithZero):
         return f"--replica-size {self.ranks}"
 
 
+TIMM = Timm("timm", "timm's ViT, DDP", steps=80, batch=32, turn=8)
+REPEATS = tuple(replace(TIMM, name=f"timm-{seed}", flags=f"--seed {seed}") for seed in range(1, 6))
+"""Further seeds, with which only the losses of the prefix and of our lines are compared."""
 APPLICATIONS = (
     *(
         Horovod(each, f"Horovod's ResNet-50, {each}", steps=24, batch=3, turn=4, launcher=each)
         for each in ("horovodrun", "mpirun")
     ),
-    Timm("timm", "timm's ViT, DDP", steps=80, batch=32, turn=8),
+    TIMM,
     TrlWithZero("zero", "`trl sft`, ZeRO 2", steps=64, batch=4, turn=8),
     TrlWithFsdp("fsdp", "`trl sft`, FSDP2", steps=20, batch=2, methods=(STREAMING,), ranks=2),
     Timm("gossip", "timm's ViT, four nodes", steps=20, batch=16, methods=(GOSSIP,), nodes=4),

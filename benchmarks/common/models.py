@@ -94,14 +94,15 @@ def resnet8(channels: int = 1, width: int = 16) -> nn.Module:
 
 
 class GPT(nn.Module):
-    """A causal transformer with two layers, for the 128 characters of ASCII."""
+    """A causal transformer for the 128 characters of ASCII."""
 
-    def __init__(self, context: int, width: int = 64) -> None:
+    def __init__(self, context: int, width: int = 64, depth: int = 2) -> None:
         super().__init__()
         self.characters = nn.Embedding(128, width)
         self.places = nn.Parameter(0.1 * torch.randn(context, width))
         nn.init.normal_(self.characters.weight, std=0.1)
-        self.layers = nn.Sequential(*(_Attention(width, 4, widen=4, causal=True) for _ in range(2)))
+        layers = [_Attention(width, 4, widen=4, causal=True) for _ in range(depth)]
+        self.layers = nn.Sequential(*layers)
         self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 128))
 
     def forward(self, text: Tensor) -> Tensor:

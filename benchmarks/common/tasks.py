@@ -90,7 +90,7 @@ def _source(held_out: bool) -> bytes:
 
 
 @cache
-def _characters(held_out: bool) -> Tensor:
+def characters(held_out: bool) -> Tensor:
     return torch.frombuffer(bytearray(_source(held_out)), dtype=torch.uint8).clamp(max=127)
 
 
@@ -131,8 +131,8 @@ def _distilgpt2() -> nn.Module:
 
 LANGUAGE_MODEL = Task(
     model=partial(models.GPT, CONTEXT),
-    draw=lambda count, generator: draw_windows(_characters(False), count, generator),
-    held_out=lambda: draw_windows(_characters(True), 2048, Generator().manual_seed(0)),
+    draw=lambda count, generator: draw_windows(characters(False), count, generator),
+    held_out=lambda: draw_windows(characters(True), 2048, Generator().manual_seed(0)),
     inner=partial(AdamW, betas=(0.9, 0.95), weight_decay=0.1, fused=True),
     lr=0.01,
     steps=1200,

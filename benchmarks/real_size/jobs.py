@@ -1,8 +1,10 @@
-"""One job of `examples/imagenet.py` between network namespaces: its commands, and its result."""
+"""One training job between network namespaces: its commands, and its result."""
 
 from __future__ import annotations
 
 import json
+import math
+import os
 import re
 import tempfile
 import time
@@ -13,14 +15,21 @@ from benchmarks import network
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.nodes import launch
+from benchmarks.real_size import text
 
 NO_NETWORK = "no network"
+TWO_BITS = "2 bits, simulated"
+DOSE = "4 bits with four times the error"
+CHECKED = "4 bits beside the reference"
 BASELINES = {
     NO_NETWORK: "--baseline",
     "fp32": "--baseline",
     "fp16": "--baseline --fp16-allreduce",
     "PowerSGD": "--baseline --powersgd 32",
     "PowerSGD of rank 4": "--baseline --powersgd 4 --powersgd-start 2",
+    TWO_BITS: "--baseline",
+    DOSE: "--baseline",
+    CHECKED: "--method quantized_gradients --replica-size node",
 }
 """At rank 32, PowerSGD sends about as many bytes of ResNet-50 as 4 bits do."""
 FAST = 10_000
@@ -33,10 +42,15 @@ Otherwise page faults take up to half of a step. DeepSpeed's own step suffers mo
 _POLLING = {"HOROVOD_CYCLE_TIME": "20"}
 """In milliseconds. At the default of 1, Horovod's polling slows a node of one core."""
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
+_SCRIPTS = "benchmarks/real_size/scripts"
+_ROUNDINGS = {TWO_BITS: "two-bits", DOSE: "dose", CHECKED: "check"}
+"""The argument of `scripts/rounded.py`, for the jobs that it starts."""
 _EPOCH = re.compile(
-    r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% .* ([\d.]+) s \(\D+([\d.]+) s", re.M
+    r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% \(loss ([\d.]+|nan)\).* ([\d.]+) s \(\D+([\d.]+) s",
+    re.M,
 )
 _TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
+_COMPARED = re.compile(r"(\d+) of (\d+) values differ from the reference")
 _VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
 _STAMPED = 'while IFS= read -r line; do echo "${EPOCHREALTIME/,/.} $line"; done'
 """A shell filter that puts the time before each line of the output."""
@@ -45,7 +59,13 @@ _TIMEOUT_HOURS = 3
 
 @dataclass(frozen=True)
 class Task:
-    """A recipe of `examples/imagenet_recipes.py`, with the batch of all nodes and its images."""
+    """A training, with the batch of all nodes and its numbers of samples.
+
+    Attributes:
+        recipe: One of `examples/imagenet_recipes.py`, with the flags that change it. Without a
+            recipe, this is the training of `text.py`.
+        iterations: The steps of an epoch, each with new samples. With 0, an epoch sees all samples.
+    """
 
     model: str
     parameters: int
@@ -56,13 +76,32 @@ class Task:
     train: int
     val: int = 500
     test: int = 10_000
+    iterations: int = 0
 
 
 OVERFIT = "overfit"
 _RESNET = Task("ResNet-50", 23_528_522, "SGD", "resnet50_finetune", batch=64, epochs=4, train=3840)
+_VIT = Task("ViT-B/16", 85_806_346, "Adam", "vit_b_finetune", batch=64, epochs=4, train=2048)
+_ONCE = {"train": 40_000, "val": 256, "test": 4000}
 TASKS = {
+    "gpt": Task(
+        "GPT",
+        3_233_408,
+        "Adam",
+        "",
+        text.BATCH,
+        epochs=4,
+        train=0,
+        val=256,
+        test=2048,
+        iterations=120,
+    ),
+    "resnet-once": replace(_RESNET, iterations=40, **_ONCE),
+    "vit-once": replace(
+        _VIT, recipe="vit_b_finetune --lr 1e-4 --head-factor 10", iterations=24, **_ONCE
+    ),
     "resnet": _RESNET,
-    "vit": Task("ViT-B/16", 85_806_346, "Adam", "vit_b_finetune", batch=64, epochs=4, train=2048),
+    "vit": _VIT,
     OVERFIT: replace(
         _RESNET, model="ResNet-50 that overfits", batch=16, epochs=15, train=640, val=100
     ),
@@ -77,6 +116,7 @@ class Job:
         method: One of `BASELINES`, or a method of the package.
         mbit: The rate of each node's link, in Mbit/s.
         flags: Further flags of the script.
+        length: The steps, as a multiple of the task's. The schedule is stretched to them.
     """
 
     task: str
@@ -86,12 +126,34 @@ class Job:
     nodes: int = 2
     mbit: int = FAST
     flags: str = ""
+    length: float = 1
+
+    @property
+    def iterations(self) -> int:
+        """The steps of an epoch."""
+        task = TASKS[self.task]
+        return round(self.length * task.iterations) or task.train // task.batch
+
+    @property
+    def steps(self) -> int:
+        return self.iterations * TASKS[self.task].epochs
+
+    @property
+    def trainings(self) -> int:
+        """The number of separate trainings, which divide the samples among them."""
+        return self.nodes if self.method == NO_NETWORK else 1
 
 
 def arguments(job: Job, images: Path, folder: Path) -> str:
     """Return the arguments of the script. The last one is the folder of its checkpoints."""
     task = TASKS[job.task]
-    words = f"{images} --recipe {task.recipe} --epochs {task.epochs} --seed {job.seed}"
+    words = f"{images} --epochs {task.epochs} --seed {job.seed}"
+    if task.recipe:
+        words += f" --recipe {task.recipe}"
+    else:
+        words += f" --val {task.val // job.trainings} --test {task.test // job.trainings}"
+    if task.iterations:
+        words += f" --iterations {job.iterations} --no-broadcast-buffers"
     words += f" --batch-size {task.batch // job.nodes} {_method_flags(job, folder)}"
     words += f" {job.flags}"
     if job.task == OVERFIT:
@@ -101,7 +163,10 @@ def arguments(job: Job, images: Path, folder: Path) -> str:
 
 def commands(job: Job, images: Path, folder: Path) -> list[str]:
     """Return the command of each node; some launchers start all nodes from the first."""
-    script = f"examples/imagenet.py {arguments(job, images, folder)}"
+    script = "examples/imagenet.py" if TASKS[job.task].recipe else f"{_SCRIPTS}/train_gpt.py"
+    if job.method in _ROUNDINGS:
+        script = f"{_SCRIPTS}/rounded.py {_ROUNDINGS[job.method]} {script}"
+    script += f" {arguments(job, images, folder)}"
     if job.method == NO_NETWORK:  # each node trains a model of its own, on its half of the images
         alone = "deepspeed --num_accelerators 1" if job.launcher == "deepspeed" else "python"
         return [f"{alone} {script}/{m}" for m in range(job.nodes)]
@@ -122,8 +187,9 @@ def _method_flags(job: Job, folder: Path) -> str:
 def images_of(job: Job, cache: Path) -> Path:
     """Return the folder of the job's images, and write it if it is not there."""
     task = TASKS[job.task]
-    share = job.nodes if job.method == NO_NETWORK else 1
-    train, val, test = (count // share for count in (task.train, task.val, task.test))
+    if not task.recipe:
+        return cache
+    train, val, test = (count // job.trainings for count in (task.train, task.val, task.test))
     folder = cache / f"images-{train}-{val}-{test}"
     if not folder.exists():
         partial = folder.with_suffix(".partial")
@@ -140,6 +206,7 @@ def run(job: Job, cache: Path) -> store.Run:
         folder = Path(name)
         first, *others = commands(job, images, folder)
         lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
+        lines = [f"PYTHONPATH+={os.pathsep}{ROOT}/examples; {line}" for line in lines]
         with network.cluster(job.nodes, job.mbit * 1e6 / 8) as nodes:
             environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _POLLING
             started = time.time()
@@ -161,21 +228,26 @@ def _flatness(arguments: str) -> store.Run:
 
 
 def read(output: str, started: float) -> store.Run:
-    """Return each epoch's end, validation accuracy and training time, and the final test.
+    """Return each epoch's end, validation result and training time, and the final test.
 
     "forward" is the CPU time of all forward passes, which shows how fast the shared cores were.
     """
     epochs = [[float(each) for each in line] for line in _EPOCH.findall(output)]
-    ends, accuracies, training, forward = zip(*epochs, strict=True)
+    ends, accuracies, losses, training, forward = zip(*epochs, strict=True)
     found: store.Run = {
         "ends": [round(end - started, 1) for end in ends],
         "val": list(accuracies),
+        "val_loss": [loss if math.isfinite(loss) else None for loss in losses],
         "training": list(training),
         "forward": round(sum(forward), 2),
     }
     test = _TEST.search(output)
     if test:
         found |= {"test": float(test[1]), "loss": None if test[2] == "nan" else float(test[2])}
+    compared = _COMPARED.findall(output)
+    if compared:
+        found["different"] = sum(int(different) for different, _ in compared)
+        found["compared"] = sum(int(values) for _, values in compared)
     return found
 
 
