@@ -21,7 +21,7 @@ from consensus_opt.methods.schedules import Constant, LrPower
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync, Timing
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.transports.compressors import KINDS, model_compressor
+from consensus_opt.transports.compressors import KINDS, ONE_BIT, model_compressor
 
 _COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
 POLICIES = ("local", "average", "quasi_global", "control_variates")
@@ -63,6 +63,7 @@ class Method:
         column_scales: False turns off the scale that 4 bits give each column of a matrix. Only that
             is stored, and otherwise None, so that ``replace`` can change the bits.
         check_identical: False turns off the check that quantized gradients keep workers identical.
+        exact_mean: False sends the mean model in 4 bits, if all workers exchange one-bit messages.
     """
 
     timing: Timing = Every(1)
@@ -80,6 +81,7 @@ class Method:
     gradient_bits: int | None = None
     column_scales: bool | None = None
     check_identical: bool = field(default=True, repr=False)  # it changes no result
+    exact_mean: bool = field(default=True, repr=False)  # it does not change the training
 
     @property
     def takes_plain_mean(self) -> bool:
@@ -220,6 +222,7 @@ class Method:
         self._check_gradient_bits()
         self._check_column_scales()
         self._check_identical_switch()
+        self._check_exact_mean()
 
     def __setstate__(self, state: dict[str, object]) -> None:
         """Unpickle; a method from a release without column scales goes on without them."""
@@ -227,6 +230,21 @@ class Method:
             vars(self)["column_scales"] = False  # a newer state overrides this
         vars(self).update(state)
         vars(self).setdefault("check_identical", True)
+        vars(self).setdefault("exact_mean", True)
+
+    def _check_exact_mean(self) -> None:
+        if self.exact_mean not in (True, False):
+            raise TypeError(
+                f"exact_mean is {self.exact_mean!r}; it must be True or False; write "
+                "controlled_streaming(exact_mean=False)"
+            )
+        switch_fields(self, "exact_mean")
+        if not self.exact_mean and (self.compress != ONE_BIT or self.topology is not None):
+            raise ValueError(
+                "exact_mean is False, which needs one-bit messages among all workers, and the "
+                f"method has compress={self.compress!r} and topology={self.topology}; leave it "
+                "out, or write controlled_streaming(exact_mean=False)"
+            )
 
     def _check_identical_switch(self) -> None:
         if self.check_identical not in (True, False):

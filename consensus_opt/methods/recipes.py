@@ -60,6 +60,7 @@ def controlled_streaming(
     share: float | None = None,
     wait: bool = False,
     tolerance: float = 1.0,
+    exact_mean: bool = True,
 ) -> Method:
     """Take local steps, and send just enough one-bit messages to keep the workers close.
 
@@ -78,6 +79,8 @@ def controlled_streaming(
             number of exchanges that each step blocks for.
         wait: With ``share=1``, block for the exchange.
         tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
+        exact_mean: False sends the mean model of evaluations and checkpoints in 4 bits per
+            parameter. The training stays bitwise identical, and ``synchronize()`` stays exact.
     """
     if tolerance == 0:
         raise ValueError(
@@ -87,7 +90,8 @@ def controlled_streaming(
     method = streaming(tuning.PARTS, translate=translate, compress="1bit", topology=topology)
     assert method.parts is not None
     control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance)
-    return replace(method, control=control, parts=replace(method.parts, delay=delay))
+    parts = replace(method.parts, delay=delay)
+    return replace(method, control=control, parts=parts, exact_mean=exact_mean)
 
 
 def quantized_gradients(

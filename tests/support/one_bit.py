@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -62,3 +63,18 @@ def assert_as_simulated(wrap: Wrap, worker: int, workers: int) -> None:
         resumed[1].mean_of(0)
         assert torch.equal(*ends), name
         assert torch.equal(ends[0], simulated(name, workers)[worker]), name
+    stacked = partial(ConsensusOptimizer, transport=StackedTransport(workers))
+    expected = estimated_mean(stacked, list(range(workers)), (workers,))
+    assert torch.equal(estimated_mean(wrap, [worker]), expected[worker])
+
+
+def estimating(wrap: Wrap) -> Wrap:
+    return lambda inner, method: wrap(inner, method=replace(method, exact_mean=False))
+
+
+def estimated_mean(wrap: Wrap, workers: list[int], batch: tuple[int, ...] = ()) -> Tensor:
+    """Return the first tensor of the mean with ``exact_mean=False``, while rounds are in flight."""
+    model, optimizer = start(estimating(wrap), "in the background", batch)
+    train(model, optimizer, workers, range(SAVED_AT))
+    with optimizer.averaged():
+        return model[0].detach().clone()

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.optimizer import means
+from consensus_opt.optimizer.mean_model._estimate import write_estimates
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, check_buffers
 from consensus_opt.optimizer.mean_model.buffers import (
     common_buffers,
@@ -257,6 +258,8 @@ class MeanModel:
             parameters = self._parameters(self._untrained())
             if snapshot is not None:
                 snapshot.add(parameters)
+                estimated = set() if context.method.exact_mean else write_estimates(self._keeper)
+                parameters = [each for each in parameters if id(each) not in estimated]
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
             unequal = self._differing(found, ranks)

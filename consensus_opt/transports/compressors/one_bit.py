@@ -127,10 +127,8 @@ class OneBit(ModelCompressor):
         for chunk in blocks.chunks(Part()):
             reference[..., chunk.at, :] = blocks.read(chunk)
         reference.nan_to_num_(0.0, 0.0, 0.0)
-        own = checksum(reference, x.batch).unsqueeze(-1)
-        for level in transport.levels():  # the ranks of a node may differ in the last bit
-            own = level.gather(own).flatten()
-        if (own != own[0]).any():
+        is_shared = _is_identical(transport, checksum(reference, x.batch).unsqueeze(-1))
+        if not is_shared:
             length = max(1, transport.bucket_bytes // reference.itemsize)
             for bucket in torch.split(reference.flatten(-2), length, -1):
                 transport.broadcast(bucket)
@@ -186,3 +184,38 @@ class OneBit(ModelCompressor):
         self._earlier = self._transfers = [each for each in self._transfers if not each.is_due]
         for transfer in self._earlier:
             transfer.part = transfer.part._replace(steps=transfer.part.steps - 1)
+
+    def estimate_mean(self, transport: Transport, x: Buckets, bits: int) -> list[Tensor]:
+        """Return ``r + mean(Q(x_m - r))`` for each row, or nothing unless all ranks share an r.
+
+        This is a collective call. It changes neither the parameters nor the state.
+        """
+        transport.wait_for_round()
+        blocks = self._layout(transport, x, is_gossip=False)
+        has_reference = bool(blocks.count) and self._has_reference(blocks)
+        own = torch.zeros(*x.batch, 2, dtype=torch.int64, device="cpu")
+        if has_reference:
+            own[..., 0] = 1
+            own[..., 1] = checksum(self._state[0], x.batch).cpu()
+        is_shared = _is_identical(transport, own)
+        if not (has_reference and is_shared):
+            return []
+        reference, residual, widths = self._state
+        mean = reference.clone()
+        temporary = OneBit([mean, torch.zeros_like(residual), widths])
+        temporary.encode(transport, x, Part(is_awaited=True, bits=bits), None)
+        for pending in temporary.exchange():
+            pending.wait()
+        temporary.gather_with_gate(transport, x, None)
+        temporary.apply(x, strength=0.0, gate=None)
+        rows = zip(blocks.starts, blocks.widths, strict=True)
+        return [mean.flatten(-2).narrow(-1, start * BLOCK, width) for start, width in rows]
+
+
+def _is_identical(transport: Transport, own: Tensor) -> bool:
+    """Tell whether all ranks have these numbers, also those within a node; a collective call."""
+    gathered = own
+    for level in transport.levels():
+        gathered = level.gather(gathered).flatten()
+    rows = gathered.view(-1, own.shape[-1])
+    return bool((rows == rows[0]).all())

@@ -86,6 +86,26 @@ def test_join_changes_no_number_and_lets_data_end_early() -> None:
     run_ranks(3, in_join)
 
 
+def estimates_after_a_lone_reset_and_in_join(rank: int) -> None:
+    model, optimizer = one_bit.start(one_bit.estimating(ConsensusOptimizer), "waiting")
+    with optimizer.join():
+        one_bit.train(model, optimizer, [rank], range(4 + 4 * rank))
+        if rank == 1:
+            own = model[0].detach().clone()
+            with optimizer.averaged():
+                assert not torch.equal(model[0], own)
+    total = model[0].detach().clone()
+    dist.all_reduce(total)
+    if rank == 1:
+        optimizer.reset_memory()
+    with optimizer.averaged():
+        assert torch.equal(model[0], total / 2), "without a common reference, the mean is exact"
+
+
+def test_an_estimated_mean_needs_no_rank_to_have_data_or_a_reference() -> None:
+    run_ranks(2, estimates_after_a_lone_reset_and_in_join)
+
+
 class Noting(TorchTransport):
     """Notes how many earlier messages are in flight when the next ones are posted."""
 
