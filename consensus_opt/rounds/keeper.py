@@ -126,6 +126,10 @@ class Keeper(ABC):
         """Return a block in which the package changes the parameters outside of a step."""
         yield
 
+    def expect_averaged_gradients(self) -> None:
+        """Take note that all workers have the same gradients in the next step, and rightly so."""
+        self.context.diagnostics.gradients.skip_next()
+
     def accept_writes(self) -> None:
         """Take note that ``averaged()`` has restored the parameters."""
 

@@ -39,6 +39,8 @@ from consensus_opt.transports.tensors import without_autocast
 class Rounds(RoundKeeper):
     """The local steps and the rounds of one worker."""
 
+    _hides_next_update = False
+
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
         self._extensions = extensions_of(method)
@@ -58,6 +60,11 @@ class Rounds(RoundKeeper):
             self.ddp = watch(context.transport, is_default, context.engine.parameters, models)
 
     # ------------------------------------------------------------------ a step
+
+    def expect_averaged_gradients(self) -> None:
+        """Also hide that step from control, because its longer update would raise the target."""
+        super().expect_averaged_gradients()
+        self._hides_next_update = self.context.method.steering is not None
 
     @without_autocast()
     def before_update(self, step: Step) -> None:
@@ -88,7 +95,9 @@ class Rounds(RoundKeeper):
                 self.assign(loss=loss)  # the next round starts before another loss is reported
         for extension in self._extensions:
             extension.before_update(self.context, self.state, step)
-        if method.measures_updates and self.context.has_rounds:
+        if self._hides_next_update:
+            self._hides_next_update = False
+        elif method.measures_updates and self.context.has_rounds:
             meter = self.context.participants(self.state.moved).meter
             self._before_update = None if meter is None else (meter, meter.sample())
 

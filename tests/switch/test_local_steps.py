@@ -135,6 +135,16 @@ def the_options_of_ddp_change_nothing(rank: int) -> None:
 
 
 @CHECKS.add
+def control_measures_only_the_local_steps(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    for step in range(STEPS):
+        train(ddp, optimizer, steps=range(step, step + 1))
+        if hidden(optimizer).method.steering:  # it learns of an update in the step after it
+            assert bool(hidden(optimizer)._keeper.state.steering.motion.weight) == (step >= 2)
+
+
+@CHECKS.add
 def rank_0_may_evaluate_and_save_alone(rank: int) -> None:
     ddp = DDP(network())
     optimizer = adam(ddp)
@@ -419,6 +429,7 @@ def beside_our_lines(rank: int, method: str, size: int, records: Path) -> None:
     settings = {"replica_size": size, "total_steps": STEPS, "broadcast": False}
     optimizer = ConsensusOptimizer(adam(ddp), read_method(method), model=ddp, **settings)
     optimizer._keeper.context.diagnostics.watch(None)
+    optimizer._keeper.expect_averaged_gradients()
     optimizer.step()
     train(ddp, optimizer, steps=range(1, STEPS))
     optimizer.synchronize()

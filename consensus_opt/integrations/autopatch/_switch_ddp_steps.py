@@ -98,5 +98,5 @@ class _OptimizerOfDDP(HiddenOptimizer):
                 self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
                 self._keeper.context.inventory.keep_local([])  # it may hold more parameters now
                 self.reset_memory()
-                self.expect_averaged_gradients()
+                self._keeper.expect_averaged_gradients()
         self._wrappers.report_traffic(self._keeper.monitor.log)

@@ -43,17 +43,13 @@ class HiddenOptimizer(ConsensusOptimizer):
         carried = state_dicts.take_carried(optimizer)
         super().__init__(optimizer, job.options.method, broadcast=False, **options)
         self._load(carried)
-        self.expect_averaged_gradients()
+        self._keeper.expect_averaged_gradients()
         if job.options.has_local_steps:
             for each in {optimizer, *_sharing_groups(optimizer)}:
                 each.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)
         compute_gradients_first(self)
         job.follow(self)
-
-    def expect_averaged_gradients(self) -> None:
-        """Take note that all workers have the same gradients in this step, and rightly so."""
-        self._keeper.context.diagnostics.gradients.skip_next()
 
     def _add_clock(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         return state_dicts.without_entry(state_dicts.with_rounds(state, self._keeper))
