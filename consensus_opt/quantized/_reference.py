@@ -15,7 +15,8 @@ from consensus_opt.quantized._layout import Gradient
 def column_factors(values: Tensor, columns: int) -> Tensor:
     """Return for each value the power of two that lifts its column to the largest one."""
     largest = pad(values.abs(), (0, -len(values) % columns)).view(-1, columns).amax(0)
-    exponents = largest.clamp(min=2.0**-127).frexp().exponent
+    # Zeros and subnormal numbers have the lowest exponent, also on a CPU that flushes them.
+    exponents = largest.frexp().exponent.masked_fill(largest < 2.0**-126, -126)
     shifts = (exponents.max() - exponents).clamp(max=MAX_SHIFT)
     return (1 << shifts)[torch.arange(len(values)) % columns]
 
