@@ -300,7 +300,8 @@ class _Mean:
         offset = self._offset() if probe is None else []
         models = self._optimizer.models
         with ExitStack() as restored, torch.no_grad():
-            self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
+            with self._optimizer.mean_model.exactly():
+                self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
             for tensor in held:
                 restored.callback(setattr, tensor, "grad", tensor.grad)
@@ -423,7 +424,8 @@ class _Mean:
         return self._transport.gather(values.unsqueeze(-1))[:, 0]
 
     def _offset(self) -> Rows:
-        with self._optimizer.averaged("local"):  # a round in flight is applied first
+        # A round in flight is applied first.
+        with self._optimizer.mean_model.exactly(), self._optimizer.averaged("local"):
             means = self._values()
         return [row.sub_(mean) for row, mean in zip(self._values(), means, strict=True)]
 

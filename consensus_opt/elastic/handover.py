@@ -24,6 +24,7 @@ class Optimizer(Protocol):
     """What an elastic job needs of a ``ConsensusOptimizer``."""
 
     workers: Any
+    mean_model: Any
     param_groups: list[dict[str, Any]]
 
     @property

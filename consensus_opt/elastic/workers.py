@@ -129,6 +129,7 @@ class ElasticWorkers(FixedWorkers):
         self._rounds.apply_flight()
         self._barrier(optimizer)
         with ExitStack() as stack:
+            stack.enter_context(optimizer.mean_model.exactly())
             with patched(self._rounds.monitor.log, note_mean_model=lambda: None):  # no evaluation
                 stack.enter_context(optimizer.averaged())
             while job.roster is not None:

@@ -80,7 +80,7 @@ def controlled_streaming(
         wait: With ``share=1``, block for the exchange.
         tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
         exact_mean: False sends the mean model of evaluations and checkpoints in 4 bits per
-            parameter. The training stays bitwise identical, and ``synchronize()`` stays exact.
+            parameter. The workers' own models do not change, and ``synchronize()`` stays exact.
     """
     if tolerance == 0:
         raise ValueError(

@@ -73,8 +73,8 @@ def estimating(wrap: Wrap) -> Wrap:
 
 
 def estimated_mean(wrap: Wrap, workers: list[int], batch: tuple[int, ...] = ()) -> Tensor:
-    """Return the first tensor of the mean with ``exact_mean=False``, while rounds are in flight."""
-    model, optimizer = start(estimating(wrap), "in the background", batch)
+    """Return the first tensor of the mean with ``exact_mean=False``, in the first case."""
+    model, optimizer = start(estimating(wrap), next(iter(CASES)), batch)
     train(model, optimizer, workers, range(SAVED_AT))
     with optimizer.averaged():
         return model[0].detach().clone()

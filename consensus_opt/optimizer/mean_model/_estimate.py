@@ -24,10 +24,13 @@ _SAMPLE = 256
 """So many values of each tensor give a norm to within about 5 %."""
 
 
+@torch.inference_mode(False)  # a loaded reference may move to the GPU here, and rounds write it
+@torch.no_grad()
 def write_estimates(keeper: Keeper) -> set[int]:
     """Write the accurate estimates to the parameters, and return the ids of those; collective."""
     context = keeper.context
-    if context.transport.size == 1:
+    # Shards that hold the same tensor could get different estimates of it.
+    if context.transport.size == 1 or context.shards_overlap:
         return set()
     x = context.participants(keeper.state.moved).x
     x.load()

@@ -29,6 +29,7 @@ from consensus_opt.optimizer.mean_model.buffers import (
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
+from consensus_opt.patching import patched
 from consensus_opt.rounds._agreement.alignment import differing, layouts
 from consensus_opt.rounds._agreement.handshake import Call, common
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
@@ -49,6 +50,8 @@ class MeanModel:
             permanent. An engine with master weights updates them there.
     """
 
+    _may_estimate = True
+
     def __init__(self, inner: Any, keeper: Keeper) -> None:
         self._inner = inner
         self._keeper = keeper
@@ -58,6 +61,10 @@ class MeanModel:
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
+
+    def exactly(self) -> AbstractContextManager[None]:
+        """Return a block in which the mean is formed in full precision, whatever the method."""
+        return patched(self, _may_estimate=False)
 
     def check_absent(self, what: str) -> None:
         """Raise ``RuntimeError`` while the mean model is swapped in."""
@@ -258,7 +265,8 @@ class MeanModel:
             parameters = self._parameters(self._untrained())
             if snapshot is not None:
                 snapshot.add(parameters)
-                estimated = set() if context.method.exact_mean else write_estimates(self._keeper)
+            if snapshot is not None and self._may_estimate and not context.method.exact_mean:
+                estimated = write_estimates(self._keeper)
                 parameters = [each for each in parameters if id(each) not in estimated]
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []

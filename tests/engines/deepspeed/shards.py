@@ -42,6 +42,8 @@ BLOCKS: dict[str, dict[str, Any]] = {
     },
     "mix_first": {"method": "dsgd_ac", "topology": "ring", "lr_reference": 0.2},
     "by_gradients": {"method": "mgrawa", "period": 2},
+    "streamed": {"method": "controlled_streaming"},
+    "estimated": {"method": "controlled_streaming", "exact_mean": False},
 }
 
 
@@ -209,6 +211,12 @@ def shards_partly_trained(folder: Path) -> dict[str, Any]:
             "distances": list(consensus_of(engine).consensus_distances().values()),
         }
     return results
+
+
+@CHECKS.add
+def shards_estimated(folder: Path) -> list[list[dict[str, Any]]]:
+    kinds = freeing(((2, "fp32"), (3, "bf16")))
+    return [[trajectory(*kind, block) for block in ("streamed", "estimated")] for kind in kinds]
 
 
 @CHECKS.add

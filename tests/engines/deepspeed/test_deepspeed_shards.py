@@ -50,7 +50,7 @@ UNDER_ZERO += ["averages_what_ranks_write_to_gradients"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
-    *("shards_uneven", "shards_partly_trained", "shards_beside_others"),
+    *("shards_uneven", "shards_partly_trained", "shards_estimated", "shards_beside_others"),
     *(f"quantized_{name}" for name in QUANTIZED + WITHOUT_ZERO + UNDER_ZERO),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
@@ -205,6 +205,18 @@ def test_partly_trained_models_of_several_groups_start_and_end_equal(four: Repor
         assert found[0]["after"] != found[0]["start"]
         assert found[0]["after"][:42] == found[0]["start"][:42]
         assert max(found[0]["distances"]) < 1e-6
+
+
+@engine
+@needs("shards_estimated")
+def test_an_estimated_mean_is_close_and_leaves_the_training_alone(four: Reports) -> None:
+    for rank in four:
+        for exact, estimated in rank["shards_estimated"]:
+            assert estimated["path"] == exact["path"]
+            assert estimated["agree"]
+            assert estimated["restored"]
+            error = torch.tensor(estimated["averaged"]).dist(torch.tensor(exact["averaged"]))
+            assert 0 < error < exact["distance"]
 
 
 @engine

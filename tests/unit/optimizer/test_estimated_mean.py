@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, controlled_streaming, local_sgd
 from consensus_opt.integrations.from_json import method_from_json
+from consensus_opt.sharpness import along
 
 
 class Training:
@@ -89,6 +90,21 @@ def test_the_mean_is_exact_before_the_first_step() -> None:
     training.optimizer.connect()
     training.weight.data.normal_(generator=training.generator)
     assert torch.equal(training.mean()[0], training.weight.mean(0))
+
+
+def test_training_goes_on_after_an_estimate_in_inference_mode() -> None:
+    training = Training().train(5)
+    with torch.inference_mode():
+        training.mean()
+    assert torch.equal(training.train(5).weight, Training().train(10).weight)
+
+
+def test_sharpness_is_measured_around_the_exact_mean() -> None:
+    def losses(exact_mean: bool) -> Tensor:
+        training = Training(exact_mean=exact_mean).train()
+        return along(training.optimizer, lambda: training.weight.square().sum(1), [0, 2])
+
+    assert torch.equal(losses(False), losses(True))
 
 
 def test_json_sets_the_option_and_an_older_pickle_gets_its_default() -> None:
