@@ -52,8 +52,8 @@ def command_line() -> argparse.ArgumentParser:
     add("--fp16-allreduce", action="store_true", help="the baseline sends its gradients in fp16")
     add("--powersgd", type=int, metavar="RANK", help="the baseline uses DDP's PowerSGD hook")
     add("--powersgd-start", type=int, metavar="N", help="steps in fp32 before it (a tenth of all)")
-    add("--powersgd-bf16", action="store_true", help="PowerSGD sends its factors in bf16")
-    add("--no-broadcast-buffers", action="store_true", help="average them only to evaluate")
+    add("--powersgd-bf16", action="store_true", help="PowerSGD sends all messages in bf16")
+    add("--no-broadcast-buffers", action="store_true", help="DDP averages them only to evaluate")
     add("--replica-size", type=value, help="ranks that are one worker: node, or a number")
     per_step = "images of a rank in a step (128, or 16 in the short recipes)"
     add("--batch-size", type=int, default=128, help=per_step)

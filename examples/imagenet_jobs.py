@@ -111,6 +111,13 @@ class Job:
             dist.all_reduce(values)
         return values
 
+    def average(self, tensors: list[Tensor]) -> None:
+        """Average in place, with one all-reduce, since each costs the link's latency."""
+        mean = self.sum(torch.cat([each.flatten() for each in tensors])).div_(self.size)
+        sizes = [each.numel() for each in tensors]
+        for tensor, values in zip(tensors, mean.split(sizes), strict=True):
+            tensor.copy_(values.view(tensor.shape))
+
     def evaluate_and_save(self, evaluate: Callable[[], None], extra: dict[str, Any]) -> None:
         """Call `evaluate` while the model holds the mean of all workers, and save a checkpoint."""
         extra |= {"scaler": self.scaler.state_dict()}
@@ -122,9 +129,9 @@ class Job:
             for each in older[:-1]:  # keeps the last two; another rank may delete it first
                 shutil.rmtree(each, ignore_errors=True)
             return
-        if not self.broadcast_buffers:
-            for buffer in filter(torch.is_floating_point, self.model.buffers()):
-                buffer.copy_(self.sum(buffer / self.size))
+        buffers = list(filter(torch.is_floating_point, self.model.buffers()))
+        if buffers and not self.broadcast_buffers:
+            self.average(buffers)
         evaluate()
         if self.rank == 0:
             states = self.model.state_dict(), self.optimizer.state_dict(), extra
@@ -180,12 +187,8 @@ class MPI(Job):
         self.world, self.rank, self.size = COMM_WORLD, COMM_WORLD.rank, COMM_WORLD.size
 
     def reduced_gradients(self) -> AbstractContextManager[Any]:
-        if not self.consensus:  # one all-reduce, since each costs the link's latency
-            gradients = [p.grad for p in self.model.parameters() if p.grad is not None]
-            mean = self.sum(torch.cat([each.flatten() for each in gradients])).div_(self.size)
-            sizes = [each.numel() for each in gradients]
-            for gradient, values in zip(gradients, mean.split(sizes), strict=True):
-                gradient.copy_(values.view(gradient.shape))
+        if not self.consensus:
+            self.average([p.grad for p in self.model.parameters() if p.grad is not None])
         return nullcontext()
 
     def sum(self, values: Tensor) -> Tensor:

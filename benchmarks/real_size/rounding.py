@@ -13,7 +13,7 @@ from torch.nn.functional import pad
 from consensus_opt.quantized._codec import MIN_STEP, row_bytes
 from consensus_opt.quantized._columns import BLOCK, KEPT_LEVELS, MAX_SHIFT, Run
 from consensus_opt.quantized._layout import Gradient
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.quantized._reference import Reference, column_factors
 from consensus_opt.quantized._self_check import codec_for
 
 DOSE = 4
@@ -60,8 +60,7 @@ class TwoBits:
 
     def __call__(self, gradient: Tensor) -> Tensor:
         matrix = gradient.view(-1, self._columns)
-        exponents = matrix.abs().amax(0).clamp(min=2.0**-127).frexp().exponent
-        of_columns = (exponents - exponents.max()).clamp(min=-MAX_SHIFT).exp2()
+        of_columns = 1 / column_factors(matrix.abs().amax(0), self._columns)
         factors = _blocks(of_columns.repeat(len(matrix)), padding=1)
         values = _blocks(gradient) / factors
         above = values.amax(1, keepdim=True)

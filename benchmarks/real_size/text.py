@@ -14,12 +14,11 @@ from benchmarks.common import models, tasks
 BATCH = 32
 """The sequences of all workers in a step."""
 LR = 2e-3
-BETA2 = 0.99
 CLIP = 1.0
 _WARM_UP = 0.1
 
 model = partial(models.GPT, tasks.CONTEXT, width=256, depth=4)
-optimizer = partial(torch.optim.AdamW, betas=(0.9, BETA2), weight_decay=0.1, fused=True)
+optimizer = partial(torch.optim.AdamW, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
 
 
 def lr_factor(step: int, steps: int) -> float:

@@ -40,7 +40,13 @@ def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:
     output = "100.5 other lines\n112.0 [0]<stdout>:epoch 1: loss 2, model 40.25% (loss 1.9), 9.0 s"
     output += " (forward passes 2.50 s of CPU)\n"
     found = jobs.read(output, started=100)
-    assert found == {"ends": [12.0], "val": [40.25], "training": [9.0], "forward": 2.5}
+    assert found == {
+        "ends": [12.0],
+        "val": [40.25],
+        "val_loss": [1.9],
+        "training": [9.0],
+        "forward": 2.5,
+    }
     assert report.seconds(found | {"task": "vit", "seconds": 13}) == 13 + 3 * 9
 
 

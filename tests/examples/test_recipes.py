@@ -14,12 +14,13 @@ from unittest.mock import patch
 import pytest
 import torch
 from torch.testing import assert_close
+from torch.utils.data import DistributedSampler
 
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes import recipes
 from benchmarks.nodes.launch import VISION, shell
 from consensus_opt.cli import main
-from tests.examples.imagenet_worker import run_with_tiny_model
+from tests.examples.imagenet_worker import resumed_and_whole, run_with_tiny_model
 from tests.examples.test_examples import needs_images, run_script
 from tests.support.harness import run_ranks
 
@@ -118,6 +119,29 @@ def test_the_default_method_follows_the_recipe_and_the_other_flags(
     for number, method in enumerate(expected.values()):
         records = (tmp_path / str(number) / "rounds-0.jsonl").read_text().splitlines()
         assert json.loads(records[-1])["method"] == method
+
+
+def _train_in_short_epochs(rank: int, images: Path, folder: Path) -> None:
+    flags = str(images), "--quick", "--epochs=2", "--iterations=2"
+    for words in resumed_and_whole(folder, *flags):
+        run_with_tiny_model("imagenet", *words)
+    short = sys.modules["imagenet_data"].ShortEpochs(DistributedSampler(range(20)), 4, seed=1)
+    seen = []
+    for epoch in range(5):
+        short.set_epoch(epoch)
+        seen.extend(short)
+    of_ranks = [None, None]
+    torch.distributed.all_gather_object(of_ranks, seen)
+    first, second = torch.tensor(of_ranks).chunk(2, dim=1)
+    assert first.unique().tolist() == second.unique().tolist() == list(range(20))
+    assert not torch.equal(first, second)
+
+
+def test_short_epochs_resume_and_repeat_no_image_early(runs: Path, tmp_path: Path) -> None:
+    run_ranks(2, _train_in_short_epochs, runs / "images", tmp_path, timeout=480)
+    assert (tmp_path / "step-00000004").exists()
+    resumed, whole = (torch.load(each / "model.pt") for each in (tmp_path, tmp_path / "whole"))
+    assert_close(resumed, whole, rtol=0, atol=0)
 
 
 def _train_with_each(rank: int, runs: Path, flags: list[list[str]]) -> None:

@@ -1,6 +1,7 @@
 """One rank of the training in `text.py`, with the flags and the output of `examples/imagenet.py`.
 
-It needs `examples` on PYTHONPATH. Like that script, it validates and saves after each epoch.
+It needs `examples` on PYTHONPATH. Like that script, it validates and saves after each epoch,
+but it neither stops early nor resumes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from consensus_opt import checkpoint
 
 def parse() -> argparse.Namespace:
     parser = imagenet.command_line()
-    parser.add_argument("--beta2", type=float, default=text.BETA2, help="of AdamW")
+    parser.add_argument("--buckets", type=int, default=contenders.BUCKETS, help="of DDP")
     parser.add_argument("--val", type=int, required=True, help="sequences after each epoch")
     parser.add_argument("--test", type=int, required=True, help="sequences at the end")
     parser.set_defaults(lr=text.LR)
@@ -54,9 +55,9 @@ def main() -> None:
     steps = options.epochs * options.iterations
     torch.manual_seed(options.seed)
     model = text.model()
-    optimizer = text.optimizer(model.parameters(), lr=options.lr, betas=(0.9, options.beta2))
+    optimizer = text.optimizer(model.parameters(), lr=options.lr)
     job.clip = text.CLIP
-    job.bucket_cap_mb = contenders.size_in_bytes(model) / 2**20 / contenders.BUCKETS
+    job.bucket_cap_mb = contenders.size_in_bytes(model) / 2**20 / options.buckets
     job.prepare(model, optimizer, options.method, steps)
 
     batches = enumerate(text.batches(options.seed, steps))
