@@ -107,7 +107,8 @@ def main() -> None:
         for application in chosen:
             write_inputs(application, options)
         missing = run_missing_jobs(chosen, options)
-    print(*report.tables(store.read(options.json)), sep="\n\n")
+    runs = store.read(options.json)
+    print(*report.tables(runs), report.seeds(runs), sep="\n\n")
     if missing:
         sys.exit("These jobs have no run:\n" + "\n".join(str(job.folder) for job in missing))
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from statistics import fmean, stdev
 
 from benchmarks.applications.jobs import PLAIN
-from benchmarks.applications.programs import APPLICATIONS, DPPF, GOSSIP, STREAMING
-from benchmarks.common.report import markdown
+from benchmarks.applications.programs import APPLICATIONS, DPPF, GOSSIP, REPEATS, STREAMING, TIMM
+from benchmarks.common.report import markdown, spread
 from benchmarks.common.store import Run, select
 
 _TIMES = (
@@ -32,6 +32,22 @@ def tables(runs: Sequence[Run]) -> list[str]:
         if own:
             losses.append([application.title, *_losses(own)])
     return [markdown(_TIMES, times), markdown(_LOSSES, losses)]
+
+
+def seeds(runs: Sequence[Run]) -> str:
+    """Return a sentence on the prefix's loss minus that of our lines, if several seeds have run."""
+    gaps = []
+    for application in (TIMM, *REPEATS):
+        own = select(runs, application=application.name, method=STREAMING, resumed=False)
+        by_edited = {run["edited"]: run["loss"] for run in own}
+        if len(by_edited) == 2:
+            gaps.append(by_edited[False] - by_edited[True])
+    if len(gaps) < 2:
+        return ""
+    return (
+        f"Over {len(gaps)} seeds of timm's ViT, the loss with the prefix minus that with our lines "
+        f"was {spread(gaps, 3)}."
+    )
 
 
 def ratio(first: Sequence[float], second: Sequence[float]) -> str:

@@ -20,6 +20,8 @@ HOROVOD = APPLICATIONS[0]
 def test_the_page_has_the_tables_of_the_stored_runs() -> None:
     page = (ROOT / "docs" / "results.md").read_text()
     assert RUNS
+    assert report.seeds(RUNS).startswith("Over 6 seeds")
+    assert report.seeds(RUNS) in " ".join(page.split())
     for table in report.tables(RUNS):
         assert f"\n\n{table}\n\n" in page
 
