@@ -1,9 +1,9 @@
-"""ResNet-50 and ViT-B/16 with `examples/imagenet.py`: accuracy, and whole jobs by the clock.
+"""ResNet-50, ViT-B/16 and a GPT from scratch: their losses, and whole jobs by the clock.
 
     python -m benchmarks.real_size --json benchmarks/results/real_size.json --kept
 
 Without --kept it makes the runs that the file lacks, which needs root, `make engines` and the
-Hugging Face Hub. All of them take many hours on two cores; the part `clock` needs idle ones.
+Hugging Face Hub. All of them take many hours on two cores; timed jobs need idle ones.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from benchmarks import network
 from benchmarks.common import store
 from benchmarks.nodes.launch import LAUNCHERS, shell
-from benchmarks.real_size import jobs, report, studies
+from benchmarks.real_size import jobs, report, rivals_report, studies
 
 _WEIGHTS = (
     "hf download timm/resnet50.tv_in1k model.safetensors\n"
@@ -29,7 +29,8 @@ def run_missing_jobs(options: Namespace) -> None:
     obstacle = network.obstacle()
     if obstacle:
         sys.exit(obstacle)
-    shell(_WEIGHTS).checked()
+    if any(jobs.TASKS[task].recipe for task in options.tasks):
+        shell(_WEIGHTS).checked()
     cache = Path("runs/real_size").resolve()
     cache.mkdir(parents=True, exist_ok=True)
     launchers = [*(options.launchers or LAUNCHERS), "python"]  # it starts jobs without a network
@@ -51,8 +52,9 @@ def main() -> None:
     if not options.kept:
         run_missing_jobs(options)
     runs = store.read(options.json)
-    print(*report.tables(runs), sep="\n\n")
+    print(*rivals_report.tables(runs), *report.tables(runs), sep="\n\n")
     report.draw(options.figure, runs)
+    rivals_report.draw(options.figure.with_stem(f"{options.figure.stem}_rivals"), runs)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import os
 import re
 import tempfile
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
 from benchmarks import network
@@ -127,6 +127,11 @@ class Job:
     mbit: int = FAST
     flags: str = ""
     length: float = 1
+
+    @classmethod
+    def of(cls, run: store.Run) -> Job:
+        """Return the job that has made a run."""
+        return cls(*(run[each.name] for each in fields(cls)))
 
     @property
     def iterations(self) -> int:

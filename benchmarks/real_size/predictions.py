@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from benchmarks import network
 from benchmarks.common.store import Run
-from benchmarks.real_size.jobs import NO_NETWORK, TASKS
+from benchmarks.real_size.jobs import NO_NETWORK, TASKS, Job
 from consensus_opt.cli.estimates import Cluster, choose, estimate
 
 _ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torch", "mpirun": "mpi"}
@@ -33,8 +33,7 @@ def step(run: Run) -> float:
 
 
 def _per_step(run: Run, seconds: float) -> float:
-    task = TASKS[run["task"]]
-    return seconds / len(run["training"]) / (task.train // task.batch)
+    return seconds / len(run["training"]) / Job.of(run).iterations
 
 
 def link(found: Mapping[str, Run]) -> float:

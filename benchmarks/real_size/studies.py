@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 from benchmarks.common.report import grouped
 from benchmarks.common.store import Run, select
+from benchmarks.real_size import rivals
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
+from benchmarks.real_size.rivals import LINKS, SEEDS, TUNING_SEED
 
 
 class Ablation(NamedTuple):
@@ -32,10 +34,6 @@ class TimedJobs(NamedTuple):
 QUANTIZED = "quantized_gradients"
 STREAMING = "controlled_streaming"
 METHODS = QUANTIZED, STREAMING
-SEEDS = (0, 1, 2)
-TUNING_SEED = 9
-LINKS = (10, 2)
-"""A link is named by the time of an fp32 all-reduce, in steps without a network."""
 RATES = {"resnet": {10: 50, 2: 250}, "vit": {10: 100, 2: 500}}
 """The rates in Mbit/s that come close to these links, for each task."""
 CLOCKED = {
@@ -156,9 +154,17 @@ def dppf() -> Iterator[Job]:
     return with_seeds([regularized(method, SEEDS[0]) for method in REGULARIZED])
 
 
-PARTS = {
-    part.__name__: part for part in (tuning, clock, low_rank, accuracy, ablations, scatter, dppf)
-}
+_ONCE = (
+    rivals.noise,
+    rivals.trials,
+    rivals.step_trials,
+    rivals.races,
+    rivals.losses,
+    rivals.gradients,
+    rivals.dose,
+)
+_IN_EPOCHS = tuning, clock, low_rank, accuracy, ablations, scatter, dppf
+PARTS = {part.__name__: part for part in (*_ONCE, *_IN_EPOCHS)}
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
@@ -189,7 +195,11 @@ def is_missing(job: Job, runs: Sequence[Run], processor: str) -> bool:
     Times are comparable only on one processor. Until some processor has completed a row of the
     table of times, only the runs of this processor count for that row.
     """
-    own = [row.jobs for row in timed_rows() if job in row.jobs.values()]
+    rows = [row.jobs for row in timed_rows()]
+    for race in rivals.all_races():
+        by_title = {contender.title: each for contender, each in race.jobs.items()}
+        rows.append({NO_NETWORK: race.alone, **by_title})
+    own = [row for row in rows if job in row.values()]
     if not all(any(complete_runs(row, runs)) for row in own):
         runs = select(runs, processor=processor)
     return not run_of(job, runs)
