@@ -160,4 +160,6 @@ def _panel(runs: Sequence[Run], found: Timed, axes: Any) -> None:
             line = "o-" if contender in rivals.OURS else ".--"
             axes.plot(minutes, values, line, color=colour, label=_name(contender).strip("`"))
     labels = {"xlabel": "minutes", "ylabel": "validation loss after each quarter"}
-    report.style(axes, _heading(found.race), "upper right", xlim=(0, None), **labels)
+    report.style(axes, _heading(found.race), xscale="log", **labels)
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.legend(frameon=False, fontsize=8, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.2))
