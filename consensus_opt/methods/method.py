@@ -221,7 +221,7 @@ class Method:
         self._check_parts()
         self._check_gradient_bits()
         self._check_column_scales()
-        self._check_identical_switch()
+        self._check_switch("check_identical", recipe="quantized_gradients")
         self._check_exact_mean()
 
     def __setstate__(self, state: dict[str, object]) -> None:
@@ -233,12 +233,7 @@ class Method:
         vars(self).setdefault("exact_mean", True)
 
     def _check_exact_mean(self) -> None:
-        if self.exact_mean not in (True, False):
-            raise TypeError(
-                f"exact_mean is {self.exact_mean!r}; it must be True or False; write "
-                "controlled_streaming(exact_mean=False)"
-            )
-        switch_fields(self, "exact_mean")
+        self._check_switch("exact_mean", recipe="controlled_streaming")
         if not self.exact_mean and (self.compress != ONE_BIT or self.topology is not None):
             raise ValueError(
                 "exact_mean is False, which needs one-bit messages among all workers, and the "
@@ -246,13 +241,13 @@ class Method:
                 "out, or write controlled_streaming(exact_mean=False)"
             )
 
-    def _check_identical_switch(self) -> None:
-        if self.check_identical not in (True, False):
+    def _check_switch(self, name: str, recipe: str) -> None:
+        given = getattr(self, name)
+        if given not in (True, False):
             raise TypeError(
-                f"check_identical is {self.check_identical!r}; it must be True or False; write "
-                "quantized_gradients(check_identical=False)"
+                f"{name} is {given!r}; it must be True or False; write {recipe}({name}=False)"
             )
-        switch_fields(self, "check_identical")
+        switch_fields(self, name)
 
     def _check_column_scales(self) -> None:
         given = self.column_scales
