@@ -1,7 +1,16 @@
 /* The one-bit quantizer of signs.py, a block at a time. _cpu_signs.py checks all sizes. */
 #include "_cpu.h"
 
-enum { BLOCK = 256, BLOCK_BYTES = 34, LANES = 8 };
+enum { BLOCK = 256, BLOCK_BYTES = 34, LANES = 8, CACHE_LINE = 64 };
+
+/* A row of `Blocks.addresses`. The kernels that take these serve only parameters in fp32. */
+typedef struct { int64_t address; int64_t dtype; } Place;
+INLINE float *values_at(Place place) { return (float *)(intptr_t)place.address; }
+
+/* Let a block arrive from memory while another is computed. An invalid address does no harm. */
+INLINE void prefetch(const float *block) {
+    EACH(j, BLOCK * 4 / CACHE_LINE) __builtin_prefetch((void *)((intptr_t)block + j * CACHE_LINE));
+}
 
 /* Sum a block with so many vectors of partial sums. That is the order in which torch adds on
    x86-64, so both round alike. */
@@ -64,20 +73,46 @@ INLINE void encode_row(const float *values, float length, float gain, int is_den
     memcpy(row + BLOCK / 8, &code, 2);
 }
 
+/* Write a row for each bit. This overwrites the values with what the earlier bits have left. */
+INLINE void encode_block(
+    float *left, float length, float gain, int is_dense, uint8_t *row, int64_t blocks, int bits
+) {
+    EACH(bit, bits) {
+        encode_row(left, length, bit ? 1 : gain, is_dense, row);
+        if (bit + 1 == bits) break;
+        decode_row(row, 1, -1, left);
+        for (int i = MAX((int)length, 0); i < BLOCK; i++) left[i] *= 0;
+        row += blocks * BLOCK_BYTES;
+    }
+}
+
 CLONED encode_blocks(
     const float *values, const float *lengths, float gain, uint8_t *message,
     const uint8_t *is_dense, int64_t blocks, int64_t bits
 ) {
     float left[BLOCK];
-    EACH(b, blocks) {
+    for (int64_t b = 0; b < blocks; b++, message += BLOCK_BYTES) {
         memcpy(left, values + b * BLOCK, sizeof left);
-        EACH(bit, bits) {
-            uint8_t *row = message + (bit * blocks + b) * BLOCK_BYTES;
-            encode_row(left, lengths[b], bit ? 1 : gain, is_dense && is_dense[b], row);
-            if (bit + 1 == bits) break;
-            decode_row(row, 1, -1, left);
-            for (int i = MAX((int)lengths[b], 0); i < BLOCK; i++) left[i] *= 0;
+        encode_block(left, lengths[b], gain, is_dense && is_dense[b], message, blocks, bits);
+    }
+}
+
+CLONED pack_blocks(
+    const Place *places, const float *lengths, const float *reference, float gain,
+    uint8_t *message, int64_t blocks, int64_t bits
+) {
+    float left[BLOCK];
+    for (int64_t b = 0; b < blocks; b++, reference += BLOCK, message += BLOCK_BYTES) {
+        const float *x = values_at(places[b]);
+        int64_t length = lengths[b];
+        if (length < BLOCK) memset(left, 0, sizeof left);
+        EACH(i, length) {
+            float difference = x[i] - reference[i];
+            left[i] = if_(fabsf(difference) < INFINITY, difference);
         }
+        prefetch(values_at(places[MIN(b + 1, blocks - 1)]));
+        prefetch(reference + BLOCK);
+        encode_block(left, lengths[b], gain, 0, message, blocks, bits);
     }
 }
 
@@ -91,18 +126,43 @@ CLONED decode_blocks(
     }
 }
 
+INLINE void advance_block(
+    float *restrict reference, const uint8_t *own, const uint8_t *theirs, int is_pair,
+    float factor, float *restrict change, int64_t blocks, int bits
+) {
+    float ours[BLOCK];
+    float mean[BLOCK];
+    decode_block(own, blocks, bits, ours);
+    decode_block(theirs, blocks, bits, mean);
+    EACH(i, BLOCK) change[i] = mean[i] - ours[i];
+    if (is_pair) EACH(i, BLOCK) mean[i] += ours[i];
+    EACH(i, BLOCK) reference[i] += mean[i] * factor;
+}
+
 CLONED advance_blocks(
     float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
     float factor, float *restrict change, int64_t blocks, int64_t bits
 ) {
-    float ours[BLOCK];
-    float mean[BLOCK];
     for (int64_t b = 0; b < blocks; b++, reference += BLOCK, change += BLOCK) {
-        decode_block(own + b * BLOCK_BYTES, blocks, bits, ours);
-        decode_block(theirs + b * BLOCK_BYTES, blocks, bits, mean);
-        EACH(i, BLOCK) change[i] = mean[i] - ours[i];
-        if (is_pair) EACH(i, BLOCK) mean[i] += ours[i];
-        EACH(i, BLOCK) reference[i] += mean[i] * factor;
+        int64_t row = b * BLOCK_BYTES;
+        advance_block(reference, own + row, theirs + row, is_pair, factor, change, blocks, bits);
+    }
+}
+
+CLONED apply_blocks(
+    const Place *places, const float *lengths, float *reference, const uint8_t *own,
+    const uint8_t *theirs, int64_t is_pair, float factor, float strength, int64_t blocks,
+    int64_t bits
+) {
+    float change[BLOCK];
+    for (int64_t b = 0; b < blocks; b++, reference += BLOCK) {
+        float *x = values_at(places[b]);
+        int64_t length = lengths[b];
+        int64_t row = b * BLOCK_BYTES;
+        prefetch(values_at(places[MIN(b + 1, blocks - 1)]));
+        prefetch(reference + BLOCK);
+        advance_block(reference, own + row, theirs + row, is_pair, factor, change, blocks, bits);
+        EACH(i, length) x[i] += strength * change[i];
     }
 }
 
@@ -122,4 +182,19 @@ KERNEL advance(
     float factor, float *restrict change, int64_t blocks, int64_t bits
 ) {
     advance_blocks(reference, own, theirs, is_pair, factor, change, blocks, bits);
+}
+
+KERNEL pack(
+    const Place *places, const float *lengths, const float *reference, float gain,
+    uint8_t *message, int64_t blocks, int64_t bits
+) {
+    pack_blocks(places, lengths, reference, gain, message, blocks, bits);
+}
+
+KERNEL apply(
+    const Place *places, const float *lengths, float *reference, const uint8_t *own,
+    const uint8_t *theirs, int64_t is_pair, float factor, float strength, int64_t blocks,
+    int64_t bits
+) {
+    apply_blocks(places, lengths, reference, own, theirs, is_pair, factor, strength, blocks, bits);
 }

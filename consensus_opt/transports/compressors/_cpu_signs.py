@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.transports.compressors._cpu import call, is_array
-from consensus_opt.transports.compressors.operations import Operations, advance
+from consensus_opt.transports.compressors.blocks import Chunk
+from consensus_opt.transports.compressors.operations import MeanFactors, Operations, advance
 from consensus_opt.transports.compressors.signs import (
     BLOCK,
     BLOCK_BYTES,
@@ -19,6 +20,8 @@ from consensus_opt.transports.compressors.signs import (
 )
 
 SOURCE = Path(__file__).with_suffix(".c")
+_EXACT_STRENGTHS = 0.0, 0.5, 1.0
+"""With these, ``x + strength * change`` is the same with and without a fused multiply-add."""
 
 
 def _encode(
@@ -70,3 +73,38 @@ class CpuOperations(Operations):
     _encode = staticmethod(_encode)
     _decode = staticmethod(_decode)
     _advance = staticmethod(_advance)
+
+    def _pack_chunk(self, chunk: Chunk, reference: Tensor, gain: float, out: Tensor) -> None:
+        rows = reference[..., chunk.at, :]
+        if not self._can_work_in_place(chunk, rows, out):
+            super()._pack_chunk(chunk, reference, gain, out)
+            return
+        gain *= FIRST_GAINS[chunk.bits - 1]
+        call(SOURCE, "pack", *self._tables(chunk), rows, gain, out, len(rows), chunk.bits)
+
+    def _apply_chunk(
+        self,
+        chunk: Chunk,
+        reference: Tensor,
+        own: Tensor,
+        theirs: Tensor,
+        factors: MeanFactors,
+        gate: Tensor | None,
+    ) -> None:
+        is_exact = gate is None and factors.strength in _EXACT_STRENGTHS
+        if not (is_exact and self._can_work_in_place(chunk, reference, own, theirs)):
+            super()._apply_chunk(chunk, reference, own, theirs, factors, gate)
+            return
+        is_pair = self.blocks.group == 1
+        numbers = is_pair, *map(float, factors), len(reference), chunk.bits
+        call(SOURCE, "apply", *self._tables(chunk), reference, own, theirs, *numbers)
+        torch.autograd.graph.increment_version(chunk.views)  # as an operation in place does
+
+    def _can_work_in_place(self, chunk: Chunk, reference: Tensor, *messages: Tensor) -> bool:
+        """Tell whether a kernel can use the parameters' own memory, which saves several passes."""
+        are_fp32 = all(view.dtype == torch.float32 for view in chunk.views)
+        have_rows = all(_fit(reference, chunk.bits, message) for message in messages)
+        return self.blocks.is_addressable and are_fp32 and have_rows
+
+    def _tables(self, chunk: Chunk) -> tuple[Tensor, Tensor]:
+        return self.blocks.addresses[chunk.at], self.blocks.lengths[chunk.at]

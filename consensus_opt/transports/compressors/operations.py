@@ -62,8 +62,11 @@ class Operations:
     def pack(self, reference: Tensor, gain: float, message: Tensor) -> None:
         """Write ``Q(x - r)`` to the message."""
         for chunk in self._chunks:
-            values = self.blocks.difference(chunk, reference)
-            self._encode(values, self.blocks.lengths[chunk.at], gain, message[..., chunk.sent, :])
+            self._pack_chunk(chunk, reference, gain, message[..., chunk.sent, :])
+
+    def _pack_chunk(self, chunk: Chunk, reference: Tensor, gain: float, out: Tensor) -> None:
+        values = self.blocks.difference(chunk, reference)
+        self._encode(values, self.blocks.lengths[chunk.at], gain, out)
 
     def average(
         self,
@@ -111,11 +114,21 @@ class Operations:
             by_owner = received[..., self._rows(chunk, chunk.bits), :]
             own = message[..., chunk.sent, :]
             theirs = by_owner.transpose(-2, -3).flatten(-3, -2)
-            moved = reference[..., chunk.at, :]
-            is_pair = self.blocks.group == 1
-            change = self._advance(moved, own, theirs, is_pair, factors.advance)
-            self.blocks.add(chunk, change if gate is None else change * gate, factors.strength)
-            del change  # the next chunk takes its memory, in the cache
+            self._apply_chunk(chunk, reference[..., chunk.at, :], own, theirs, factors, gate)
+
+    def _apply_chunk(
+        self,
+        chunk: Chunk,
+        reference: Tensor,
+        own: Tensor,
+        theirs: Tensor,
+        factors: MeanFactors,
+        gate: Tensor | None,
+    ) -> None:
+        """Apply one chunk, given its rows of the reference and of both messages."""
+        is_pair = self.blocks.group == 1
+        change = self._advance(reference, own, theirs, is_pair, factors.advance)
+        self.blocks.add(chunk, change if gate is None else change * gate, factors.strength)
 
     def apply_gossip(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import product
 
@@ -27,6 +27,8 @@ DEVICE_TYPE = "cuda"
 _SWITCH = "CONSENSUS_OPT_KERNELS"
 _GROUPS = 1, 2
 _PARTS = Part(number=5, total=8, size=7), Part(bits=3)
+_ALL_FP32 = (torch.float32,) * len(ADDRESSABLE)
+"""The CPU has kernels of their own for such a model."""
 
 
 def operations_for(blocks: Blocks, part: Part) -> Operations:
@@ -93,20 +95,26 @@ def _difference(device: torch.device) -> str:
     is_cpu = _has_library(device)
     kind = CpuOperations if is_cpu else FusedOperations
     sample = Sample if is_cpu else FusedSample
-    for group, part in product(_GROUPS, _PARTS):
-        fused = _results(kind, sample, device, group, part)
-        for name, expected in _results(Operations, Sample, device, group, part).items():
+    models = [ADDRESSABLE, _ALL_FP32] if is_cpu else [ADDRESSABLE]
+    for case in product(_GROUPS, _PARTS, models):
+        fused = _results(kind, sample, device, *case)
+        for name, expected in _results(Operations, Sample, device, *case).items():
             if not torch.equal(fused[name], expected):
                 return name
     return ""
 
 
 def _results(
-    kind: type[Operations], sample: type[Sample], device: torch.device, group: int, part: Part
+    kind: type[Operations],
+    sample: type[Sample],
+    device: torch.device,
+    group: int,
+    part: Part,
+    dtypes: Sequence[torch.dtype] = ADDRESSABLE,
 ) -> dict[str, Tensor]:
     """Run all operations on a small model. Strengths are powers of two, so x is exact too."""
     random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
-    blocks, reference = _model(random, device, group)
+    blocks, reference = _model(random, device, group, dtypes)
     operations = kind(blocks, part)
     message = reference.new_empty(operations.rows, BLOCK_BYTES, dtype=torch.uint8)
     operations.pack(reference, 1.5, message)
@@ -132,11 +140,11 @@ def _results(
 
 
 def _model(
-    random: np.random.RandomState, device: torch.device, group: int
+    random: np.random.RandomState, device: torch.device, group: int, dtypes: Sequence[torch.dtype]
 ) -> tuple[Blocks, Tensor]:
     """Return parameters of each dtype, unaligned and with each kind of block, and a reference."""
     rows = []
-    for dtype in ADDRESSABLE:
+    for dtype in dtypes:
         row = noise(random, device, 10 * BLOCK + 78).to(dtype)[1:]
         row[:BLOCK:5] = 0
         row[BLOCK : 2 * BLOCK] = 0

@@ -13,7 +13,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import _cpu_signs as kernels
 from consensus_opt.transports.compressors import self_check
 from consensus_opt.transports.compressors.blocks import Blocks
-from consensus_opt.transports.compressors.operations import advance
+from consensus_opt.transports.compressors.operations import MeanFactors, Operations, advance
 from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.compressors.signs import (
     BLOCK,
@@ -99,3 +99,28 @@ def test_they_pass_the_self_check_and_serve_all_of_a_round(no_fallback: pytest.M
     self_check.has_kernels.cache_clear()
     blocks = Blocks(Buckets([torch.zeros(9)]), 1)
     assert type(self_check.operations_for(blocks, Part())) is kernels.CpuOperations
+
+
+@pytest.mark.parametrize("strength", [0.0, 0.5, 1.0, 0.3])
+@pytest.mark.parametrize(("group", "bits"), [(1, 1), (5, 1), (1, 4), (5, 2)])
+def test_a_round_in_the_parameters_own_memory_has_the_bits_of_the_plain_operations(
+    group: int, bits: int, strength: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = hard_blocks()[0].flatten()
+    values[1000:1003] = torch.tensor([torch.inf, -torch.inf, torch.nan])
+    results = []
+    for kind in Operations, kernels.CpuOperations:
+        memory = values.clone()  # it has gaps between the parameters, which must not change
+        blocks = Blocks(Buckets([memory[1:8], memory[9:777], memory[800:-5]]), group)
+        reference = torch.linspace(-1, 1, blocks.count * BLOCK).view(-1, BLOCK)
+        reference[::2] = 0
+        operations = kind(blocks, Part(number=5, total=8, size=7, bits=bits))
+        message = torch.empty(operations.rows, BLOCK_BYTES, dtype=torch.uint8)
+        operations.pack(reference, 1.5, message)
+        received = message.roll(3, 0).view(group, -1, BLOCK_BYTES)
+        operations.apply_mean(reference, message, received, MeanFactors(0.3, strength), None)
+        assert memory._version > 0
+        results.append([message, reference.view(torch.int32), memory.view(torch.int32)])
+        monkeypatch.setattr(Blocks, "read", None)  # the kernels make no copy
+    for expected, found in zip(*results, strict=True):
+        assert torch.equal(found, expected)
