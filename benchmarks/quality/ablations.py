@@ -5,12 +5,13 @@ Each tuned constant of `consensus_opt/methods/tuning.py` has one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import torch
 from torch import Tensor
 
 from benchmarks.quality.released_rule import released_rule
@@ -18,13 +19,17 @@ from consensus_opt.methods import default_rule, motion, tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 from consensus_opt.rounds.extensions import measured_translation
-from consensus_opt.transports.compressors import operations
+from consensus_opt.transports.compressors import one_bit, operations
+from consensus_opt.transports.compressors.plain import Part
 
 SEEDS = (0, 1, 2)
 """The defaults are chosen on these seeds, and judged on others."""
 Change = Callable[[], AbstractContextManager[Any]]
 _PAIR, _MUON, _NARROW = ("adamw-short", 2), ("muon", 8), ("narrow-resnet18", 8)
 _RMSPROP = "rmsprop-momentum", 8
+_EIGHT = "adamw-short", 8
+_PREDICTED = 0.7
+"""The next update is predicted as this multiple of the last one."""
 _FIRST_PHASE = 0.85
 """The first phase lasts while the learning rate is above this fraction of its peak so far."""
 
@@ -66,10 +71,43 @@ def _apply_exact_mean(
         self.blocks.add(chunk, mean - own, factors.strength)
 
 
+_never_blocking = _replaced(DefaultRule, "max_level", lambda *_: 1.0)
+
+
+@contextmanager
+def _predicting() -> Iterator[None]:
+    """Never block, but send the parameters that a worker expects after its next update.
+
+    That needs a copy of the parameters from before the last update.
+    """
+    before: list[Tensor] = []
+
+    class Predicting(operations.Operations):
+        def _values(self) -> Tensor:
+            return torch.cat([self.blocks.read(each) for each in self.blocks.chunks(Part())], -2)
+
+        def pack(self, reference: Tensor, gain: float, message: Tensor) -> None:
+            if before:
+                reference = reference - _PREDICTED * (self._values() - before.pop())
+            super().pack(reference, gain, message)
+
+        def apply_mean(
+            self, reference: Tensor, message: Tensor, received: Tensor, factors: Any, gate: Any
+        ) -> None:
+            as_if_blocking = factors._replace(advance=factors.strength)
+            super().apply_mean(reference, message, received, as_if_blocking, gate)
+            before[:] = [self._values()]
+
+    with _never_blocking(), patch.object(one_bit, "operations_for", Predicting):
+        yield
+
+
 ABLATIONS = {
     "the rule of 0.3.0": Ablation(released_rule, [_PAIR, _MUON]),
     **_constant("TARGET", 1.2, _PAIR, _MUON, _NARROW),
     **_constant("BLOCKING_TARGET", 1, _PAIR),
+    "no step blocks": Ablation(_never_blocking, [_EIGHT]),
+    "no step blocks, and workers predict their next update": Ablation(_predicting, [_EIGHT]),
     "the same target for a second bit": Ablation(
         _replaced(default_rule, "blocking_factor", lambda *_: tuning.BLOCKING_TARGET), [_MUON]
     ),
@@ -101,8 +139,6 @@ ABLATIONS = {
         _replaced(measured_translation, "blocking_cap", lambda *_: tuning.AWAITED_PEAK),
         [("lamb", 8)],
     ),
-    **_constant(
-        "TARGET_OVER_GRAPH", 0.6, ("adamw-short", 8), method='controlled_streaming(topology="ring")'
-    ),
+    **_constant("TARGET_OVER_GRAPH", 0.6, _EIGHT, method='controlled_streaming(topology="ring")'),
 }
 """The ablations by the names under which their runs are kept."""

@@ -111,14 +111,14 @@ def variants(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
 
 def ablated(runs: Sequence[Run]) -> str:
     """Return for each task the default rule against DDP, and each ablation against that rule."""
-    lines: dict[tuple[str, int], list[list[str]]] = {}
+    lines: dict[str, list[list[str]]] = {}
     for task, workers, (method, name), _ in ABLATED_ROWS:
         usual, changed = (
             paired(runs, ablations.SEEDS, task, workers, each, False) for each in (method, name)
         )
         pairs = [(a, b) for a, _ in changed for b, _ in usual if a["seed"] == b["seed"]]
         title = f"**{task}, {workers} workers{', ring' * (method != LINE)}**"
-        lines.setdefault((task, workers), [[title, *_costs(usual)]]).append([name, *_costs(pairs)])
+        lines.setdefault(title, [[title, *_costs(usual)]]).append([name, *_costs(pairs)])
     headings = "task, and change", "difference in loss", "bytes ÷ DDP's", "blocking bits"
     return report.markdown(headings, [line for of_task in lines.values() for line in of_task])
 
