@@ -199,6 +199,12 @@ def evaluate(
         found.append(f"test {result}")
 
 
+def times(started: float, trained: float, forward: float) -> str:
+    """Describe an epoch that has just been saved, given when its training started and ended."""
+    training = f"{trained - started:.2f} s (forward passes {forward:.2f} s of CPU)"
+    return f"{training}, then {time.perf_counter() - trained:.2f} s to evaluate and save"
+
+
 def connect(options: argparse.Namespace, recipe: Recipe) -> Job:
     """This rank of the job, under the engine of the command line."""
     folder = options.checkpoints
@@ -265,7 +271,7 @@ def main() -> None:
                     ema.n_averaged.zero_()  # copies the weights
                 ema.update_parameters(job.whole_model())
         found = [f"epoch {epoch + 1}: loss {loss.item():.3f}"]
-        times = f"{time.perf_counter() - started:.1f} s (forward passes {forward:.2f} s of CPU)"
+        trained = time.perf_counter()
 
         if epoch + 1 == recipe.epochs and options.update_bn:
             batches["train"] = train
@@ -274,7 +280,7 @@ def main() -> None:
         extra = {"epoch": epoch + 1, "ema": ema.state_dict() if ema else None}
         job.evaluate_and_save(partial(evaluate, job, ema, batches, found), extra)
         if job.rank == 0:
-            print(", ".join([*found, times]), flush=True)
+            print(", ".join([*found, times(started, trained, forward)]), flush=True)
     job.sum(torch.zeros(1, device=job.device))  # no rank leaves while another one saves
 
 

@@ -6,16 +6,19 @@ import json
 import math
 import os
 import re
-import tempfile
-import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, fields, replace
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from benchmarks import network
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.nodes import launch
-from benchmarks.real_size import text
+from benchmarks.real_size import text, turns
 
 NO_NETWORK = "no network"
 TWO_BITS = "2 bits, simulated"
@@ -39,22 +42,26 @@ ENVIRONMENT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**36)}
 
 Otherwise page faults take up to half of a step. DeepSpeed's own step suffers most from them.
 """
-_POLLING = {"HOROVOD_CYCLE_TIME": "20"}
-"""In milliseconds. At the default of 1, Horovod's polling slows a node of one core."""
+_TIMEOUT = 3 * 3600
+_HOROVOD = {
+    "HOROVOD_CYCLE_TIME": "20",  # polling every millisecond slows a node of one core
+    "HOROVOD_GLOO_TIMEOUT_SECONDS": str(_TIMEOUT),  # its 30 s would end a suspended job
+}
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
 _SCRIPTS = "benchmarks/real_size/scripts"
 _ROUNDINGS = {TWO_BITS: "two-bits", DOSE: "dose", CHECKED: "check"}
 """The argument of `scripts/rounded.py`, for the jobs that it starts."""
 _EPOCH = re.compile(
-    r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% \(loss ([\d.]+|nan)\).* ([\d.]+) s \(\D+([\d.]+) s",
+    r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% \(loss ([\d.]+|nan)\)"
+    r".* ([\d.]+) s \(\D+([\d.]+) s\D+([\d.]+) s",
     re.M,
 )
+_SETTING = re.compile(r"--set (\w+)=(\S+)")
 _TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
 _COMPARED = re.compile(r"(\d+) of (\d+) values differ from the reference")
 _VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
 _STAMPED = 'while IFS= read -r line; do echo "${EPOCHREALTIME/,/.} $line"; done'
 """A shell filter that puts the time before each line of the output."""
-_TIMEOUT_HOURS = 3
 
 
 @dataclass(frozen=True)
@@ -160,7 +167,6 @@ def arguments(job: Job, images: Path, folder: Path) -> str:
     if task.iterations:
         words += f" --iterations {job.iterations} --no-broadcast-buffers"
     words += f" --batch-size {task.batch // job.nodes} {_method_flags(job, folder)}"
-    words += f" {job.flags}"
     if job.task == OVERFIT:
         words += " --update-bn"
     return f"{words} --checkpoints {folder}"
@@ -179,14 +185,16 @@ def commands(job: Job, images: Path, folder: Path) -> list[str]:
 
 
 def _method_flags(job: Job, folder: Path) -> str:
+    """Return the flags of the method and the job's own. DeepSpeed gets each --set in its JSON."""
     baseline = BASELINES.get(job.method)
     if job.launcher != "deepspeed":
         engine = "" if job.method == NO_NETWORK else _ENGINES.get(job.launcher, "")
-        return f"{engine} {baseline or f'--method {job.method} --replica-size node'}".strip()
+        return f"{engine} {baseline or f'--method {job.method} --replica-size node'} {job.flags}"
     config = json.loads((ROOT / "examples" / "vit_quantized.json").read_text())
     config["consensus"]["method"] = job.method  # a baseline drops the block
+    config["consensus"] |= {key: json.loads(value) for key, value in _SETTING.findall(job.flags)}
     (folder / "deepspeed.json").write_text(json.dumps(config))
-    return f"--deepspeed {folder}/deepspeed.json {baseline or ''}".strip()
+    return f"--deepspeed {folder}/deepspeed.json {baseline or ''} {_SETTING.sub('', job.flags)}"
 
 
 def images_of(job: Job, cache: Path) -> Path:
@@ -197,32 +205,52 @@ def images_of(job: Job, cache: Path) -> Path:
     train, val, test = (count // job.trainings for count in (task.train, task.val, task.test))
     folder = cache / f"images-{train}-{val}-{test}"
     if not folder.exists():
-        partial = folder.with_suffix(".partial")
+        unfinished = folder.with_suffix(".partial")
         counts = f"--train {train} --val {val} --test {test}"
-        launch.shell(f"python examples/image_folders.py {partial} {counts}").checked()
-        partial.rename(folder)
+        launch.shell(f"python examples/image_folders.py {unfinished} {counts}").checked()
+        unfinished.rename(folder)
     return folder
 
 
 def run(job: Job, cache: Path) -> store.Run:
     """Run the job. Its time runs from the launcher's start to the end of the last process."""
-    images = images_of(job, cache)
-    with tempfile.TemporaryDirectory(dir=cache) as name:
-        folder = Path(name)
-        first, *others = commands(job, images, folder)
-        lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
-        lines = [f"PYTHONPATH+={os.pathsep}{ROOT}/examples; {line}" for line in lines]
-        with network.cluster(job.nodes, job.mbit * 1e6 / 8) as nodes:
-            environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _POLLING
-            started = time.time()
-            ended = launch.on_nodes(lines, folder, _TIMEOUT_HOURS * 3600, **environment)
-            output = ended.checked().output
-            seconds = time.time() - started
-            sent = network.bytes_sent(nodes[0])
-        found = asdict(job) | read(output, started)
-        if job.task == OVERFIT:
-            found |= _flatness(arguments(job, images, folder))
-    return found | {"seconds": round(seconds, 1), "sent": sent, "processor": processor()}
+    (found,) = run_in_turns([job], cache)
+    return found
+
+
+def run_in_turns(jobs: Sequence[Job], cache: Path) -> list[store.Run]:
+    """Run jobs whose times are to be compared. They have to fit into memory together."""
+    with ThreadPoolExecutor(len(jobs)) as threads, ExitStack() as stack:
+        folders = [Path(stack.enter_context(TemporaryDirectory(dir=cache))) for _ in jobs]
+        running = [
+            stack.enter_context(_on_cluster(job, folder, threads))
+            for job, folder in zip(jobs, folders, strict=True)
+        ]
+        turns.take_turns(running)
+        return list(map(_result, jobs, folders, running))
+
+
+@contextmanager
+def _on_cluster(job: Job, folder: Path, threads: Executor) -> Iterator[turns.SuspendableJob]:
+    """Make the job's nodes. Its folder is inside the cache."""
+    first, *others = commands(job, images_of(job, folder.parent), folder)
+    lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
+    lines = [f"PYTHONPATH+={os.pathsep}{ROOT}/examples; {line}" for line in lines]
+    with network.cluster(job.nodes, job.mbit * 1e6 / 8, label=folder.name) as nodes:
+        environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _HOROVOD
+        start = partial(threads.submit, launch.on_nodes, lines, folder, _TIMEOUT, **environment)
+        yield turns.SuspendableJob(nodes, start)
+
+
+def _result(job: Job, folder: Path, ended: turns.SuspendableJob) -> store.Run:
+    found = asdict(job) | read(ended.output, ended.clock)
+    if job.task == OVERFIT:
+        found |= _flatness(arguments(job, images_of(job, folder.parent), folder))
+    return found | {
+        "seconds": round(ended.clock(math.inf), 1),
+        "sent": network.bytes_sent(ended.nodes[0]),
+        "processor": processor(),
+    }
 
 
 def _flatness(arguments: str) -> store.Run:
@@ -232,20 +260,23 @@ def _flatness(arguments: str) -> store.Run:
     return dict(zip(("fitted", "norm", "valley"), map(float, found), strict=True))
 
 
-def read(output: str, started: float) -> store.Run:
-    """Return each epoch's end, validation result and training time, and the final test.
+def read(output: str, clock: Callable[[float], float]) -> store.Run:
+    """Return the times and the validation result of each epoch, and the final test.
 
+    `clock` converts the time of day into that of the job. "evaluation" includes the checkpoint.
     "forward" is the CPU time of all forward passes, which shows how fast the shared cores were.
     """
-    epochs = [[float(each) for each in line] for line in _EPOCH.findall(output)]
-    ends, accuracies, losses, training, forward = zip(*epochs, strict=True)
-    found: store.Run = {
-        "ends": [round(end - started, 1) for end in ends],
-        "val": list(accuracies),
-        "val_loss": [loss if math.isfinite(loss) else None for loss in losses],
-        "training": list(training),
-        "forward": round(sum(forward), 2),
-    }
+    found: store.Run = {key: [] for key in ("ends", "val", "val_loss", "training", "evaluation")}
+    found["forward"] = 0.0
+    for line in _EPOCH.findall(output):
+        end, accuracy, loss, training, forward, evaluation = map(float, line)
+        trained = clock(end - evaluation)
+        found["ends"].append(round(clock(end), 1))
+        found["val"].append(accuracy)
+        found["val_loss"].append(loss if math.isfinite(loss) else None)
+        found["training"].append(round(trained - clock(end - evaluation - training), 2))
+        found["evaluation"].append(round(clock(end) - trained, 2))
+        found["forward"] = round(found["forward"] + forward, 2)
     test = _TEST.search(output)
     if test:
         found |= {"test": float(test[1]), "loss": None if test[2] == "nan" else float(test[2])}

@@ -76,10 +76,10 @@ def step_seconds(run: Run) -> float:
 def job_seconds(run: Run, alone: Run, steps: float) -> float:
     """Return the time that a timed job would take with so many steps.
 
-    Local SGD and DiLoCo send the model in fp32 to evaluate it, which streaming can avoid. So apart
-    from their training, they are charged only the time of `alone`, the job without a network.
+    Local SGD and DiLoCo send the model in fp32 to evaluate it, which streaming can avoid. So they
+    are charged only the evaluations and checkpoints of `alone`, the job without a network.
     """
-    charged = alone if run["method"] in _PERIODIC else run
-    beside_training = charged["seconds"] - sum(charged["training"])
-    further = (steps - Job.of(run).steps) * step_seconds(run)
-    return beside_training + sum(run["training"]) + further
+    seconds = run["seconds"] + (steps - Job.of(run).steps) * step_seconds(run)
+    if run["method"] in _PERIODIC:
+        seconds -= sum(run["evaluation"]) - sum(alone["evaluation"])
+    return seconds

@@ -6,7 +6,6 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import NamedTuple
 
 from benchmarks.real_size import jobs
 from benchmarks.real_size.jobs import Job
@@ -86,6 +85,7 @@ TRIALS = {
         FP32.with_lr("1e-3"),
         FP32.with_lr("4e-3"),
         powersgd(16),
+        powersgd(16, start=12),
         powersgd(32),
         local_sgd(4, delay=3),
         local_sgd(8, delay=3),
@@ -106,17 +106,6 @@ TUNED = {
 """The best trial of each rival for link 10, with about the steps that it needs for fp32's loss."""
 RATES = {"gpt": {10: 45, 2: 225}}
 """The rates in Mbit/s that come close to the links."""
-_FEWER_BYTES = 1.86
-"""4 bits send so many times the bytes of 2 bits, if both have the same scales."""
-
-
-class Race(NamedTuple):
-    """The timed jobs of one task behind one link, and the job without a network."""
-
-    task: str
-    link: int
-    alone: Job
-    jobs: dict[Contender, Job]
 
 
 def noise() -> Iterator[Job]:
@@ -140,7 +129,7 @@ def step_trials() -> Iterator[Job]:
 def losses() -> Iterator[Job]:
     """For one seed, all contenders get the same weights and batches."""
     for (task, tuned), seed in product(TUNED.items(), SEEDS):
-        yield from (each.job(task, seed) for each in (*OURS, *tuned))
+        yield from (each.job(task, seed) for each in (*OURS, *tuned, FP16))
 
 
 def gradients() -> Iterator[Job]:
@@ -151,30 +140,3 @@ def gradients() -> Iterator[Job]:
 def dose() -> Iterator[Job]:
     """ViT-B with 4 bits, and with four times their error."""
     return (each.job("vit-once", seed) for seed in SEEDS for each in (QUANTIZED, DOSE))
-
-
-def timed(contender: Contender, task: str, link: int) -> Job:
-    """Return the job that gives a contender's time. Each link has a seed of its own.
-
-    The steps of an all-reduce are all alike, so a few of them will do. The time of 2 bits is that
-    of 4 bits behind a link that is faster by the ratio of their bytes.
-    """
-    job = replace(contender.job(task, SEEDS[LINKS.index(link)]), mbit=RATES[task][link])
-    if contender in (FP32, FP16):
-        return replace(job, length=0.25 / link)
-    if contender == TWO_BITS:
-        mbit = round(_FEWER_BYTES * job.mbit)
-        return replace(job, method=QUANTIZED.method, mbit=mbit, length=0.25)
-    return job
-
-
-def all_races() -> Iterator[Race]:
-    for (task, tuned), link in product(TUNED.items(), LINKS):
-        contenders = FP32, FP16, *tuned, *OURS
-        alone = Job(task, "python", jobs.NO_NETWORK, SEEDS[0])
-        yield Race(task, link, alone, {each: timed(each, task, link) for each in contenders})
-
-
-def races() -> Iterator[Job]:
-    """The timed jobs, which need idle cores."""
-    return (job for race in all_races() for job in (race.alone, *race.jobs.values()))

@@ -5,25 +5,29 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
-from benchmarks.real_size import measures, rivals
+from benchmarks.real_size import measures, races, rivals
 from benchmarks.real_size.jobs import TASKS, Job
+from benchmarks.real_size.races import ALONE
 from benchmarks.real_size.rivals import FP16, FP32, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
 
 
 class Timed(NamedTuple):
-    """The runs of a race that one processor has made."""
+    """The runs of a race, and those of the all-reduces behind its link."""
 
-    race: rivals.Race
-    alone: Run
+    race: races.Race
     runs: dict[Contender, Run]
+
+    def seconds(self, contender: Contender, factor: float = 1) -> float:
+        """Return the time of a contender's whole job, with this factor on its steps."""
+        steps = factor * contender.job(self.race.task, self.race.seed).steps
+        return measures.job_seconds(self.runs[contender], self.runs[ALONE], steps)
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
@@ -62,7 +66,7 @@ def losses(runs: Sequence[Run]) -> str:
     rows = []
     for task, repeated in rivals.REPEATED.items():
         others = rivals.RANK_ONE, *rivals.TUNED.get(task, ()), *rivals.OURS, rivals.DOSE
-        for contender in FP32, repeated, *others:
+        for contender in FP32, repeated, FP16, *others:
             gap = measures.gap_of(runs, task, contender)
             if gap is None:
                 continue
@@ -83,41 +87,39 @@ def losses(runs: Sequence[Run]) -> str:
 
 
 def timed(runs: Sequence[Run]) -> Iterator[Timed]:
-    """Yield the runs of each race. Times are comparable only on one processor."""
-    for race in rivals.all_races():
-        for own in report.grouped(runs, itemgetter("processor")).values():
-            alone = run_of(race.alone, own)
-            found = {contender: run_of(job, own) for contender, job in race.jobs.items()}
-            if alone and any(found.values()):
-                yield Timed(race, alone, {each: run for each, run in found.items() if run})
+    """Yield the races that have run."""
+    for race in races.RACES:
+        found = race.runs_in(runs)
+        if found:
+            baselines = {each: run_of(race.job(each), runs) for each in races.ALL_REDUCES}
+            yield Timed(race, {each: run for each, run in baselines.items() if run} | found)
 
 
 def times(runs: Sequence[Run], found: Timed) -> str:
-    task = found.race.task
-    alone = found.alone
-    rows = []
-    for contender, run in found.runs.items():
-        steps = contender.job(task, 0).steps
-        whole = measures.job_seconds(run, alone, steps)
-        cells = f"{whole / 60:.1f}", _minutes_to_loss(runs, found, contender)
-        rows.append([_name(contender), _forward(run), f"{measures.step_seconds(run):.2f}", *cells])
-    cells = _forward(alone), f"{measures.step_seconds(alone):.2f}", f"{alone['seconds'] / 60:.1f}"
-    rows.append([alone["method"], *cells, ""])
-    headings = "forward pass, ms of CPU", "step, s", "whole job, minutes", "minutes to fp32's loss"
-    return report.markdown([_heading(found.race), *headings], rows)
+    rows = [
+        [
+            _name(contender),
+            f"{measures.step_seconds(run):.3f}",
+            f"{found.seconds(contender) / found.seconds(ALONE):.2f}",
+            "" if contender == ALONE else _minutes_to_loss(runs, found, contender),
+        ]
+        for contender, run in found.runs.items()
+    ]
+    headings = "step, s", "whole job ÷ no network", "minutes to fp32's loss"
+    return report.markdown([found.race.title, *headings], rows)
 
 
 def _minutes_to_loss(runs: Sequence[Run], found: Timed, contender: Contender) -> str:
     """Return the time, and in brackets the times at both ends of the loss's interval."""
     task = found.race.task
-    is_baseline = contender in (FP32, FP16)
+    is_baseline = contender in races.ALL_REDUCES
     gap = measures.Gap(0.0, math.nan) if is_baseline else measures.gap_of(runs, task, contender)
     if gap is None:
         return ""
 
     def minutes(difference: float) -> str:
-        steps = contender.job(task, 0).steps * measures.step_factor(runs, task, difference)
-        return f"{measures.job_seconds(found.runs[contender], found.alone, steps) / 60:.1f}"
+        factor = measures.step_factor(runs, task, difference)
+        return f"{found.seconds(contender, factor) / 60:.1f}"
 
     if math.isnan(gap.margin):
         return f"**{minutes(gap.mean)}**"
@@ -130,15 +132,6 @@ def _name(contender: Contender) -> str:
     return contender.title if contender in rivals.OURS else contender.title.partition(",")[0]
 
 
-def _forward(run: Run) -> str:
-    return f"{1000 * run['forward'] / Job.of(run).steps:.0f}"
-
-
-def _heading(race: rivals.Race) -> str:
-    mbit = rivals.RATES[race.task][race.link]
-    return f"{TASKS[race.task].model} at {mbit} Mbit/s (link {race.link})"
-
-
 def draw(path: Path, runs: Sequence[Run]) -> None:
     """Draw the validation loss over minutes, for each race behind link 10."""
     panels = [partial(_panel, runs, each) for each in timed(runs) if each.race.link == 10]
@@ -148,18 +141,17 @@ def draw(path: Path, runs: Sequence[Run]) -> None:
 
 def _panel(runs: Sequence[Run], found: Timed, axes: Any) -> None:
     """The epochs of a job are spread evenly over the time that the table gives it."""
-    drawn = [each for each in found.runs if each not in (rivals.STREAMING, rivals.TWO_BITS)]
+    drawn = [each for each in found.runs if each not in (rivals.STREAMING, rivals.TWO_BITS, ALONE)]
     for contender, colour in zip(drawn, report.COLOURS, strict=False):
-        run = found.runs[contender]
-        job = (FP32 if contender == FP16 else contender).job(run["task"], run["seed"])
+        job = (FP32 if contender == FP16 else contender).job(found.race.task, found.race.seed)
         whole = run_of(job, runs)
         if whole:
             values = whole["val_loss"]
-            epoch = measures.job_seconds(run, found.alone, job.steps) / len(values) / 60
+            epoch = found.seconds(contender) / len(values) / 60
             minutes = [epoch * (number + 1) for number in range(len(values))]
             line = "o-" if contender in rivals.OURS else ".--"
             axes.plot(minutes, values, line, color=colour, label=_name(contender).strip("`"))
     labels = {"xlabel": "minutes", "ylabel": "validation loss after each quarter"}
-    report.style(axes, _heading(found.race), xscale="log", **labels)
+    report.style(axes, found.race.title, xscale="log", **labels)
     axes.xaxis.set_major_formatter("{x:g}")
     axes.legend(frameon=False, fontsize=8, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.2))

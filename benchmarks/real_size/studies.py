@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from benchmarks.common.report import grouped
 from benchmarks.common.store import Run, select
-from benchmarks.real_size import rivals
+from benchmarks.real_size import races, rivals
 from benchmarks.real_size.jobs import FAST, NO_NETWORK, OVERFIT, Job
 from benchmarks.real_size.rivals import LINKS, SEEDS, TUNING_SEED
 
@@ -158,7 +158,7 @@ _ONCE = (
     rivals.noise,
     rivals.trials,
     rivals.step_trials,
-    rivals.races,
+    races.all_reduces,
     rivals.losses,
     rivals.gradients,
     rivals.dose,
@@ -196,9 +196,6 @@ def is_missing(job: Job, runs: Sequence[Run], processor: str) -> bool:
     table of times, only the runs of this processor count for that row.
     """
     rows = [row.jobs for row in timed_rows()]
-    for race in rivals.all_races():
-        by_title = {contender.title: each for contender, each in race.jobs.items()}
-        rows.append({NO_NETWORK: race.alone, **by_title})
     own = [row for row in rows if job in row.values()]
     if not all(any(complete_runs(row, runs)) for row in own):
         runs = select(runs, processor=processor)

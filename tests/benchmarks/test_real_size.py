@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.common import store
-from benchmarks.real_size import jobs, report, studies
+from benchmarks.real_size import jobs, races, report, studies
 from benchmarks.real_size.jobs import OVERFIT, TASKS, Job
 from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.examples.test_examples import needs_images
@@ -38,13 +38,14 @@ def test_a_job_between_two_nodes_gives_its_epochs_its_bytes_and_its_flatness(
 
 def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:
     output = "100.5 other lines\n112.0 [0]<stdout>:epoch 1: loss 2, model 40.25% (loss 1.9), 9.0 s"
-    output += " (forward passes 2.50 s of CPU)\n"
-    found = jobs.read(output, started=100)
+    output += " (forward passes 2.50 s of CPU), then 1.00 s to evaluate and save\n"
+    found = jobs.read(output, clock=lambda moment: moment - 100)
     assert found == {
         "ends": [12.0],
         "val": [40.25],
         "val_loss": [1.9],
         "training": [9.0],
+        "evaluation": [1.0],
         "forward": 2.5,
     }
     assert report.seconds(found | {"task": "vit", "seconds": 13}) == 13 + 3 * 9
@@ -96,5 +97,6 @@ def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part()]
     used += [found[jobs.NO_NETWORK] for *_, found in report.timed(runs)]
+    used += [run for race in races.RACES for run in race.runs_in(runs).values()]
     assert runs
     assert [run for run in runs if run not in used] == []

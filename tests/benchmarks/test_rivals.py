@@ -11,7 +11,16 @@ import torch
 
 from benchmarks.common import store, tasks
 from benchmarks.common.launchers import ROOT
-from benchmarks.real_size import jobs, measures, report, rivals, rivals_report, rounding, text
+from benchmarks.real_size import (
+    jobs,
+    measures,
+    races,
+    report,
+    rivals,
+    rivals_report,
+    rounding,
+    text,
+)
 from benchmarks.real_size.jobs import TASKS, Job
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
@@ -75,9 +84,9 @@ def test_a_higher_loss_costs_as_many_steps_as_the_baseline_needs_for_it() -> Non
 
 
 def test_further_steps_are_added_and_periodic_rivals_evaluate_for_free() -> None:
-    alone = {"seconds": 105, "training": [25] * 4}
-    times = {"seconds": 300, "training": [90, 60, 60, 60]}
-    for contender, beside_training in (rivals.STREAMING, 30), (rivals.local_sgd(8, 1), 5):
+    alone = {"seconds": 105, "training": [25] * 4, "evaluation": [0.5] * 4}
+    times = {"seconds": 300, "training": [90, 60, 60, 60], "evaluation": [6] * 4}
+    for contender, beside_training in (rivals.STREAMING, 30), (rivals.local_sgd(8, 1), 8):
         run = asdict(contender.job("gpt", 0)) | times
         assert measures.job_seconds(run, alone, steps=500) == beside_training + 270 + 20 * 0.5
 
@@ -89,10 +98,21 @@ def test_each_compared_task_tells_methods_apart_and_each_rival_was_tried() -> No
         assert {each.longer(1) for each in tuned} <= set(rivals.TRIALS[task])
 
 
+def test_a_race_counts_only_whole_and_only_with_runs_that_took_turns() -> None:
+    race = races.RACES[0]
+    single = [asdict(race.job(each)) for each in race.contenders]
+    in_turns = [run | {"race": race.title} for run in single]
+    assert not race.runs_in(single + in_turns[1:])
+    assert list(race.runs_in(single + in_turns).values()) == in_turns
+
+
 def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "results.md").read_text()
     assert f"\n\n{rivals_report.losses(RUNS)}\n\n" in page
-    assert f"\n\n{rivals_report.times(RUNS, next(rivals_report.timed(RUNS)))}\n\n" in page
+    timed = list(rivals_report.timed(RUNS))
+    assert [each.race for each in timed] == list(races.RACES)
+    for each in timed:
+        assert f"\n\n{rivals_report.times(RUNS, each)}\n\n" in page
     rivals_report.draw(tmp_path / "rivals.png", RUNS)
     assert (tmp_path / "rivals.png").exists()
 
@@ -103,9 +123,9 @@ def test_real_jobs_follow_the_reference_and_powersgd_sends_bf16(
 ) -> None:
     task = replace(TASKS["gpt"], epochs=2, iterations=2, batch=4, val=4, test=8)
     monkeypatch.setitem(TASKS, "gpt", task)
-    checked = jobs.run(Job("gpt", "torchrun", jobs.CHECKED, seed=0), tmp_path)
+    both = Job("gpt", "torchrun", jobs.CHECKED, seed=0), rivals.powersgd(4).job("gpt", seed=0)
+    checked, rival = jobs.run_in_turns(both, tmp_path)
     assert (checked["different"], checked["compared"]) == (0, 2 * 4 * task.parameters)
-    rival = jobs.run(rivals.powersgd(4).job("gpt", seed=0), tmp_path)
     assert 4 < rival["sent"] / task.parameters < 4.5, "two steps send two bytes per parameter"
     assert rival["loss"] == pytest.approx(checked["loss"], abs=0.2)
     assert rival["loss"] < math.log(128) - 0.5

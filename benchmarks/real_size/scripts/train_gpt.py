@@ -72,13 +72,13 @@ def main() -> None:
             forward += time.thread_time() - before
             job.step(loss)
         found = [f"epoch {epoch}: loss {loss.item():.3f}"]
-        times = f"{time.perf_counter() - started:.2f} s (forward passes {forward:.2f} s of CPU)"
+        trained = time.perf_counter()
         counts = {"model": options.val}
         if epoch == options.epochs:
             counts["test"] = options.test
         job.evaluate_and_save(partial(evaluate, job, counts, found), {"epoch": epoch})
         if job.rank == 0:
-            print(", ".join([*found, times]), flush=True)
+            print(", ".join([*found, imagenet.times(started, trained, forward)]), flush=True)
     job.sum(torch.zeros(1))  # no rank leaves while another one saves
 
 
