@@ -27,7 +27,10 @@ except ValueError as error:
 """
 
 
-@click.command(context_settings={"allow_interspersed_args": False})
+@click.command(
+    short_help="Start an unedited training command with a method.",
+    context_settings={"allow_interspersed_args": False},
+)
 @click.option(
     "--method",
     metavar="TEXT",
@@ -84,8 +87,14 @@ def run(
 
     Write it before a launcher or an application, or before python after mpirun and srun:
 
-    consensus-opt run --method controlled_streaming -- horovodrun -np 8 python train.py
-    """
+    \b
+        consensus-opt run --method controlled_streaming -- \\
+            horovodrun -np 8 python train.py
+
+    By default, the nodes send quantized gradients and stay identical. With controlled_streaming
+    they take local steps under consensus control, and send about a quarter of those bytes.
+    consensus-opt check tells which of the two suits your link.
+    """  # noqa: D301
     options = f"bits={bits or 4},replica-size={replica_size or 'auto'}"
     if not check_identical:
         options += ",check-identical=no"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from textwrap import fill, indent
 
 from consensus_opt.cli import _prices as prices
@@ -20,7 +21,8 @@ _FP16 = {
     "    optimizer, model.named_parameters(), compression=hvd.Compression.fp16\n)",
 }
 _SCRIPT_CHANGES = {
-    "fsdp": "Shard the model inside each node only, as docs/large-models.md shows.",
+    "fsdp": 'Make a mesh with the dimensions ("replica", "shard"), in which each node is a '
+    'replica, and give only mesh["shard"] to fully_shard.',
     "torch": "Keep the model in DDP, without a communication hook.",
     "deepspeed": "Add that to the JSON, and import consensus_opt in the script.",
     "horovod": "Leave out compression=.",
@@ -77,7 +79,8 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     notes.append(long_link(cluster, params, step))
     notes.append(_source(cluster, params, step, found))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
-    parts = cost, _table(found), _verdict(found[0], best), indent(code, "    "), *filled
+    verdict = _verdict(found[0], best)
+    parts = cost, _table(found), verdict, _prefix(cluster, best), indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
 
 
@@ -191,6 +194,23 @@ def _table(found: list[Option]) -> str:
     return "\n".join(f"{a:<{width}}{b:>10}{c:>14}{d:>7}{e:>9}".rstrip() for a, b, c, d, e in rows)
 
 
+def _prefix(cluster: Cluster, best: Option) -> str:
+    """Show the command that needs no edit. It is not indented, so programs do not take it for code.
+
+    The prefix serves neither elastic jobs, nor scripts that call MPI themselves.
+    """
+    if not _method(best) or cluster.is_elastic or cluster.engine == "mpi":
+        return ""
+    options = f"--method {shlex.quote(best.name.removesuffix('()'))}"
+    if _library(cluster) == "fsdp":
+        options += f" --replica-size {cluster.gpus}"
+    return (
+        "To leave your script as it is, start your usual COMMAND like this:\n\n"
+        f"$ consensus-opt run {options} -- COMMAND\n\n"
+        "Or edit the job instead:"
+    )
+
+
 def _code(cluster: Cluster, best: Option) -> str:
     """Return the code, with each statement on one line: programs pick the lines out."""
     method = _method(best)
@@ -219,7 +239,10 @@ def _code(cluster: Cluster, best: Option) -> str:
 def _setup(cluster: Cluster, best: Option) -> str:
     text = _SCRIPT_CHANGES[_library(cluster)]
     if cluster.is_elastic:
-        text += " docs/elastic.md shows what an elastic job needs besides."
+        text += (
+            " For an elastic job, also start consensus-opt store, and loop over "
+            "optimizer.steps(total_steps, scheduler)."
+        )
     if cluster.engine == "horovod" and cluster.backend == "gloo" and cluster.nodes > 2:
         text += ' Start with horovodrun --gloo, or add transport="gloo".'
     if cluster.gpus == 1:
@@ -241,8 +264,8 @@ def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> 
         notes += [f"{QUANTIZED} is assumed to need the baseline's steps."]
     if any(option.tolerance for option in found):
         notes += [
-            "The step counts and bytes of controlled_streaming() come from the worst task in "
-            f"benchmarks/README.md ({prices.measured_as(cluster.nodes)} workers, small models)."
+            "The step counts and bytes of controlled_streaming() come from the worst task in our "
+            f"benchmarks ({prices.measured_as(cluster.nodes)} workers, small models)."
         ]
         if cluster.nodes > max(prices.WORKERS):
             notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]

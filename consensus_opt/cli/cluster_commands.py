@@ -25,7 +25,7 @@ def _known(_context: click.Context, _option: click.Parameter, name: str | None) 
 _OPTIMIZER = click.option(
     "--optimizer",
     callback=_known,
-    help="Yours: adam, sgd, muon, or a name such as lion.  [default: adam]",
+    help="Your optimizer: adam, sgd, muon, or a name such as lion.  [default: adam]",
 )
 _SHARDED = click.option("--sharded", is_flag=True, help="A node shards the model: FSDP, or ZeRO.")
 _ELASTIC = click.option("--elastic", is_flag=True, help="Nodes may join and leave the job.")
@@ -63,7 +63,7 @@ class _Job(NamedTuple):
         )
 
 
-@click.command("plan")
+@click.command("plan", short_help="Recommend a method for a link that you describe.")
 @click.option("--nodes", "--machines", type=click.IntRange(1, _MAX_NODES), help="Number of nodes.")
 @click.option("--gpus", type=click.IntRange(1, 1024), help="GPUs per node.  [default: 1]")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: torch]")
@@ -74,11 +74,11 @@ class _Job(NamedTuple):
 @_CPU
 @_OPTIMIZER
 @click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
-@click.option("--bandwidth", required=True, help="Of a node's link: 10Gbit")
+@click.option("--bandwidth", required=True, help="Bandwidth of a node's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="One-way latency.")
 @click.option("--flow", help="Bandwidth of one TCP flow: 5Gbit  [default: 3 MB in a round trip]")
 @click.option("--slow-start", help="What a message loses after a pause: 700ms  [default: nothing]")
-@click.option("--step-time", required=True, help="Of an optimizer step on one node: 250ms")
+@click.option("--step-time", required=True, help="Time of a training step on one node: 250ms")
 @click.option("-n", "--workers", type=click.IntRange(2, _MAX_NODES), help="Plan local SGD instead.")
 def show_plan(
     nodes: int | None,
@@ -95,7 +95,14 @@ def show_plan(
     slow_start: str | None,
     **texts: str,
 ) -> None:
-    """Estimate the time to your present loss, and print the code; for at most 16,384 nodes."""
+    """Estimate how soon each method reaches your present loss, and show how to start the best.
+
+    It measures nothing, and works for at most 16,384 nodes. For example:
+
+    \b
+        consensus-opt plan --nodes 2 --gpus 8 --bandwidth 1Gbit \\
+            --params 25.6M --step-time 70ms --optimizer sgd
+    """  # noqa: D301
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
     tcp = (
         None if flow is None else units.bandwidth(flow),
@@ -126,16 +133,16 @@ def show_plan(
         )
 
 
-@click.command("check")
+@click.command("check", short_help="Measure the link between nodes, and recommend a method.")
 @click.option("--params", help="Trainable parameters, for the plan: 124M")
-@click.option("--step-time", help="Of an optimizer step on one node, for the plan: 250ms")
+@click.option("--step-time", help="Time of a training step on one node, for the plan: 250ms")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
 @_SHARDED
 @_ELASTIC
 @_OFFLOAD
 @_CPU
 @_OPTIMIZER
-@click.option("--timeout", default="30s", show_default=True, help="To wait for the other ranks.")
+@click.option("--timeout", default="30s", show_default=True, help="Time to wait for other ranks.")
 def show_check(
     params: str | None,
     step_time: str | None,
@@ -144,7 +151,7 @@ def show_check(
     timeout: str,
     **flags: bool,
 ) -> None:
-    """Check that a job's ranks connect, measure their link, and plan.
+    """Check that a job's ranks connect, measure their link, and recommend a method.
 
     Start it with the launcher and the options of your training:
 

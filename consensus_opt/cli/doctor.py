@@ -51,7 +51,10 @@ from consensus_opt.quantized import _self_check as gradients
 from consensus_opt.transports.compressors import self_check as one_bit
 warnings.simplefilter("error", UserWarning)
 found = all(each.has_kernels(torch.device("cpu")) for each in (gradients, one_bit))"""
-_BUILD_KERNELS = "install GCC or Clang, and then: pip install --force-reinstall --no-deps ."
+_BUILD_KERNELS = (
+    "install GCC or Clang, and then in this package's source folder: "
+    "pip install --force-reinstall --no-deps ."
+)
 _PREFIX = "consensus-opt found "
 
 
@@ -61,6 +64,15 @@ class Status(NamedTuple):
     package: str
     state: str
     details: str
+
+    def describe(self) -> str:
+        """Return its line of the command's output."""
+        state = self.state
+        details = self.details
+        if state == "missing" and self.package in BACKENDS.keys() - {"torch"}:
+            state = "optional"
+            details = f"not installed; only if your job uses it: {details}"
+        return f"{self.package:<11} {state:<8} {details}"
 
 
 def examine(timeout: float = 60.0) -> Iterator[Status]:

@@ -38,10 +38,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
 @click.version_option(__version__, message="consensus-opt %(version)s")
 @click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:
-    """Train a PyTorch model on many nodes without averaging gradients in every step."""
+    """Train one PyTorch model on several nodes without a fast network.
+
+    The nodes send quantized gradients, or take local steps under consensus control.
+
+    On a new cluster, use the commands in this order: doctor, check, verify, run, report. Each has
+    its own --help.
+    """
 
 
-@command.command("store")
+@command.command("store", short_help="Serve the rendezvous store of an elastic job.")
 @click.argument("address", default="127.0.0.1:29511")
 @click.option(
     "--nodes",
@@ -66,18 +72,18 @@ def serve_store(address: str, nodes: int, silence: str) -> None:
     )
 
 
-@command.command("doctor")
+@command.command("doctor", short_help="Show which backends and kernels work on this node.")
 @click.option("--timeout", default="60s", show_default=True, help="Time limit for each import.")
 def show_doctor(timeout: str) -> int:
     """Show which backends and kernels work here, and how to install the others.
 
-    The exit status is 1 if something that is installed does not load.
+    Only torch is required. The exit status is 1 if something that is installed does not load.
     """
     broken = False
     seconds = units.duration(timeout)
     kernels = doctor.cpu_kernels(seconds)
     for backend in chain(doctor.examine(seconds), [kernels]):
-        click.echo(f"{backend.package:<11} {backend.state:<8} {backend.details}")
+        click.echo(backend.describe())
         broken |= backend.state == "broken"
     for lock in doctor.locks():
         click.echo(f"A lock file can make DeepSpeed hang. Unless a compiler runs now: rm {lock}")

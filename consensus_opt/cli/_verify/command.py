@@ -9,14 +9,14 @@ from consensus_opt.cli.estimates import BASELINES
 from consensus_opt.errors import positive
 
 
-@click.command("verify")
+@click.command("verify", short_help="Check that training computes the right numbers on a cluster.")
 @click.option(
     "--engine",
     type=click.Choice(list(BASELINES)),
     help="What your script uses.  [default: all that the launch allows]",
 )
 @click.option("--only", multiple=True, metavar="TEXT", help="Run the rows with TEXT in their name.")
-@click.option("--timeout", default="60s", show_default=True, help="For each training of a row.")
+@click.option("--timeout", default="60s", show_default=True, help="Time limit of each training.")
 def verify(engine: str | None, only: tuple[str, ...], timeout: str) -> int:
     """Check that training computes the right numbers on this cluster.
 

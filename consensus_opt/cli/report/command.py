@@ -12,18 +12,25 @@ from consensus_opt.cli.report import files, run, text, traffic
 _FORMATS = ".png", ".svg", ".pdf"
 
 
-@click.command("report")
+@click.command("report", short_help="Summarize the records of a run, and say what to change.")
 @click.argument("records", nargs=-1, required=True)
-@click.option("-o", "--out", default="report.png", show_default=True, help="A .png, .svg or .pdf.")
+@click.option(
+    "-o",
+    "--out",
+    default="report.png",
+    show_default=True,
+    help="File of the picture: .png, .svg or .pdf.",
+)
 @click.option("--params", help="Trainable parameters, for records of earlier releases: 25.6M")
-@click.option("--workers", type=click.IntRange(2), help="Their number, with --params.")
+@click.option("--workers", type=click.IntRange(2), help="Number of workers, with --params.")
 def show_report(
     records: tuple[str, ...], out: str, params: str | None, workers: int | None
 ) -> None:
     """Show a run's distance, bytes, waiting and straggler, and what to change.
 
-    RECORDS are the files that telemetry=JsonLines(...) writes, of one or several ranks; or their
-    folder, or a pattern. The run may still be going.
+    RECORDS are the files that consensus-opt run --records or telemetry=JsonLines(...) has written,
+    of one or several ranks. You can also give their folder, or a pattern. The run may still be
+    going.
     """
     path = Path(out).expanduser()
     if path.suffix.lower() not in _FORMATS:

@@ -27,6 +27,8 @@ ADVICE = (
     "train() afterwards"
 )
 _SPARSE_INTERVAL = 16
+_USUAL_ERRORS = {4: "11%", 8: "0.6%"}
+"""The quantization error of normally distributed gradients, by their bits."""
 _CAUSES = (
     "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "
     "optimizer state that differs between ranks (also after join()), a step that only some ranks "
@@ -78,6 +80,7 @@ class RunLog:
         self._is_rank_0 = False
         self._is_resumed = False
         self._are_identical = False
+        self._gradient_bits: int | None = None
         self._mixes_first = False
         self._awaits_push = False
         # Its progress.
@@ -148,6 +151,7 @@ class RunLog:
         self._awaits_push = job.method.pushes and job.total_steps is None
         self._mixes_first = job.method.mix_first
         self._are_identical = job.method.keeps_workers_identical
+        self._gradient_bits = job.method.gradient_bits
         self._total_steps_example = total_steps_example
         self._trainer = trainer
         sentences = [_start_line(job, trainer), self.start_note, advice]
@@ -342,6 +346,8 @@ class RunLog:
             text += f" The last push was {found['push']:.3g}."
         if (error := found.get("quantization_error")) is not None:
             text += f" The quantization error was {error:.1%} of the gradient's norm."
+            if (usual := _USUAL_ERRORS.get(self._gradient_bits or 0)) is not None:
+                text += f" About {usual} is usual with {self._gradient_bits} bits."
         if self._difference is not None:
             text += f" {self._difference.text}"
         return text
@@ -380,6 +386,8 @@ def _start_line(job: Job, trainer: str) -> str:
         f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "
         f"(backend {job.backend}) with {_short(job.method)}."
     )
+    if job.method.gradient_bits and job.workers > 1:
+        text += f" The workers send their gradients in {job.method.gradient_bits} bits."
     if job.method.translate and job.workers > 1:
         text += f" It may rescale {trainer}'s settings."
     return text

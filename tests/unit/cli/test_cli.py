@@ -8,9 +8,11 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 
 from consensus_opt.cli import doctor, main, units
+from consensus_opt.cli.main import command
 from tests.support.preload import FORKED
 
 PLAN = "plan --params 25.6M --workers 64 --bandwidth 10Gbit --latency 50us --step-time 0.25"
@@ -173,11 +175,20 @@ def test_a_plain_installation_has_the_command(
     assert "doctor" in capsys.readouterr().out
 
 
+def test_help_cuts_no_description_short_and_explains_each_option(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert main(["--help"]) == 0
+    assert "..." not in capsys.readouterr().out.partition("Commands:")[2]
+    parameters = [each for sub in command.commands.values() for each in sub.params]
+    assert [each for each in parameters if isinstance(each, click.Option) and not each.help] == []
+
+
 # doctor
 
 
 @pytest.mark.slow
-def test_doctor_names_what_does_not_load_and_what_is_missing(
+def test_doctor_names_what_does_not_load_and_what_is_optional(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv(*FORKED, "")
@@ -196,7 +207,7 @@ def test_doctor_names_what_does_not_load_and_what_is_missing(
     assert good[2].endswith(", 4")
     assert bad[:2] == ["numpy", "broken"]
     assert "No module named 'no_such_engine'; reinstall it: pip install numpy" in bad[2]
-    assert none[1:] == ["missing", "pip install none"]
+    assert none[1:] == ["optional", "not installed; only if your job uses it: pip install none"]
 
 
 def test_doctor_ends_an_import_that_hangs_with_all_that_it_started(tmp_path: Path) -> None:

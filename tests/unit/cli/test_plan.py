@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from textwrap import dedent
@@ -25,6 +26,7 @@ from consensus_opt.cli import main, units
 from consensus_opt.cli._prices import Price
 from consensus_opt.cli.advice import advise
 from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option, choose, estimate
+from consensus_opt.integrations.autopatch._switch_options import read_method
 
 PARAMS = 10**8
 RACED = 10**6
@@ -549,3 +551,28 @@ def test_steps_beyond_the_measured_workers_are_called_a_guess() -> None:
 )
 def test_long_times_are_in_minutes_and_hours(seconds: float, text: str) -> None:
     assert units.scaled(seconds, "s") == text
+
+
+@pytest.mark.parametrize(
+    ("where", "options"),
+    [
+        (cluster(4), []),
+        (cluster(10, engine="horovod"), []),
+        (cluster(48, engine="deepspeed"), []),
+        (replace(cluster(4), is_sharded=True), ["--replica-size", "8"]),
+    ],
+)
+def test_the_prefix_names_the_recommended_method(where: Cluster, options: list[str]) -> None:
+    shown = advise(where, PARAMS, 1.0)
+    (recommended,) = re.findall(r"^Use (.*?):", shown, re.M)
+    (line,) = re.findall(r"^\$ consensus-opt run --method (.*) -- COMMAND$", shown, re.M)
+    method, *others = shlex.split(line)
+    assert read_method(method) == read_method(recommended)
+    assert others == options
+
+
+@pytest.mark.parametrize(
+    "where", [cluster(0.8), cluster(10, engine="mpi"), replace(cluster(10), is_elastic=True)]
+)
+def test_there_is_no_prefix_where_it_would_have_no_effect(where: Cluster) -> None:
+    assert "consensus-opt run" not in advise(where, PARAMS, 1.0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import warnings
 from dataclasses import replace
 from itertools import product
@@ -81,6 +82,19 @@ def test_records_show_a_seventh_of_ddps_bytes_and_the_error(n: int) -> None:
     assert record.quantization_error <= 0.112  # rounding gives 2.6 / 7 / sqrt(12) = 0.107
     assert record.quantization_error == pytest.approx(rounding_error(gradients(n, 0)), abs=0.005)
     assert optimizer.summary()["quantization_error"] == record.quantization_error
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_the_log_has_the_bits_and_the_error_of_normal_gradients(
+    bits: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    x, optimizer = stacked(2, bits)
+    x.grad = gradients(2, 0)
+    optimizer.step()
+    optimizer.log_summary()
+    assert f"The workers send their gradients in {bits} bits." in caplog.text
+    (usual,) = re.findall(rf"About ([\d.]+)% is usual with {bits} bits", caplog.messages[-1])
+    assert 100 * optimizer.summary()["quantization_error"] == pytest.approx(float(usual), rel=0.1)
 
 
 def test_a_copy_goes_on_bitwise_identically() -> None:
