@@ -1,4 +1,4 @@
-"""Every method of the package on one small task, for the table in benchmarks/README.md.
+"""Every method of the package on one small task. See benchmarks/README.md.
 
     python -m benchmarks.methods --json benchmarks/results/methods.json --kept
 

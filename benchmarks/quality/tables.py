@@ -1,4 +1,4 @@
-"""The tables of all trainings, for docs/results.md and benchmarks/README.md."""
+"""The tables of all trainings. docs/results.md shows the first one."""
 
 from __future__ import annotations
 

@@ -35,7 +35,10 @@ def test_each_variant_changes_the_summed_updates(monkeypatch: pytest.MonkeyPatch
     assert 0 < 2 * errors[updates.DEFAULT][0] < errors["`column_scales=False`"][0]
 
 
-def test_the_page_has_the_tables_of_the_kept_runs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_prints_the_tables_of_the_kept_runs(capsys: pytest.CaptureFixture[str]) -> None:
     columns.main([f"--json={ROOT / 'benchmarks' / 'results' / 'columns.json'}", "--kept"])
-    page = (ROOT / "benchmarks" / "README.md").read_text()
-    assert [table for table in capsys.readouterr().out.split("\n\n") if table not in page] == []
+    printed = capsys.readouterr().out
+    assert "| units up to 100,000, with own rates | 0.092 | +0.0% (11%) | +501.4% (83%)" in printed
+    assert "| ViT-B | default | 7.1% | 6.9% | 18.3% | 2.9% |" in printed
+    assert "| ViT-B | residual up to 16 | 7.3% | 7.1% | 10.6% | 2.9% |" in printed
+    assert "| ResNet-50 | 0.4% | 1.9% | 4.0% | 2.6% |" in printed

@@ -168,7 +168,9 @@ def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
     assert [name for name in tuned if f"`{name} = " not in "".join(ablations.ABLATIONS)] == []
     kept = store.read(KEPT)
     assert rows.missing(kept, rows.ABLATED_ROWS, ablations.SEEDS) == []
-    assert tables.ablated(kept) in (ROOT / "benchmarks" / "README.md").read_text()
+    costs = re.findall(r"^\| no step blocks.*?\| (\S+)", tables.ablated(kept), re.M)
+    page = (ROOT / "benchmarks" / "README.md").read_text()
+    assert re.findall(r"never block, \D+([\d.]+\d)\D+([\d.]+\d)", page) == [tuple(costs)]
 
 
 def on_noise(method: str, inner: object) -> torch.Tensor:

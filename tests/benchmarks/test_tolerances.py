@@ -59,9 +59,13 @@ def test_plan_has_the_cost_of_the_worst_kept_task(kind: str, workers: int) -> No
     assert prices.PRICES[kind][workers] == worst
 
 
-def test_the_page_has_the_table_of_all_runs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_prints_a_row_for_each_task_and_all_runs_are_kept(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     main([f"--json={KEPT}", "--kept"])
-    assert capsys.readouterr().out in (ROOT / "benchmarks" / "README.md").read_text()
+    printed = capsys.readouterr().out
+    assert "| resnet | SGD | 2 | 0.032; 14%; 77% | 0.050; 21%; 25% | 0.081; 38%; 2% |" in printed
+    assert all(printed.count(f"\n| {task} |") == len(prices.WORKERS) for task in TASKS)
     wanted = [run for workers in prices.WORKERS for run in runs.wanted(list(TASKS), workers)]
     kept = store.read(KEPT)
     assert [len(store.select(kept, **run)) for run in wanted] == [1] * len(kept)

@@ -150,6 +150,14 @@ def test_pages_that_the_code_names_exist() -> None:
             assert [page for page in named if not (ROOT / page).exists()] == [], path
 
 
+def test_no_message_needs_a_clone() -> None:
+    for path in PACKAGE.rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        constants = {node for node in nodes if isinstance(node, ast.Constant)} - docstrings
+        assert [each.value for each in constants if ".md" in str(each.value)] == [], path
+
+
 def messages() -> Iterator[str]:
     """All texts of the package, with ``…`` where an f-string fills something in."""
     for path in PACKAGE.rglob("*.py"):
@@ -168,14 +176,11 @@ def results_under(heading: str) -> str:
     return RESULTS.split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
-def test_measured_rows_are_those_of_the_results() -> None:
-    """``python -m benchmarks.methods --kept`` prints them."""
+def test_the_methods_that_learn_nothing_are_those_of_the_results() -> None:
     measured = methods.table(store.read(ROOT / "benchmarks" / "results" / "methods.json"))
-    rows = re.findall(
-        r"^\|.*", BENCHMARKS.split("### Local SGD and gossip")[1].split("\n#")[0], re.M
-    )
-    assert len(rows) > 10
-    assert [row for row in rows if row not in measured.splitlines()] == []
+    failed = re.findall(r"^\| `(\w+)\(.*\| 10.0 ±", measured, re.M)
+    assert failed
+    assert " and ".join(f"`{name}()`" for name in failed) + " learn nothing" in BENCHMARKS
 
 
 @pytest.mark.parametrize(
@@ -210,11 +215,8 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
         (real_size.clock, "real_size.json", RESULTS),
         (real_size.low_rank, "real_size.json", RESULTS),
         (real_size.dppf, "real_size.json", RESULTS),
-        (real_size.ablations, "real_size.json", BENCHMARKS),
-        (real_size.scatter, "real_size.json", BENCHMARKS),
-        (real_size.tuning, "real_size.json", BENCHMARKS),
+        (real_size.ablations, "real_size.json", RESULTS),
         (quality.defaults, "quality.json", RESULTS),
-        (quality.variants, "quality.json", BENCHMARKS),
         (gradients.table, "gradients.json", RESULTS),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
@@ -266,10 +268,10 @@ def test_the_plan_on_the_page_begins_as_its_command_prints(
             assert float(now) <= float(on_page), printed
 
 
-def test_the_simulated_steps_are_those_of_the_results() -> None:
+def test_the_simulated_steps_have_the_cells_that_the_page_describes() -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
-    assert step_cost.table(runs) in BENCHMARKS
-    assert step_cost.table(runs, is_quantized=True) in BENCHMARKS
+    assert "| 21.39 / 10.90 / **1.11** | 22.41 / **1.11** |" in step_cost.table(runs)
+    assert "| 22.41 / **3.21** |" in step_cost.table(runs, is_quantized=True)
 
 
 def test_the_slurm_job_on_the_page_is_that_of_the_examples() -> None:
