@@ -7,7 +7,7 @@ from setuptools import Extension, setup
 from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
 
-HEADER = Path("consensus_opt/transports/compressors/_cpu.h")
+HEADER = Path("consensus_opt/transports/_cpu.h")
 SOURCES = {path.stem: path for path in sorted(Path("consensus_opt").rglob("*.c"))}
 FLAGS = [
     "-O3",

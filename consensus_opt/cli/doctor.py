@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from consensus_opt.quantized import _cpu_codec
+from consensus_opt.transports._cpu import is_built
 from consensus_opt.transports.compressors import _cpu_signs
-from consensus_opt.transports.compressors._cpu import is_built
 
 BACKENDS = {
     "torch": (

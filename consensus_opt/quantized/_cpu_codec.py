@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK, Codec, mean_factors, row_bytes
-from consensus_opt.transports.compressors._cpu import call, is_array
+from consensus_opt.transports._cpu import call, is_array
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 
 SOURCE = Path(__file__).with_suffix(".c")

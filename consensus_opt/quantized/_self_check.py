@@ -15,7 +15,7 @@ from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
 from consensus_opt.quantized._columns import Run
 from consensus_opt.quantized._cpu_codec import SOURCE, CpuCodec
 from consensus_opt.quantized._fused import FusedCodec
-from consensus_opt.transports.compressors._cpu import is_built
+from consensus_opt.transports._cpu import is_built
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
 

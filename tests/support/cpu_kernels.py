@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from consensus_opt.transports.compressors import _cpu
+from consensus_opt.transports import _cpu
 
 ROOT = Path(__file__).parents[2]
 _ARE_BUILT = all(map(_cpu.is_built, (ROOT / "consensus_opt").rglob("*.c")))

@@ -19,8 +19,8 @@ from consensus_opt.cli._verify.job import Job
 from consensus_opt.cli._verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
 from consensus_opt.cli._verify.table import Check, Row
 from consensus_opt.quantized import _cpu_codec, _self_check
+from consensus_opt.transports._cpu import is_built
 from consensus_opt.transports.compressors import _cpu_signs, self_check
-from consensus_opt.transports.compressors._cpu import is_built
 
 _FP32 = torch.float32
 _BF16 = torch.bfloat16

@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from consensus_opt.transports.compressors._cpu import call, is_array
+from consensus_opt.transports._cpu import call, is_array
 from consensus_opt.transports.compressors.blocks import Chunk
 from consensus_opt.transports.compressors.operations import MeanFactors, Operations, advance
 from consensus_opt.transports.compressors.signs import (

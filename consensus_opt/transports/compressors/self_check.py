@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt.transports._cpu import SWITCH, is_built
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors._cpu import is_built
 from consensus_opt.transports.compressors._cpu_signs import SOURCE, CpuOperations
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE, Blocks, is_addressable
 from consensus_opt.transports.compressors.fused import FusedOperations, FusedSample
@@ -24,7 +24,6 @@ from consensus_opt.transports.compressors.sample import Sample
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
 
 DEVICE_TYPE = "cuda"
-_SWITCH = "CONSENSUS_OPT_KERNELS"
 _GROUPS = 1, 2
 _PARTS = Part(number=5, total=8, size=7), Part(bits=3)
 _ALL_FP32 = (torch.float32,) * len(ADDRESSABLE)
@@ -68,9 +67,9 @@ def check_kernels(
     The warning names their ``purpose``. ``difference`` names a result in which they differ from the
     plain operations, if there is one.
     """
-    if (switch := os.environ.get(_SWITCH) or "1") not in ("0", "1"):
+    if (switch := os.environ.get(SWITCH) or "1") not in ("0", "1"):
         raise ValueError(
-            f"{_SWITCH} is {switch!r}, and can be 0 or 1; write {_SWITCH}=0 to run without fused "
+            f"{SWITCH} is {switch!r}, and can be 0 or 1; write {SWITCH}=0 to run without fused "
             "kernels, or unset it"
         )
     if switch == "0":
@@ -84,7 +83,7 @@ def check_kernels(
         warnings.warn(
             f"the fused kernels for {purpose} do not work on {device} ({fault}). The run "
             "goes on with plain operations, which take longer. On a GPU the kernels need a C "
-            f"compiler, and the Triton that comes with torch; {_SWITCH}=0 does not try them",
+            f"compiler, and the Triton that comes with torch; {SWITCH}=0 does not try them",
             stacklevel=1,
         )
     return not fault

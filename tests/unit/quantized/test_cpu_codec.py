@@ -20,7 +20,7 @@ from consensus_opt.quantized import _self_check as self_check
 from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
 from consensus_opt.quantized._columns import Run
 from consensus_opt.quantized._cpu_codec import SOURCE, CpuCodec
-from consensus_opt.transports.compressors import _cpu
+from consensus_opt.transports import _cpu
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from tests.support.cpu_kernels import build_portable, flushing_subnormals, needs_kernels
 from tests.support.preload import FORKED

@@ -11,14 +11,19 @@ import pytest
 import torch
 
 from consensus_opt.quantized import _cpu_codec, _self_check
-from consensus_opt.transports.compressors import _cpu, _cpu_signs, self_check
+from consensus_opt.transports import _cpu, tensors
+from consensus_opt.transports.compressors import _cpu_signs, self_check
 from tests.support.cpu_kernels import build, needs_kernels
 
 pytestmark = needs_kernels
 COMPILERS = ["cc", *filter(shutil.which, ("clang", "clang-14", "clang-16"))]
 
 
-@pytest.mark.parametrize("source", [_cpu_codec.SOURCE, _cpu_signs.SOURCE], ids=["codec", "signs"])
+@pytest.mark.parametrize(
+    "source",
+    [_cpu_codec.SOURCE, _cpu_signs.SOURCE, tensors._CHECKSUM_SOURCE],
+    ids=["codec", "signs", "checksum"],
+)
 def test_each_kernel_is_an_ordinary_function(source: Path) -> None:
     """GCC exports a function with clones as an indirect one, and Clang 14 under another name."""
     symbols = subprocess.check_output(["nm", "-D", _cpu._library(source)], text=True)
@@ -35,3 +40,20 @@ def test_the_kernels_of_each_installed_compiler_pass_the_self_checks(
     for kernels, check in (_cpu_codec, _self_check), (_cpu_signs, self_check):
         monkeypatch.setattr(kernels, "SOURCE", build(kernels.SOURCE, tmp_path, compiler))
         assert not check._difference(torch.device("cpu"))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.int64])
+@pytest.mark.parametrize("size", [2 << 16, (3 << 16) + 6])
+def test_the_kernel_has_the_plain_checksum_of_any_bits(
+    size: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ranks with and without the kernel compare their checksums."""
+    values = torch.randint(-(2**31), 2**31, (size + 2,), dtype=torch.int32).view(torch.float32)[2:]
+    values[:3] = torch.tensor([-0.0, torch.inf, torch.nan])
+    values = values.view(dtype)
+    (expected,) = tensors.checksum(values[None], batch=(1,))
+    monkeypatch.delenv(_cpu.SWITCH, raising=False)
+    tensors._has_checksum_kernel.cache_clear()
+    assert tensors._has_checksum_kernel()
+    monkeypatch.setattr(tensors, "_plain_checksum", None)
+    assert torch.equal(tensors.checksum(values), expected)

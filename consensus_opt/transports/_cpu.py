@@ -14,6 +14,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+SWITCH = "CONSENSUS_OPT_KERNELS"
+"""The environment variable that turns all kernels off, also those of a GPU."""
+
 
 @cache
 def is_built(source: Path) -> bool:
