@@ -13,7 +13,7 @@ from benchmarks.real_size.rivals import ESTIMATED, FP16, FP32, QUANTIZED, STREAM
 
 ALONE = Contender(jobs.NO_NETWORK, jobs.NO_NETWORK)
 ALL_REDUCES = FP32, FP16
-"""The link and not the cores decides their time, so they take no turns, and a few steps will do."""
+"""Where the link alone decides their time, they take no turns, and a few steps will do."""
 _FEWER_BYTES = 1.86
 """4 bits send so many times the bytes of 2 bits, if both have the same scales."""
 
@@ -35,6 +35,11 @@ class Race:
     def title(self) -> str:
         return f"{jobs.TASKS[self.task].model} at {self.mbit} Mbit/s (link {self.link})"
 
+    @property
+    def all_reduces(self) -> list[Contender]:
+        """The baselines that are timed apart from the race."""
+        return [each for each in ALL_REDUCES if each not in self.contenders]
+
     def job(self, contender: Contender) -> Job:
         """Return the job that gives a contender's time.
 
@@ -43,7 +48,7 @@ class Race:
         job = replace(contender.job(self.task, self.seed), mbit=self.mbit)
         if contender == ALONE:
             return replace(job, launcher="python")
-        if contender in ALL_REDUCES:
+        if contender in self.all_reduces:
             return replace(job, seed=rivals.LINKS.index(self.link), length=0.25 / self.link)
         if contender == rivals.TWO_BITS:
             mbit = round(_FEWER_BYTES * self.mbit)
@@ -65,10 +70,10 @@ class Race:
 
 RACES = (
     Race("gpt", link=10, seed=2, contenders=(*rivals.TUNED["gpt"], *rivals.OURS, ALONE)),
-    Race("gpt", link=2, seed=1, contenders=(QUANTIZED, STREAMING, ESTIMATED, ALONE)),
+    Race("gpt", link=2, seed=1, contenders=(FP16, QUANTIZED, STREAMING, ESTIMATED, ALONE)),
 )
 
 
 def all_reduces() -> Iterator[Job]:
     """Short timed jobs in fp32 and fp16, behind the link of each race."""
-    return (race.job(each) for race in RACES for each in ALL_REDUCES)
+    return (race.job(each) for race in RACES for each in race.all_reduces)

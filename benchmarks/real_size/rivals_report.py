@@ -91,7 +91,7 @@ def timed(runs: Sequence[Run]) -> Iterator[Timed]:
     for race in races.RACES:
         found = race.runs_in(runs)
         if found:
-            baselines = {each: run_of(race.job(each), runs) for each in races.ALL_REDUCES}
+            baselines = {each: run_of(race.job(each), runs) for each in race.all_reduces}
             yield Timed(race, {each: run for each, run in baselines.items() if run} | found)
 
 

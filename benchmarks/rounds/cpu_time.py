@@ -80,7 +80,7 @@ def send_signs(kind: Callable[[Blocks, Part], Operations], shapes: Shapes, bits:
 
     def action() -> None:
         operations.pack(reference, 1.0, messages[0])
-        operations.apply_mean(reference, messages[0], messages[1:], MeanFactors(0.1, 0.1), None)
+        operations.apply_mean(reference, messages[0], messages[1:], MeanFactors(0.5, 0.5), None)
 
     return action
 

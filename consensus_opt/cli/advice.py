@@ -80,7 +80,8 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     notes.append(_source(cluster, params, step, found))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     verdict = _verdict(found[0], best)
-    parts = cost, _table(found), verdict, _prefix(cluster, best), indent(code, "    "), *filled
+    prefix = _prefix(cluster, best, (optimizer or "adam").lower())
+    parts = cost, _table(found), verdict, prefix, indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
 
 
@@ -194,7 +195,7 @@ def _table(found: list[Option]) -> str:
     return "\n".join(f"{a:<{width}}{b:>10}{c:>14}{d:>7}{e:>9}".rstrip() for a, b, c, d, e in rows)
 
 
-def _prefix(cluster: Cluster, best: Option) -> str:
+def _prefix(cluster: Cluster, best: Option, optimizer: str) -> str:
     """Show the command that needs no edit. It is not indented, so programs do not take it for code.
 
     The prefix serves neither elastic jobs, nor scripts that call MPI themselves.
@@ -203,6 +204,8 @@ def _prefix(cluster: Cluster, best: Option) -> str:
         return ""
     options = f"--method {shlex.quote(best.name.removesuffix('()'))}"
     if _library(cluster) == "fsdp":
+        if best.tolerance and optimizer in ("muon", "shampoo", "soap"):
+            return ""  # these may split an update among the replicas
         options += f" --replica-size {cluster.gpus}"
     return (
         "To leave your script as it is, start your usual COMMAND like this:\n\n"
@@ -238,7 +241,11 @@ def _code(cluster: Cluster, best: Option) -> str:
 
 def _setup(cluster: Cluster, best: Option) -> str:
     text = _SCRIPT_CHANGES[_library(cluster)]
-    if cluster.is_elastic:
+    if cluster.is_elastic and cluster.engine == "horovod":
+        text += " For an elastic job, use hvd.elastic of the same module."
+    elif cluster.is_elastic and _library(cluster) != "torch":
+        text += " However, elastic jobs do not work with FSDP, DeepSpeed or MPI."
+    elif cluster.is_elastic:
         text += (
             " For an elastic job, also start consensus-opt store, and loop over "
             "optimizer.steps(total_steps, scheduler)."

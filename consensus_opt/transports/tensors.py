@@ -81,7 +81,10 @@ def _has_checksum_kernel() -> bool:
         return False
     values = torch.linspace(-3, 5, 2 * _CPU_CHUNK + 78, dtype=torch.float32, device="cpu")
     views = (values.view(dtype) for dtype in _KERNEL_DTYPES)
-    return all(torch.equal(_kernel_checksum(each), _plain_checksum(each)) for each in views)
+    try:
+        return all(torch.equal(_kernel_checksum(each), _plain_checksum(each)) for each in views)
+    except OSError:  # the library does not load, of which the codecs warn if a job needs them
+        return False
 
 
 def _kernel_checksum(values: Tensor) -> Tensor:

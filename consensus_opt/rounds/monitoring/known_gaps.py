@@ -33,8 +33,8 @@ def check(context: Context, tolerance: float) -> None:
             f"with {context.spell('replica_size', 'node')}{advice(' or a number')}",
         )
     LOG.info(
-        "consensus_opt: This method can end at a lower accuracy than DDP, above all with SGD or if "
-        "the workers have different kinds of data. Compare both in a short run."
+        "consensus_opt: This method can end at a lower accuracy than DDP, above all if the workers "
+        "have different kinds of data. Compare both in a short run."
     )
 
 

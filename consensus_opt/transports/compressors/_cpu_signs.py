@@ -102,7 +102,7 @@ class CpuOperations(Operations):
 
     def _can_work_in_place(self, chunk: Chunk, reference: Tensor, *messages: Tensor) -> bool:
         """Tell whether a kernel can use the parameters' own memory, which saves several passes."""
-        are_fp32 = all(view.dtype == torch.float32 for view in chunk.views)
+        are_fp32 = all(type(view) is Tensor and view.dtype == torch.float32 for view in chunk.views)
         have_rows = all(_fit(reference, chunk.bits, message) for message in messages)
         return self.blocks.is_addressable and are_fp32 and have_rows
 

@@ -572,7 +572,13 @@ def test_the_prefix_names_the_recommended_method(where: Cluster, options: list[s
 
 
 @pytest.mark.parametrize(
-    "where", [cluster(0.8), cluster(10, engine="mpi"), replace(cluster(10), is_elastic=True)]
+    "where",
+    [
+        cluster(0.8),
+        cluster(10, engine="mpi"),
+        replace(cluster(10), is_elastic=True),
+        replace(cluster(10), is_sharded=True),
+    ],
 )
 def test_there_is_no_prefix_where_it_would_have_no_effect(where: Cluster) -> None:
-    assert "consensus-opt run" not in advise(where, PARAMS, 1.0)
+    assert "consensus-opt run" not in advise(where, PARAMS, 1.0, "muon")
