@@ -93,8 +93,8 @@ def _save(
         identical = _write_optimizer(state, optimizer)
     with raise_on_all_ranks(transport, f"write {state}"):
         own = optimizer.state_dict()
-        if identical:
-            rest = model_state.omit(model_state.of_optimizer(own), identical)
+        if identical:  # these have just been hashed, which takes as long as writing them
+            rest = model_state.of_optimizer(own) | model_state.placeholders(identical)
             own = model_state.into_optimizer(own, rest)
         worker = {
             "model": model_state.omit(model.state_dict(), frozen),
