@@ -138,5 +138,5 @@ def gradients() -> Iterator[Job]:
 
 
 def dose() -> Iterator[Job]:
-    """ViT-B with 4 bits, and with four times their error."""
-    return (each.job("vit-once", seed) for seed in SEEDS for each in (QUANTIZED, DOSE))
+    """ViT-B with both methods, and with four times the error of 4 bits."""
+    return (each.job("vit-once", seed) for seed in SEEDS for each in (QUANTIZED, DOSE, STREAMING))

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import measures, races, rivals
-from benchmarks.real_size.jobs import TASKS, Job
+from benchmarks.real_size.jobs import TASKS
 from benchmarks.real_size.races import ALONE
 from benchmarks.real_size.rivals import FP16, FP32, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
@@ -33,7 +33,7 @@ class Timed(NamedTuple):
 def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield trials(runs)
     yield step_trials(runs)
-    yield losses(runs)
+    yield from (losses(runs, task) for task in rivals.REPEATED)
     yield from (times(runs, each) for each in timed(runs))
     for run in runs_of(rivals.gradients(), runs):
         counts = f"{run['different']:,} of {run['compared']:,} gradient values"
@@ -62,28 +62,27 @@ def step_trials(runs: Sequence[Run]) -> str:
     return report.markdown(["model", "trial", "step behind link 10, s"], rows)
 
 
-def losses(runs: Sequence[Run]) -> str:
+def losses(runs: Sequence[Run], task: str) -> str:
+    repeated = rivals.REPEATED[task]
+    others = FP16, rivals.RANK_ONE, *rivals.TUNED.get(task, ()), *rivals.OURS, rivals.DOSE
     rows = []
-    for task, repeated in rivals.REPEATED.items():
-        others = rivals.RANK_ONE, *rivals.TUNED.get(task, ()), *rivals.OURS, rivals.DOSE
-        for contender in FP32, repeated, FP16, *others:
-            gap = measures.gap_of(runs, task, contender)
-            if gap is None:
-                continue
-            own = runs_of((contender.job(task, seed) for seed in SEEDS), runs)
-            difference = f"{gap.mean:+.3f} ± {gap.margin:.3f}".removesuffix(" ± nan")
-            rows.append(
-                [
-                    TASKS[task].model,
-                    "fp32, repeated" if contender == repeated else contender.title,
-                    str(Job.of(own[0]).steps),
-                    ", ".join(f"{measures.loss_of(run):.3f}" for run in own),
-                    "" if contender == FP32 else difference,
-                    f"{fmean(run['test'] for run in own):.1f}",
-                ]
-            )
+    for contender in FP32, repeated, *others:
+        gap = measures.gap_of(runs, task, contender)
+        if gap is None:
+            continue
+        own = [run_of(contender.job(task, seed), runs) for seed in SEEDS]
+        difference = f"{gap.mean:+.3f} ± {gap.margin:.3f}".removesuffix(" ± nan")
+        rows.append(
+            [
+                "fp32, repeated" if contender == repeated else contender.title,
+                str(contender.job(task, SEEDS[0]).steps),
+                ", ".join(f"{measures.loss_of(run):.3f}" if run else "-" for run in own),
+                "" if contender == FP32 else difference,
+                f"{fmean(run['test'] for run in own if run):.1f}",
+            ]
+        )
     headings = "steps", "held-out loss of each seed", "minus fp32's", "accuracy, %"
-    return report.markdown(["model", "method", *headings], rows)
+    return report.markdown([TASKS[task].model, *headings], rows)
 
 
 def timed(runs: Sequence[Run]) -> Iterator[Timed]:

@@ -108,7 +108,8 @@ def test_a_race_counts_only_whole_and_only_with_runs_that_took_turns() -> None:
 
 def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "results.md").read_text()
-    assert f"\n\n{rivals_report.losses(RUNS)}\n\n" in page
+    for task in "gpt", "vit-once":
+        assert f"\n\n{rivals_report.losses(RUNS, task)}\n\n" in page
     timed = list(rivals_report.timed(RUNS))
     assert [each.race for each in timed] == list(races.RACES)
     for each in timed:

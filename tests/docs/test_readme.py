@@ -5,9 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-from itertools import product
 from pathlib import Path
-from statistics import fmean
 
 import pytest
 import torch
@@ -15,13 +13,11 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
-from benchmarks.real_size import report
-from benchmarks.real_size.jobs import Job
-from benchmarks.real_size.studies import METHODS, low_rank, run_of
+from benchmarks.real_size import report, rivals_report
+from benchmarks.real_size.studies import low_rank, run_of
 from consensus_opt.cli import estimates, units
 
 README = (ROOT / "README.md").read_text()
-HEADLINE = "resnet", "torchrun"
 
 
 @pytest.mark.slow
@@ -59,20 +55,14 @@ def has_figures(page: str, topic: str, *figures: str) -> bool:
     return any(all(figure in rest for figure in figures) for rest in numbers)
 
 
-def test_the_headline_is_that_of_resnet_50_under_torchrun() -> None:
+def test_the_headline_has_the_times_of_the_default_method_and_of_its_rivals() -> None:
     runs = store.read(report.KEPT)
-    rows = [row.runs for row in report.timed(runs) if (row.task, row.launcher) == HEADLINE]
-    assert len(rows) == 2
-    for found in rows:
-        gains = (
-            f"{report.seconds(found[rival]) / report.seconds(found[ours]):.1f}"
-            for rival, ours in product(("fp32", "fp16"), METHODS)
-        )
-        assert has_figures(README, f"At {found['fp32']['mbit']} Mbit/s", *gains)
-
-    jobs = (Job(*HEADLINE, method, seed=0) for method in (*METHODS, "fp32"))
-    accuracies = (f"{fmean(report.by_seed(runs, job, 'test').values()):.1f}" for job in jobs)
-    assert has_figures(README, "an accuracy of", *accuracies)
+    timed = next(rivals_report.timed(runs))
+    times = dict(re.findall(r"^\| (.+?) \|.*\*\*(.+)\*\*", rivals_report.times(runs, timed), re.M))
+    shown = (times[name] for name in ("`controlled_streaming()`", "PowerSGD in bf16", "fp16"))
+    assert has_figures(README, "from scratch", str(timed.race.mbit))
+    assert has_figures(README, "reached DDP's loss", *shown)
+    assert has_figures(README, "local SGD", times["local SGD"])
     minutes = (f"{report.seconds(run_of(job, runs)) / 60:.1f}" for job in low_rank())
     assert has_figures(README, "PowerSGD", *minutes)
 
