@@ -43,7 +43,14 @@ def finding(run: Run) -> Finding:
     text = f"{sender(run).capitalize()} sent {scaled(sent, 'B')}"
     if ddp > 0:
         text += f", {percent(sent / ddp)} of the {scaled(ddp, 'B')} that DDP would have sent"
-    if averaged := np.nansum(rounds["gradient_bytes"]):
+    averaged = np.nansum(rounds["gradient_bytes"])
+    starts = len(np.unique(rounds["started"]))
+    if 0 < averaged <= starts * rounds["ddp_step_bytes"].max():
+        text += (
+            f". That includes {scaled(averaged, 'B')} of gradients that were averaged once per "
+            "start, which is normal under consensus-opt run"
+        )
+    elif averaged:
         text += (
             f". That includes {scaled(averaged, 'B')} of gradients that were the same on all "
             "workers: remove the all-reduce that the script still makes, or give each rank its own "

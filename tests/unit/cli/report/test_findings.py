@@ -231,3 +231,12 @@ def test_in_older_records_only_max_exchanges_can_hold_control_back(tmp_path: Pat
     older = (SAMPLES / "0.1.0" / "consensus_control.jsonl").read_text()
     (path := tmp_path / "rounds.jsonl").write_text(older.replace("0.0001,", "1e-30,"))
     assert "Raise the limit max_exchanges=2" in said(path)
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_one_step_of_averaged_gradients_is_no_fault(steps: int, tmp_path: Path) -> None:
+    first, *later = by_formula(TWENTY)
+    first = replace(first, gradient_bytes=steps * first.ddp_step_bytes)
+    text = said(write(tmp_path / "run.jsonl", [first], later))
+    assert ("normal under consensus-opt run" in text) == (steps == 1)
+    assert ("remove the all-reduce" in text) == (steps == 2)
