@@ -227,6 +227,21 @@ def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, pa
     assert f"\n\n{table(runs)}\n\n" in page
 
 
+@pytest.mark.parametrize(
+    ("table", "file", "cells"),
+    [
+        (real_size.tuning, "real_size.json", "| ResNet-50 | `--lr 0.02` | 90.04 | 0.341 |"),
+        (real_size.scatter, "real_size.json", "| 83.83, not run, not run | 83.83 | -1.83 |"),
+        (quality.variants, "quality.json", "(tolerance=2)` | -0.037 ± 0.012 | 1/33; 12% | 3 |"),
+    ],
+    ids=["tuning", "scatter", "variants"],
+)
+def test_a_table_that_only_its_command_prints_has_the_results(
+    table: Callable[..., str], file: str, cells: str
+) -> None:
+    assert cells in table(store.read(ROOT / "benchmarks" / "results" / file))
+
+
 def test_each_page_is_in_the_navigation() -> None:
     def leaves(entry: object) -> Iterator[object]:
         if isinstance(entry, dict | list):
