@@ -8,6 +8,9 @@ page lists what it shows in markers, and only the text between them is replaced:
 
 Paths start in ``consensus_opt``. Members of a class follow its colon, and a module stands for its
 docstring. griffe parses the sources without importing them, so no backend has to be installed.
+
+Two things are left to ``help()``: a ``Note:`` section, which has internals or what a guide says
+too, and the errors of a wrong call, whose messages say what to change.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ _ROLE = re.compile(r":(?:class|func|meth|mod):`~?([\w.]+)`")
 _UNBREAKABLE = re.compile(r"`[^`]+`| (?=[-+*>#]|\d+\. )")
 """Code, and a space after which a new line would start a list, a quotation or a heading."""
 _LISTS = {"parameters": "Arguments", "attributes": "Attributes", "raises": "Raises"}
+_PLAIN_TYPES = {"bool", "int", "float", "str"}
+_WRONG_CALL = {"TypeError", "ValueError", "RuntimeError", "ImportError"}
 
 
 def pages() -> dict[Path, str]:
@@ -108,9 +113,18 @@ def _docstring(obj: griffe.Object) -> Iterator[str]:
             yield from _paragraphs(section.value)
         elif kind == "returns":
             yield _wrap(f"Returns: {section.value[0].description}")
-        else:
+        elif items := _listed(section):
             yield f"{_LISTS[kind]}:"
-            yield "\n".join(_item(_label(each), each.description) for each in section.value)
+            yield "\n".join(_item(_label(each), each.description) for each in items)
+
+
+def _listed(section: griffe.DocstringSection) -> list[griffe.DocstringElement]:
+    """Return the items of a section that the reference shows."""
+    if section.title == "Note":
+        return []
+    if section.kind.value == "raises":
+        return [each for each in section.value if str(each.annotation) not in _WRONG_CALL]
+    return list(section.value)
 
 
 def _label(item: griffe.DocstringElement) -> str:
@@ -118,6 +132,8 @@ def _label(item: griffe.DocstringElement) -> str:
     if name is None:  # an exception
         return f"`{annotation}`"
     is_useful = annotation and str(annotation) != "Any" and not name.startswith("*")
+    if str(annotation) in _PLAIN_TYPES and getattr(item, "value", None) is not None:
+        is_useful = False  # the default in the signature shows it
     return f"`{name}` (`{annotation}`)" if is_useful else f"`{name}`"
 
 

@@ -51,18 +51,7 @@ def find_transport(
 ) -> Transport:
     """Return a transport over the backend that runs in this process.
 
-    The first of these that holds decides:
-
-    1. torch.distributed is initialised: its default group.
-    2. Horovod is initialised: all its ranks, over a gloo group of our own if one connects.
-    3. MPI runs, and has several ranks: ``MPI.COMM_WORLD``.
-    4. A launcher of MPI programs (mpirun, mpiexec, srun) started several processes: MPI is started.
-    5. Another launcher started several processes: an error, because they are not connected.
-    6. A single worker.
-
-    If several of the first three hold, they must agree on rank and size. A backend that reports a
-    size of 1 is an error if a launcher started several processes. Of nested launchers the innermost
-    counts; it is an error if neither their variables nor a backend tell which one that is.
+    It prefers torch.distributed to Horovod, and Horovod to MPI.
 
     Args:
         timeout: Seconds to wait for a peer; the job's own timeout if None.
@@ -73,6 +62,22 @@ def find_transport(
     Raises:
         RuntimeError: If backends or launchers disagree, or several processes are not connected.
         ImportError: If mpirun started this process, and mpi4py is missing.
+
+    Note:
+        The first of these that holds decides:
+
+        1. torch.distributed is initialised: its default group.
+        2. Horovod is initialised: all its ranks, over a gloo group of our own if one connects.
+        3. MPI runs, and has several ranks: ``MPI.COMM_WORLD``.
+        4. A launcher of MPI programs (mpirun, mpiexec, srun) started several processes: MPI is
+           started.
+        5. Another launcher started several processes: an error, because they are not connected.
+        6. A single worker.
+
+        If several of the first three hold, they must agree on rank and size. A backend that reports
+        a size of 1 is an error if a launcher started several processes. Of nested launchers the
+        innermost counts; it is an error if neither their variables nor a backend tell which one
+        that is.
     """
     backends = running_backends()
     running = [Candidate(name, *_TRANSPORTS[name], *ranks) for name, ranks in backends.items()]

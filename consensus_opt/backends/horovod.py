@@ -69,9 +69,7 @@ class HorovodPeerError(PeerError, hvd.HorovodInternalError):  # type: ignore[mis
 class HorovodTransport(BackendTransport):
     """Workers are the ranks of a Horovod process set.
 
-    Creating one is a collective call over the ranks of the set. Rank 0 then hosts a TCPStore for
-    the liveness check after a failure. If a rank cannot reach that store, errors report a missing
-    peer without naming it.
+    Creating one is a collective call over the ranks of the set.
 
     Args:
         process_set: The process set; all ranks if not given. ``rank`` and ``size`` count within it.
@@ -83,6 +81,10 @@ class HorovodTransport(BackendTransport):
         ValueError: If this rank is not in the set.
         RuntimeError: If Horovod is not initialised.
         PeerError: If the other ranks do not create theirs.
+
+    Note:
+        Rank 0 hosts a TCPStore for the liveness check after a failure. If a rank cannot reach that
+        store, errors report a missing peer without naming it.
     """
 
     backend = BACKEND

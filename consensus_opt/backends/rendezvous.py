@@ -28,9 +28,7 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
     """Initialise torch.distributed under any launcher; its ``env://`` supports only torchrun.
 
     Rank and size come from the launcher's variables. The address is ``MASTER_ADDR:MASTER_PORT``;
-    under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set. Brackets
-    around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun sets it.
-    Rank 0 listens only on that address, if it can tell which of its own the others will use.
+    under an MPI launcher with mpi4py, rank 0 chooses and broadcasts one if none is set.
 
     Args:
         backend: As for ``torch.distributed.init_process_group``.
@@ -40,6 +38,11 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
         RuntimeError: If no launcher started this process, launchers disagree, or the address is
             missing.
         PeerError: If the ranks do not meet in time. Names the address, the rank and the size.
+
+    Note:
+        Brackets around an IPv6 address are optional. For NCCL, ``LOCAL_RANK`` is set as torchrun
+        sets it. Rank 0 listens only on that address, if it can tell which of its own the others
+        will use.
     """
     timeout = seconds(timeout)
     if (launch := place()) is None:

@@ -55,13 +55,13 @@ class TorchTransport(BackendTransport):
             timeout of ``group`` or of the default group, whichever is longer.
         bucket_bytes: Size of a message.
 
-    Attributes:
-        group: The process group that was given; messages use a private group over the same ranks.
-        started: Asynchronous operations that may be in flight.
-
     Raises:
         ValueError: If this rank is not in the group, or a number is not positive.
         RuntimeError: If torch.distributed is not initialised.
+
+    Note:
+        The attribute ``group`` is the process group that was given; messages use a private group
+        over the same ranks. ``started`` holds the asynchronous operations that may be in flight.
     """
 
     def __init__(

@@ -6,12 +6,13 @@
     FOLDER/step-00001200/mean.pt             the state dict of the mean model
     FOLDER/step-00001200/complete.pt         the number of workers, written last
 
-Each file is renamed into place, so that a crash leaves no partial file. Frozen tensors that are
-identical on all workers are stored only in ``mean.pt``, or in a ``frozen.pt`` on a node that cannot
-see that file. So are the weights under ``quantized_gradients()``, where each rank has a file for
-its residuals, and each disk has one ``optimizer.pt``.
-
 ``save``, ``load`` and ``save_mean`` are collective. If one rank fails in them, all ranks raise.
+
+Note:
+    Each file is renamed into place, so that a crash leaves no partial file. Frozen tensors that are
+    identical on all workers are stored only in ``mean.pt``, or in a ``frozen.pt`` on a node that
+    cannot see that file. So are the weights under ``quantized_gradients()``, where each rank has a
+    file for its residuals, and each disk has one ``optimizer.pt``.
 """
 
 from __future__ import annotations
@@ -117,8 +118,7 @@ def load(
     continues bitwise identically.
 
     With a different number, every worker starts from the mean model, and worker m
-    takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``. The clock
-    continues; the cycle of a time-varying topology and the state of the control are reset.
+    takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``.
 
     Args:
         folder: The folder passed to :func:`save`, or one checkpoint's folder, even if renamed.
@@ -129,6 +129,10 @@ def load(
     Raises:
         FileNotFoundError: On every rank, if one of them sees no complete checkpoint.
         RuntimeError: On every rank, if one could not read; chained to its own error on that rank.
+
+    Note:
+        With a different number of workers the clock continues; the cycle of a time-varying topology
+        and the state of the control are reset.
     """
     _check(optimizer, "load")
     return optimizer.workers.atomically(partial(_load, folder, model, optimizer, step))

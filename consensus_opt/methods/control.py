@@ -134,24 +134,24 @@ class Fixed(Control):
 class KeepBelow(Control):
     """Exchange until the consensus distance is at most its target.
 
-    A round makes the fewest exchanges, at least one, after which the distance will be at most the
-    target, with a margin of two standard errors. If ``max_exchanges`` do not reach the target, the
-    round ends after them and training goes on. Outside ``during`` a round makes one exchange.
-
-    Source: Kong et al., "Consensus Control for Decentralized Deep Learning", ICML 2021 (the rule:
-    repeat exchanges until the distance is below the target). Predicting their number from sketches
-    is ours, and so are the margin and the cap.
+    It is the control of ``consensus_control()``, which explains the other arguments.
 
     Args:
-        target: Upper limit for Xi: a number, or a value such as ``GradientNorm(0.25)``.
-        during: The phase of training with control, as two fractions of ``total_steps``. By default
-            the first half, where the distance matters most.
-        max_exchanges: Maximum number of exchanges per round. Above 1,000,000 there is no limit,
-            and a round raises ``ValueError`` if the target cannot be reached.
         meter: How Xi is measured.
 
     Raises:
         ValueError: If ``during`` is not an interval within [0, 1].
+
+    Note:
+        A round makes the fewest exchanges, at least one, after which the distance will be at most
+        the target, with a margin of two standard errors. If ``max_exchanges`` do not reach the
+        target, the round ends after them and training goes on. Above 1,000,000 there is no limit,
+        and a round raises ``ValueError`` if the target cannot be reached. Outside ``during`` a
+        round makes one exchange. Its default is the first half, where the distance matters most.
+
+        Source: Kong et al., "Consensus Control for Decentralized Deep Learning", ICML 2021 (the
+        rule: repeat exchanges until the distance is below the target). Predicting their number from
+        sketches is ours, and so are the margin and the cap.
     """
 
     target: float | Target

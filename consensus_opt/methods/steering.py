@@ -21,10 +21,11 @@ from consensus_opt.topology.mixing_matrix import check_limit
 class Steering(Control):
     """The control of ``controlled_streaming()``, which explains its arguments.
 
-    After each step, ``level <- level * (distance / target)^0.1``. Up to 1, the level is the
-    fraction of the model that an overlapped step sends. Above 1, the step blocks for one message of
-    up to 4 bits per parameter. Over a graph, and with ``target`` or ``share``, it blocks for
-    several exchanges of one bit instead.
+    Note:
+        After each step, ``level <- level * (distance / target)^0.1``. Up to 1, the level is the
+        fraction of the model that an overlapped step sends. Above 1, the step blocks for one
+        message of up to 4 bits per parameter. Over a graph, and with ``target`` or ``share``, it
+        blocks for several exchanges of one bit instead.
     """
 
     target: float | None = None

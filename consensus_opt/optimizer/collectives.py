@@ -35,9 +35,6 @@ class Collectives(Connection):
     ) -> Iterator[int]:
         """Iterate over the steps of the whole training, from the current clock up to ``stop``.
 
-        Where ``CONSENSUS_OPT_STORE`` is set, the node starts or joins an elastic job here, and
-        admits others between steps.
-
         Args:
             stop: The clock at which training ends; it is also ``total_steps``.
             *stateful: Objects whose ``state_dict()`` a joining node needs, such as schedulers.
@@ -49,6 +46,10 @@ class Collectives(Connection):
         Raises:
             RankMismatchError: If the elastic job has another name, model or method.
             PeerError: If that job has ended, or its store does not answer in time.
+
+        Note:
+            Where ``CONSENSUS_OPT_STORE`` is set, the node starts or joins an elastic job here, and
+            admits others between steps.
         """
         return steps(self._keeper, self, stop, stateful, by_time, every)
 
@@ -112,8 +113,10 @@ class Collectives(Connection):
     def consensus_distances(self) -> dict[str, float]:
         """Return Xi of each parameter by its name, exactly; a collective call.
 
-        Names are those of ``model``; without one, ``"GROUP.INDEX"`` in the parameter groups. Their
-        squares add up to the square of :meth:`consensus_distance`.
+        Names are those of ``model``; without one, ``"GROUP.INDEX"`` in the parameter groups.
+
+        Note:
+            Their squares add up to the square of :meth:`consensus_distance`.
         """
         names = {
             id(p): f"{g}.{i}"

@@ -262,14 +262,16 @@ class ConsensusOptimizer(Collectives):
     def step(self, *arguments: Any, **keywords: Any) -> Any:
         """Take a step of the inner optimizer, and communicate if a round is due.
 
-        The inner optimizer gets the arguments, usually a closure, and its result is returned. With
-        local steps, an overflow under ``GradScaler`` skips the inner step on this rank only; the
-        round still runs, because the other ranks are in it.
+        The inner optimizer gets the arguments, usually a closure, and its result is returned.
 
         Raises:
             RankMismatchError: If ranks differ in parameters, method or clock.
             NotFiniteError: If a worker would send NaN or infinity to the others in a round.
             PeerError: If a peer died or did not answer in time.
+
+        Note:
+            With local steps, an overflow under ``GradScaler`` skips the inner step on this rank
+            only; the round still runs, because the other ranks are in it.
         """
         arguments = () if arguments == (None,) else arguments
         keywords = {} if keywords == {"closure": None} else keywords
@@ -390,9 +392,10 @@ class ConsensusOptimizer(Collectives):
     def reset_memory(self) -> None:
         """Reset the method's state after loading weights alone; call it on all ranks.
 
-        It resets what refers to the old weights: the outer optimizer and its start point, the
-        moving centre, error feedback, control variates, and a round in flight. The clock and the
-        inner optimizer are unchanged. It does not communicate.
+        Note:
+            It resets what refers to the old weights: the outer optimizer and its start point, the
+            moving centre, error feedback, control variates, and a round in flight. The clock and
+            the inner optimizer are unchanged. It does not communicate.
         """
         self._keeper.reset_memory()
 

@@ -29,8 +29,11 @@ from consensus_opt.topology.mixing_matrix import (
 class Topology(ABC):
     """A communication graph with weights, for every supported number of workers.
 
-    Topologies compare by value, can be pickled, and have a complete ``repr``. Subclasses are frozen
-    dataclasses, because matrices are cached by their fields. The limit is 2^24 workers.
+    Subclasses must be frozen dataclasses.
+
+    Note:
+        Topologies compare by value, can be pickled, and have a complete ``repr``. Matrices are
+        cached by their fields. The limit is 2^24 workers.
     """
 
     def validate(self, n: int) -> None:

@@ -57,16 +57,18 @@ def initialize(
 ) -> tuple[Any, Any, Any, Any]:
     """Create an engine as ``deepspeed.initialize`` does, with the same arguments; collective.
 
-    The ``"consensus"`` block of the configuration names a ``"method"``. Its further keys are the
-    method's arguments, and ``"replica_size"``, ``"total_steps"``, ``"timeout"``, ``"broadcast"``
-    and ``"telemetry"`` as for ConsensusOptimizer. The last may also be the path of a file.
-
     After ``import consensus_opt``, DeepSpeed's own ``initialize`` reads the block too. This one
     also requires the block, and links each worker's checkpoints from ``save_dir/replica_M``.
 
     Raises:
         ImportError: If DeepSpeed is not installed, older than 0.19, or lacks a name that is used.
         ValueError: If the arguments or the configuration ask for what cannot work here.
+
+    Note:
+        The ``"consensus"`` block of the configuration names a ``"method"``. Its further keys are
+        the method's arguments, and ``"replica_size"``, ``"total_steps"``, ``"timeout"``,
+        ``"broadcast"`` and ``"telemetry"`` as for ConsensusOptimizer. The last may also be the path
+        of a file.
     """
     return start(dict(locals()), replica_links=True)
 
@@ -120,10 +122,11 @@ def start(
 def consensus_of(engine: Any) -> EngineOptimizer:
     """Return the ConsensusOptimizer of an engine that ``initialize`` created.
 
-    ``with consensus_of(engine).averaged():`` evaluates the mean model, at every ZeRO stage.
-
     Raises:
         TypeError: If the engine was created without the block.
+
+    Note:
+        ``with consensus_of(engine).averaged():`` evaluates the mean model, at every ZeRO stage.
     """
     found = vars(engine).get(_ATTRIBUTE) if hasattr(engine, "__dict__") else None
     if not isinstance(found, EngineOptimizer):

@@ -59,12 +59,14 @@ def method_from_json(settings: Mapping[str, Any]) -> Method:
 
         method_from_json({"method": "dppf", "lam": {"type": "Constant", "value": 0.5}})
 
-    ``Class(key=value)`` is written ``{"type": "Class", "key": value}``, and ``math.inf`` is
-    ``"inf"``. ``"replace"`` holds fields of the :class:`Method`, as for ``dataclasses.replace``.
-    Names may have capitals, and a key that begins with ``_``, ``#`` or ``//`` is a comment.
-
     Raises:
         ValueError: If a key is unknown or missing, or a value is not allowed; advises JSON.
+
+    Note:
+        ``Class(key=value)`` is written ``{"type": "Class", "key": value}``, and ``math.inf`` is
+        ``"inf"``. ``"replace"`` holds fields of the :class:`Method`, as for
+        ``dataclasses.replace``. Names may have capitals, and a key that begins with ``_``, ``#`` or
+        ``//`` is a comment.
     """
     return read(tidied(settings), {}, make)
 

@@ -62,8 +62,7 @@ class DistributedOptimizer(ConsensusOptimizer):
 
     Gradients are final when ``backward()`` returns, and calls of ``synchronize()`` and
     ``skip_synchronize()`` may stay. ``hvd.broadcast_optimizer_state`` sends the method's state too,
-    but only at the start or after a load. Under ``hvd.elastic``, the first step after each reset
-    takes the latest clock, and restarts the controller and the topology's cycle.
+    but only at the start or after a load.
 
     Args:
         optimizer: Any optimizer, also a ``horovod.torch.DistributedOptimizer(process_set=node)``,
@@ -85,6 +84,10 @@ class DistributedOptimizer(ConsensusOptimizer):
         transport: The backend between workers: "gloo", "horovod" or a ``Transport``. The default is
             "gloo", except between more than two workers of a Horovod that runs over MPI.
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
+
+    Note:
+        Under ``hvd.elastic``, the first step after each reset takes the latest clock, and restarts
+        the controller and the topology's cycle.
     """
 
     def __init__(

@@ -27,14 +27,16 @@ from consensus_opt.transports.transport import Transport
 class Recompute:
     """BatchNorm statistics of the mean model, from one pass over data on all workers.
 
-    Each worker runs its own batches through the model in training mode, without gradients; the
-    statistics are then averaged over all batches of all workers, so that every worker has the same,
-    also where numbers of batches differ. ``torch.optim.swa_utils.update_bn`` does the pass.
-
     Args:
         batches: This worker's batches, for example its training loader: inputs, or tuples that
             start with the inputs.
         device: Where inputs are sent before the model takes them; None leaves them where they are.
+
+    Note:
+        Each worker runs its own batches through the model in training mode, without gradients; the
+        statistics are then averaged over all batches of all workers, so that every worker has the
+        same, also where numbers of batches differ. ``torch.optim.swa_utils.update_bn`` does the
+        pass.
     """
 
     batches: Iterable[Any]
