@@ -2,6 +2,12 @@
 
 ``self.state`` is the current state. ``at`` is a copy with the clock of one round: one step ahead
 with ``overlap``, and behind when a resumed run relaunches a round.
+
+The script may make another call while a round is in flight. ``state_dict()`` saves the round, and a
+resumed run completes it. ``load_state_dict()`` and ``reset_memory()`` discard it. With ``delay``
+the round belongs to a completed step, so ``averaged()``, ``eval()``, ``checkpoint.save()`` and
+``synchronize()`` apply it first. With ``overlap`` or a streaming method it belongs to the next
+step, so it stays in flight, except that ``synchronize()`` discards it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Under plain ZeRO each value has one owner, so such a script still trains one model. Here it has an
 owner in each worker. DeepSpeed's setters write through ``.data``, which no version counter shows,
 and a single rank may call them. So the workers compare a checksum before every update.
+
+Slices that differ are averaged again in a blocking exchange, with their own residuals.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A bucket starts when the node has reduced it, and the mean replaces the shard in place.
 To save memory few buckets are in flight, so a rank may wait inside the pass. All ranks follow one
-plan of whole parameters, so that this cannot deadlock with the collectives inside a node.
+plan of whole parameters, also of those of which they hold nothing. Otherwise two ranks of different
+nodes could each wait for a rank that waits in a collective of its own node.
 
 ZeRO ends its reduction with an *epilogue*, which reduces the remaining gradients and collects this
 rank's shard in ``averaged_gradients``. The exchange is completed right after that epilogue.

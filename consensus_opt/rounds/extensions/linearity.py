@@ -6,6 +6,9 @@ With any momentum and weight decay, the update u of such an optimizer obeys
 
 with the same coefficients for all values of a parameter group. A least-squares fit of these leaves
 much of the update unexplained if the optimizer is adaptive, by value, by tensor or by matrix.
+
+The fit is not possible with ZeRO, sparse gradients or half-precision weights. There a setting named
+``betas`` or ``eps`` decides.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 It measures whether the optimizer is adaptive (``linearity.py``), and the shortfall
 (``methods/motion.py``). In a blocking step an adaptive optimizer may exceed its peak learning rate.
 SGD needs no rescaling.
+
+In an overlapped step, in the warm-up and under ``torch.compile``, the cap on the learning rate is
+the schedule's peak so far, as in ``translation.py``.
 """
 
 from __future__ import annotations

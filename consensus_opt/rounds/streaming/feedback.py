@@ -2,6 +2,9 @@
 
 It learns only then, also if the headers came earlier. So a round that is resumed, or runs in
 ``join()``, leads to the same decisions.
+
+The reference copy must be bitwise identical on all ranks. So each header has a checksum of it, and
+the workers rebuild it if the checksums differ.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ GPU need not be waited for. Four frozen rules decide what a write leads to:
 - Other writes rebuild the reference of the compression, unless they are frequent (``are_rare``).
 - So does a jump of the parameters, which finds large writes among routine ones (``with_lag``).
 - Loaded weights reset the method's state, unless loads are frequent (``is_routine_load``).
+
+A write clears a flag on the device, so that the round leaves the parameters alone. The next header
+tells all ranks to rebuild the reference.
+
+A series becomes routine after 3 writes if they are 4 steps apart, and after 24 if they are 7 apart.
 """
 
 from __future__ import annotations
