@@ -14,6 +14,9 @@ Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the to
 - ``store``: the keys in torch's ``TCPStore``.
 - ``schema``: checks JSON from the store or a peer against a type.
 - ``waiter``: makes torch's blocking calls interruptible.
+
+The nodes never unpickle what they receive, and they reject malformed data. These checks only catch
+accidents, so the network has to be trusted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Chooses workers whose ZeRO shards fit into memory, and says what that does to each rank."""
+"""Chooses workers whose ZeRO shards fit into memory, and says what that does to each rank.
+
+The estimate covers one engine's weights, gradients and optimizer, and the method's buffers. It has
+to fit the smallest GPU. An offloaded optimizer, or a job on CPUs, has to fit the main memory that
+the ranks of a node share. If only a worker of all ranks fits, the job trains as without the prefix.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The options of ``consensus-opt run``, as ``cli/_run.py`` passes them on in the environment."""
+"""The options of ``consensus-opt run``, as ``cli/_run.py`` passes them on in the environment.
+
+The text of ``--method`` is parsed and never evaluated.
+"""
 
 from __future__ import annotations
 

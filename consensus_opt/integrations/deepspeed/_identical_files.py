@@ -1,6 +1,8 @@
 """Stores the files that identical workers have in common once, as hard links inside a tag's folder.
 
 Each worker saves its own files first, because buffers and ``client_state`` may differ between them.
+
+All files stay separate on a disk without hard links, and with DeepSpeed's decoupled writer.
 """
 
 from __future__ import annotations

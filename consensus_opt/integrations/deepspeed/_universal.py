@@ -2,6 +2,11 @@
 
 One rank for each disk converts it to a temporary universal checkpoint, from which DeepSpeed loads
 the new shards. The saved files are only read.
+
+Shards that are on other nodes' disks are fetched first.
+
+Workers that differ continue from their mean weights, with worker 0's optimizer state and buffers.
+On node-local disks they continue from worker 0.
 """
 
 from __future__ import annotations

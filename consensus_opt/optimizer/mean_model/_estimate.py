@@ -3,6 +3,10 @@
 That is accurate while the workers are close to the compressor's reference, which a load or another
 write of the script can change. So each tensor's estimate is checked against the exact mean of a
 sample, and a tensor that fails is left for the all-reduce in full precision.
+
+A tensor fails if its estimate is further from the exact mean than the workers are, or has lost a
+zero. ``synchronize()``, the measures of sharpness and nodes that join an elastic job always get the
+exact mean.
 """
 
 from __future__ import annotations
