@@ -1,7 +1,7 @@
 """Train a PyTorch model on several nodes over a slow network.
 
 :class:`ConsensusOptimizer` wraps an optimizer with a *method*. Under ``quantized_gradients()`` the
-workers stay identical, and send their gradients in 4 or 8 bits. Under ``controlled_streaming()``,
+workers stay identical, and send gradients in 2, 4 or 8 bits. Under ``controlled_streaming()``,
 ``consensus_control()``, ``dppf()`` and the others they take local steps, and average their models.
 """
 

@@ -52,7 +52,7 @@ except ValueError as error:
 )
 @click.option(
     "--bits",
-    type=click.Choice(["4", "8"]),
+    type=click.Choice(["2", "4", "8"]),
     help="Bits per value of the quantized gradients, without --method.  [default: 4]",
 )
 @click.option(

@@ -58,9 +58,9 @@ class Method:
         outer: An optimizer that steps once per round, along the change of the average.
         parts: Split the parameters into parts, which rounds average in turn.
         translate: Rescale the optimizer's settings from the global batch to that of one worker.
-        gradient_bits: Keep the workers identical, by averaging their gradients in 4 or 8 bits.
+        gradient_bits: Keep the workers identical, by averaging their gradients in 2, 4 or 8 bits.
             There are no rounds then, so all other fields keep their defaults.
-        column_scales: False turns off the scale that 4 bits give each column of a matrix. Only that
+        column_scales: False turns off the scale of each column of a matrix. Only that
             is stored, and otherwise None, so that ``replace`` can change the bits.
         check_identical: False turns off the check that quantized gradients keep workers identical.
         exact_mean: False sends the mean model in 4 bits, if all workers exchange one-bit messages.
@@ -257,20 +257,20 @@ class Method:
                 f"column_scales is {given!r}; it must be True or False; write "
                 "quantized_gradients(column_scales=False)"
             )
-        if given and bits != 4:
+        if given and bits not in (2, 4):
             raise ValueError(
-                f"column_scales is {given!r}, which only gradients in 4 bits take, and bits is "
-                f"{bits}; leave it out, or write quantized_gradients(bits=4)"
+                f"column_scales is {given!r}, which only gradients in 2 or 4 bits take, and bits "
+                f"is {bits}; leave it out, or write quantized_gradients(bits=4)"
             )
-        is_off = bits == 4 and given is not None and not given
+        is_off = bits in (2, 4) and given is not None and not given
         object.__setattr__(self, "column_scales", False if is_off else None)
 
     def _check_gradient_bits(self) -> None:
         if (bits := self.gradient_bits) is None:
             return
-        if bits not in (4, 8):
+        if bits not in (2, 4, 8):
             raise ValueError(
-                f"bits is {bits!r}; it must be 4 or 8; write quantized_gradients(bits=4)"
+                f"bits is {bits!r}; it must be 2, 4 or 8; write quantized_gradients(bits=4)"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
         own = ("gradient_bits", "column_scales", "check_identical")

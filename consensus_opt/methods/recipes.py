@@ -97,17 +97,18 @@ def controlled_streaming(
 def quantized_gradients(
     bits: int = 4, *, column_scales: bool | None = None, check_identical: bool = True
 ) -> Method:
-    """Keep the workers identical, as DDP does, and send gradients between nodes in 4 or 8 bits.
+    """Keep the workers identical, as DDP does, and send gradients between nodes in 2, 4 or 8 bits.
 
     Args:
-        bits: 4 sends about 1/7.5 of DDP's bytes in fp32, and 8 sends 1/3.9.
+        bits: 4 sends about 1/7.5 of DDP's bytes in fp32, 8 sends 1/3.9, and 2 sends 1/14.
+            With 2 bits, a training may need more steps.
         column_scales: Scale each column of a matrix by a power of two, so that small gradients
-            survive beside large ones. It is on by default for 4 bits, and 8 bits do not take it.
+            survive beside large ones. It is on by default, except that 8 bits do not take it.
         check_identical: Compare checksums of the workers' parameters in a few early steps, after a
             load, and in every 128th step, and warn once if they differ. It changes no result.
     """
     if bits is None:
-        raise TypeError("bits is None; it must be 4 or 8; write quantized_gradients(bits=4)")
+        raise TypeError("bits is None; it must be 2, 4 or 8; write quantized_gradients(bits=4)")
     return Method(gradient_bits=bits, column_scales=column_scales, check_identical=check_identical)
 
 

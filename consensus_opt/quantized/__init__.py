@@ -1,4 +1,4 @@
-"""``quantized_gradients()``: identical workers that send their gradients in 4 or 8 bits.
+"""``quantized_gradients()``: identical workers that send their gradients in 2, 4 or 8 bits.
 
 A node averages a bucket of gradients in full precision. Each of its ranks then quantizes one shard,
 and exchanges it with its counterparts on the other nodes. All ranks decode the same bytes, so they

@@ -17,12 +17,18 @@ script has clipped, or one with another loss scale. Where ``g / step`` is 0, the
 stays. A block with inf or NaN has the scale NaN, and keeps all of ``e``. A subnormal ``g``, ``e``
 or quotient counts as 0, since some GPU kernels divide that way.
 
+With 2 bits, symmetric codes would use only three of the four levels. So the codes are -2, -1, 0 and
+1, and the scale has the sign that gives the block's largest magnitude a negative code. If ``far``
+is that magnitude, and ``near`` the largest one of the other sign, then ``|scale| = max(far / 2,
+near / 1.5)``. So no value is more than half a level away from a code.
+
 A message has rows of ``row_bytes(bits)``, run after run. A block's row holds its codes in two's
 complement, the first in the lowest bits, and then the scale. With column scales, a run's blocks
 follow its ``header_rows``. In place of codes these hold unsigned shifts: the j-th is that of column
 ``(start - origin + j) % columns``, up to the end of the last row. In place of a scale each holds
-the gradient's top, as an int16. A code times a step is exact in fp32, so every device decodes
-bitwise identical values, with or without fused multiply-adds.
+the gradient's top, as an int16. With 2 bits, each header row is sent as two: one with the lower two
+bits of its shifts, and one with the upper two. A code times a step is exact in fp32, so every
+device decodes bitwise identical values, with or without fused multiply-adds.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ Even 1/1024 of it is a normal number, so a mean does not depend on whether a CPU
 numbers to zero.
 """
 MAX_SUBNORMAL = 2.0**-126 - 2.0**-149
-MAX_SCALES = {4: 145 * 2.0**118, 8: 2.0**121}
+MAX_SCALES = {2: 255 * 2.0**119, 4: 145 * 2.0**118, 8: 2.0**121}
 """By bits, the largest scale whose levels are all finite in bf16."""
 _CPU_ROWS = 1 << 11
 """The number of blocks in a chunk on a CPU, which should fit into its cache."""
@@ -75,6 +81,12 @@ def row_bytes(bits: int) -> int:
     return BLOCK * bits // 8 + 2
 
 
+def code_range(bits: int) -> tuple[int, int]:
+    """Return the lowest and the highest code."""
+    highest = (1 << bits - 1) - 1
+    return (-2 if bits == 2 else -highest), highest
+
+
 def mean_factors(count: int) -> MeanFactors:
     """Return the factors for a mean of ``count`` terms."""
     power = 1 << (count - 1).bit_length()
@@ -88,12 +100,12 @@ class Codec:
     row_bytes(bits))``. Both are contiguous, and a message begins at an even address.
 
     Args:
-        bits: 4 or 8 for each value.
+        bits: 2, 4 or 8 for each value.
         runs: Disjoint runs in the order of the message, each with the fields of a ``Run``. Each is
             cut into blocks from its start.
         device: Where the tensors are.
-        column_scales: Whether to shift the columns, which takes 4 bits. Otherwise a message has no
-            headers, and the columns serve only to measure the error.
+        column_scales: Whether to shift the columns, which 8 bits cannot. Otherwise a message has
+            no headers, and the columns serve only to measure the error.
     """
 
     def __init__(
@@ -109,10 +121,11 @@ class Codec:
         self.column_scales = column_scales
         self.min_scale = MIN_STEP * 2**MAX_SHIFT if column_scales else MIN_STEP
         self.kept_levels = KEPT_LEVELS if column_scales else 1
-        self._header_rows = [run.header_rows for run in self.runs]
+        self._header_rows = [run.sent_header_rows(bits, column_scales) for run in self.runs]
         self._block_rows = [run.blocks for run in self.runs]
         self.blocks = sum(self._block_rows)
-        self.rows = self.blocks + sum(run.sent_header_rows(column_scales) for run in self.runs)
+        self.rows = self.blocks + sum(self._header_rows)
+        self._has_columns = any(run.width for run in self.runs)
         self._device = device
 
     @cached_property
@@ -174,7 +187,7 @@ class Codec:
 
     def _header(self, flat: Tensor, is_needed: bool) -> Header | None:
         """Return the column scales, if they are needed and any run has columns."""
-        if not any(self._header_rows):
+        if not self._has_columns:
             return None
         if is_needed:
             return self._shifts.header(flat)
@@ -199,7 +212,11 @@ class Codec:
         if header is None or blocks is message:
             return
         rows = torch.empty_like(message[self.blocks :])
-        _pack(header.shifts, header.tops, 4, rows)
+        if self.bits == 2:
+            _pack(header.shifts, header.tops, 2, rows[::2])
+            _pack(header.shifts >> 2, header.tops, 2, rows[1::2])
+        else:
+            _pack(header.shifts, header.tops, 4, rows)
         headers = torch.split(rows, self._header_rows)
         runs = torch.split(blocks, self._block_rows)
         torch.cat([*chain(*zip(headers, runs, strict=True))], out=message)
@@ -211,8 +228,11 @@ class Codec:
         sizes = [*chain(*zip(self._header_rows, self._block_rows, strict=True))]
         parts = torch.split(received, sizes, 1)
         rows = torch.cat(parts[::2], 1)
-        shifts = _unpack(rows[..., :-2], 4).int() & 0xF
+        shifts = _unpack(rows[..., :-2], self.bits).int() & (2**self.bits - 1)
         tops = rows[..., -2:].view(torch.int16).int()
+        if self.bits == 2:
+            shifts = shifts[:, ::2] | shifts[:, 1::2] << 2
+            tops = tops[:, ::2]
         return _Contents(Header(shifts, tops), torch.cat(parts[1::2], 1))
 
     def _encode(
@@ -224,7 +244,6 @@ class Codec:
         sums: Tensor | None = None,
     ) -> None:
         """Quantize one chunk by the formulas at the top of this module, mostly in place."""
-        levels = 2 ** (self.bits - 1) - 1
         shifted = factors if self.column_scales else None
         values = _flushed(values)
         if shifted is not None:
@@ -232,9 +251,11 @@ class Codec:
 
         # Find each block's scale.
         largest = values.abs().amax(1, keepdim=True)
-        scale = largest.div(torch.full_like(largest, levels))  # a GPU would multiply by 1 / levels
-        scale.nan_to_num_(0.0).clamp_(self.min_scale, MAX_SCALES[self.bits])
-        scale.view(torch.int32).add_(0xFFFF).bitwise_and_(-0x10000)  # this rounds up to bf16
+        lowest, highest = code_range(self.bits)
+        if self.bits == 2:
+            scale = self._signed_scale(values)
+        else:
+            scale = self._rounded_up(_divided(largest, highest))
         sent_scale = torch.where(largest < torch.inf, scale, torch.nan)
         step = scale if shifted is None else scale * shifted
 
@@ -248,13 +269,33 @@ class Codec:
 
         # Round, and keep what is lost for the next step.
         wanted = fed.add_(own)
-        codes = wanted.round().clamp_(-levels, levels)
+        codes = wanted.round().clamp_(lowest, highest)
         error = wanted.sub_(codes)
         if sums is not None:
             _measure(error, own, scale, factors if shifted is None else None, sums)
         residual.addcmul_(residual, is_sent, value=-1)  # this clears it where a value is sent
         residual.add_(error.add_(kept).mul_(step))
         _pack(codes, sent_scale.view(torch.int32) >> 16, self.bits, blocks)
+
+    def _signed_scale(self, values: Tensor) -> Tensor:
+        """Return each block's scale for 2 bits. Values below ``min_scale`` do not set its sign."""
+        above = values.amax(1, keepdim=True).clamp_(min=self.min_scale)
+        below = values.amin(1, keepdim=True).neg_().clamp_(min=self.min_scale)
+        far = torch.maximum(above, below)
+        near = torch.minimum(above, below)
+        size = self._rounded_up(torch.maximum(far / 2, _divided(near, 1.5)))
+        return torch.where(above > below, -size, size)
+
+    def _rounded_up(self, scale: Tensor) -> Tensor:
+        """Bring a scale into its range, and round it up to bf16, in place."""
+        scale.nan_to_num_(0.0).clamp_(self.min_scale, MAX_SCALES[self.bits])
+        scale.view(torch.int32).add_(0xFFFF).bitwise_and_(-0x10000)
+        return scale
+
+
+def _divided(values: Tensor, divisor: float) -> Tensor:
+    """Divide by a tensor. Given a number, a GPU would multiply by its rounded inverse."""
+    return values.div(torch.full_like(values, divisor))
 
 
 def _in_fp32(values: Tensor) -> Tensor:
@@ -294,6 +335,8 @@ def _mean(sent: Tensor, bits: int, factors: Tensor | None, out: Tensor | None = 
             total = torch.mul(codes, scales[0], out=codes if out is None else out)
         else:
             total.addcmul_(codes, scales[sender])
+    if bits == 2:
+        total.add_(0.0)  # the code 0 times a negative scale is -0, and this turns it into 0
     return total if after == 1 else total.mul_(after)
 
 
@@ -302,6 +345,10 @@ def _pack(codes: Tensor, last_words: Tensor, bits: int, rows: Tensor) -> None:
     if bits == 4:
         pairs = codes.to(torch.int8).view(torch.int16).bitwise_and_(0x0F0F)
         codes = pairs.bitwise_or_(pairs >> 4)
+    elif bits == 2:
+        fours = codes.to(torch.int8).view(torch.int32).bitwise_and_(0x03030303)
+        fours.bitwise_or_(fours >> 6)
+        codes = fours.bitwise_or_(fours >> 12)
     rows[:, :-2].view(torch.int8).copy_(codes)
     rows[:, -2:].view(torch.int16).copy_(last_words)
 
@@ -312,4 +359,9 @@ def _unpack(codes: Tensor, bits: int) -> Tensor:
         pairs = codes.to(torch.int16)
         pairs.bitwise_or_(pairs << 4).bitwise_and_(0x0F0F).bitwise_xor_(0x0808)
         codes = pairs.view(torch.int8).sub_(8)
+    elif bits == 2:
+        fours = codes.to(torch.int32)
+        fours.bitwise_or_(fours << 12)
+        fours.bitwise_or_(fours << 6).bitwise_and_(0x03030303).bitwise_xor_(0x02020202)
+        codes = fours.view(torch.int8).sub_(2)
     return codes.view(torch.int8).float()

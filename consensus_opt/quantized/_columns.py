@@ -22,8 +22,8 @@ Offset = TypeVar("Offset", int, NDArray[Any])
 
 BLOCK = 64
 """Number of values that share one scale."""
-MAX_SHIFT = 15
-"""The largest shift that fits into the 4 bits which a message has for it."""
+SHIFT_BITS = 4
+MAX_SHIFT = (1 << SHIFT_BITS) - 1
 MAX_EXPONENT = 253
 KEPT_LEVELS = 4
 """With column scales, a residual is clamped to this many quantization levels.
@@ -31,6 +31,11 @@ KEPT_LEVELS = 4
 A column's scale often falls from one step to the next. Its residual then spans several of the new,
 finer levels, and a limit of one level would discard most of it.
 """
+
+
+def has_column_scales(bits: int) -> bool:
+    """Tell whether gradients in so many bits can have column scales; 8 bits need none."""
+    return bits <= SHIFT_BITS
 
 
 def ceil_div(count: int, size: int) -> int:
@@ -94,12 +99,12 @@ class Run(NamedTuple):
 
     @property
     def header_rows(self) -> int:
-        """The number of rows that its shifts take in a message."""
+        """The number of rows that its shifts fill, with ``BLOCK`` in each."""
         return ceil_div(self.width, BLOCK)
 
-    def sent_header_rows(self, column_scales: bool) -> int:
+    def sent_header_rows(self, bits: int, column_scales: bool) -> int:
         """Return the number of rows that precede its blocks in a message."""
-        return self.header_rows if column_scales else 0
+        return self.header_rows * SHIFT_BITS // bits if column_scales else 0
 
 
 def merged(headers: Header) -> Header:

@@ -1,7 +1,7 @@
 /* The quantizer of _codec.py and _columns.py, a block at a time. _cpu_codec.py checks all sizes. */
 #include "_cpu.h"
 
-enum { BLOCK = 64, HEADER_BYTES = 34, MAX_SHIFT = 15, MAX_EXPONENT = 253 };
+enum { BLOCK = 64, MAX_SHIFT = 15, MAX_EXPONENT = 253 };
 enum { FP32, BF16, FP16 };
 
 /* The Run of _columns.py, and where its header and its blocks lie in a message and a residual. */
@@ -100,16 +100,23 @@ INLINE int64_t position(const Run *run, int64_t at) {
     return run->start + at + (run->gap ? at / run->width * run->gap : 0);
 }
 
+INLINE int64_t row_bytes(int bits) { return BLOCK / 8 * bits + 2; }
+
 INLINE int64_t row_at(const Layout *layout, const Run *run, int64_t at) {
-    return (run->row + at / BLOCK) * (BLOCK / 8 * layout->bits + 2);
+    return (run->row + at / BLOCK) * row_bytes(layout->bits);
 }
 
 /* Write a row: the lowest bits of each code, and then the scale or the top. */
 INLINE void pack(const int32_t *codes, uint16_t last, int bits, uint8_t *restrict row) {
-    union { uint8_t bytes[BLOCK]; uint16_t pairs[BLOCK / 2]; } low;
+    union { uint8_t bytes[BLOCK]; uint16_t pairs[BLOCK / 2]; uint32_t fours[BLOCK / 4]; } low;
     EACH(i, BLOCK) low.bytes[i] = codes[i];
     if (bits == 8) memcpy(row, low.bytes, BLOCK);
-    else EACH(i, BLOCK / 2) row[i] = (low.pairs[i] & 15) | (low.pairs[i] >> 4 & 0xF0);
+    if (bits == 4) EACH(i, BLOCK / 2) row[i] = (low.pairs[i] & 15) | (low.pairs[i] >> 4 & 0xF0);
+    if (bits == 2) EACH(i, BLOCK / 4) {
+        uint32_t four = low.fours[i] & 0x03030303;
+        four |= four >> 6;
+        row[i] = four | four >> 12;
+    }
     memcpy(row + BLOCK / 8 * bits, &last, 2);
 }
 
@@ -133,25 +140,62 @@ INLINE int find_exponents(const void *flat, int kind, const Run *run, int32_t *r
 
 /* Write a run's header from `count` exponents, cyclically from number `first` on. */
 INLINE void write_header(
-    const Run *run, const int32_t *exponents, int64_t first, int64_t count, int top, uint8_t *header
+    const Run *run, int bits, const int32_t *exponents, int64_t first, int64_t count, int top,
+    uint8_t *header
 ) {
     int32_t shifts[BLOCK];
     EACH(row, run->header_rows) {
         EACH(i, BLOCK) shifts[i] = MIN(top - exponents[first++ % count], MAX_SHIFT);
-        pack(shifts, top, 4, header + row * HEADER_BYTES);
+        if (bits == 2) {
+            pack(shifts, top, 2, header + 2 * row * row_bytes(2));
+            EACH(i, BLOCK) shifts[i] >>= 2;
+            pack(shifts, top, 2, header + (2 * row + 1) * row_bytes(2));
+        } else {
+            pack(shifts, top, 4, header + row * row_bytes(4));
+        }
     }
 }
 
-INLINE int shift_at(const uint8_t *header, int64_t j) {
-    return header[j / BLOCK * HEADER_BYTES + j % BLOCK / 2] >> j % 2 * 4 & 15;
+INLINE int shift_at(const uint8_t *header, int bits, int64_t j) {
+    if (bits != 2) return header[j / BLOCK * row_bytes(4) + j % BLOCK / 2] >> j % 2 * 4 & 15;
+    const uint8_t *lower = header + j / BLOCK * 2 * row_bytes(2) + j % BLOCK / 4;
+    const uint8_t *upper = lower + row_bytes(2);
+    return (*lower >> j % 4 * 2 & 3) | (*upper >> j % 4 * 2 & 3) << 2;
 }
 
 /* Write 2^-shift for a run's columns, and cyclically for a block more; 1 without a header. */
-INLINE void read_factors(const Run *run, int has_header, const uint8_t *header, float *factors) {
+INLINE void read_factors(
+    const Run *run, int bits, int has_header, const uint8_t *header, float *factors
+) {
     EACH(j, run->width + BLOCK) {
-        int shift = has_header && run->width ? shift_at(header, j % run->width) : 0;
+        int shift = has_header && run->width ? shift_at(header, bits, j % run->width) : 0;
         factors[j] = from_bits((127 - shift) << 23);
     }
+}
+
+INLINE int32_t least_scale(const Layout *layout) {
+    return magnitude(layout->column_scales ? 0x1p-101f : 0x1p-116f);
+}
+
+/* Bring a scale into its range, and round it up to bf16. */
+INLINE float rounded_up(const Layout *layout, float scale, float most) {
+    int32_t bits = MIN(MAX(magnitude(scale), least_scale(layout)), magnitude(most));
+    return from_bits((bits + 0xFFFF) & 0xFFFF0000);
+}
+
+/* Return the scale of a finite block for 2 bits. Positive floats are ordered as their bits are. */
+INLINE float signed_scale(const Layout *layout, const float *values, const float *factors) {
+    int32_t above = least_scale(layout);
+    int32_t below = above;
+    EACH(i, BLOCK) {
+        int32_t bits = bits_of(values[i] * inverse(factors[i]));
+        above = MAX(above, bits);
+        below = MAX(below, bits ^ INT32_MIN);
+    }
+    float far = from_bits(MAX(above, below));
+    float near = from_bits(MIN(above, below));
+    float size = rounded_up(layout, MAX(far / 2, near / 1.5f), 255 * 0x1p119f);
+    return from_bits(bits_of(size) | (uint32_t)(above > below) << 31);
 }
 
 /* Find a block's scale, and whether its subnormal numbers have to be flushed to zero. */
@@ -163,10 +207,11 @@ INLINE Block scaled(const Layout *layout, const float *values, const float *fact
         largest = MAX(largest, size);
         least = MIN(least, size);
     }
-    int32_t bits = magnitude(from_bits(largest) / (layout->bits == 4 ? 7 : 127));
-    bits = MAX(bits, magnitude(layout->column_scales ? 0x1p-101f : 0x1p-116f));
-    bits = MIN(bits, magnitude(layout->bits == 4 ? 145 * 0x1p118f : 0x1p121f));
-    float scale = largest < magnitude(INFINITY) ? from_bits((bits + 0xFFFF) & 0xFFFF0000) : NAN;
+    float scale;
+    if (largest >= magnitude(INFINITY)) scale = NAN;
+    else if (layout->bits == 2) scale = signed_scale(layout, values, factors);
+    else if (layout->bits == 4) scale = rounded_up(layout, from_bits(largest) / 7, 145 * 0x1p118f);
+    else scale = rounded_up(layout, from_bits(largest) / 127, 0x1p121f);
     /* Unless a value or its quotient is below 2^-99, a subnormal residual changes neither. */
     int flushes = least <= MAX(largest, magnitude(1 << MAX_SHIFT)) - (99 << 23);
     return (Block){values, factors, scale, flushes};
@@ -184,6 +229,7 @@ INLINE void quantize(
     int32_t *restrict codes, float *restrict errors
 ) {
     float levels = (1 << (layout->bits - 1)) - 1;
+    float lowest = layout->bits == 2 ? -2 : -levels;
     float most = layout->kept_levels;
     float one = MIN(most, 1); /* GCC would compare with a constant in a branch */
     EACH(i, BLOCK) {
@@ -193,10 +239,11 @@ INLINE void quantize(
         float kept = if_(is_sent, clamp(in_steps(residual[i], step, flushes), most));
         float fed = clamp(kept, one);
         float wanted = own + fed;
-        float rounded = clamp(wanted, levels) + 0x1.8p23f; /* its lowest bits are the code */
+        float rounded = MAX(MIN(wanted, levels), lowest) + 0x1.8p23f; /* it ends with the code */
         codes[i] = bits_of(rounded);
         errors[i] = wanted - (rounded - 0x1.8p23f);
-        residual[i] = if_(!is_sent, residual[i]) + (errors[i] + (kept - fed)) * step;
+        float left = if_(!is_sent, residual[i] + 0); /* the sum turns -0 into 0 */
+        residual[i] = left + (errors[i] + (kept - fed)) * step;
     }
 }
 
@@ -234,14 +281,25 @@ INLINE void encode_block(
     sums[1] += (double)all * scale * scale;
 }
 
-/* Write or add the values of a row. Eight codes of 4 bits make a word, and a vector. */
+/* Write or add the values of a row. Eight codes of 2 or 4 bits make a word, and a vector. */
 INLINE void decode_row(
     const uint8_t *row, int bits, const float *factors, float before, int adds, float *restrict sum
 ) {
     static const uint32_t to_top[] = {1 << 28, 1 << 24, 1 << 20, 1 << 16, 1 << 12, 1 << 8, 16, 1};
     float scale = from_bf16(word_at(row + BLOCK / 8 * bits)) * before;
     if (bits == 8) EACH(i, BLOCK) sum[i] = (adds ? sum[i] : 0) + (int8_t)row[i] * scale;
-    else EACH(w, BLOCK / 8) {
+    if (bits == 2) EACH(w, BLOCK / 8) {
+        static const uint32_t two_to_top[] = {
+            1 << 30, 1 << 28, 1 << 26, 1 << 24, 1 << 22, 1 << 20, 1 << 18, 1 << 16,
+        };
+        uint32_t word = word_at(row + 2 * w);
+#pragma omp simd
+        EACH(i, 8) {
+            float value = ((int32_t)(word * two_to_top[i]) >> 30) * factors[8 * w + i] * scale;
+            sum[8 * w + i] = (adds ? sum[8 * w + i] : 0) + value; /* the sum turns -0 into 0 */
+        }
+    }
+    if (bits == 4) EACH(w, BLOCK / 8) {
         uint32_t word;
         memcpy(&word, row + 4 * w, 4);
 #pragma omp simd
@@ -272,6 +330,7 @@ CLONED encode_runs(
     uint8_t *message, double *sums
 ) {
     int64_t pitch = layout->pitch;
+    int bits = layout->bits;
     int64_t known = -1;
     int64_t top = 0;
     float *factors = scratch;
@@ -279,15 +338,15 @@ CLONED encode_runs(
     float copies[2][BLOCK];
     int32_t *exponents = (int32_t *)(scratch + 2 * pitch);
     EACH_RUN {
-        uint8_t *header = message + run->header * HEADER_BYTES;
+        uint8_t *header = message + run->header * row_bytes(bits);
         if (!layout->column_scales) header = (uint8_t *)(scratch + 3 * pitch);
         if (run->width && (layout->column_scales || sums)) {
             if (known != run->origin) top = find_exponents(flat, kind, run, exponents);
             known = run->origin;
-            write_header(run, exponents, run->start - run->origin, run->columns, top, header);
+            write_header(run, bits, exponents, run->start - run->origin, run->columns, top, header);
         }
-        read_factors(run, layout->column_scales, header, factors);
-        if (sums) read_factors(run, 1, header, measured);
+        read_factors(run, bits, layout->column_scales, header, factors);
+        if (sums) read_factors(run, bits, 1, header, measured);
         /* Computing a scale has a long latency, so the loop starts it one block ahead. */
         Block block = {0};
         Block next = {0};
@@ -313,6 +372,7 @@ CLONED average_runs(
     float before, float after, float *residual, uint8_t *message
 ) {
     Received from = {received, senders, stride, before, after};
+    int bits = layout->bits;
     float *factors = scratch + senders * layout->pitch;
     float mean[BLOCK];
     int32_t *exponents = (int32_t *)(factors + layout->pitch);
@@ -320,18 +380,18 @@ CLONED average_runs(
         int64_t count = layout->column_scales * run->header_rows * BLOCK;
         int64_t top = 0;
         EACH(sender, senders) {
-            const uint8_t *header = received + sender * stride + run->header * HEADER_BYTES;
-            read_factors(run, count > 0, header, scratch + sender * layout->pitch);
+            const uint8_t *header = received + sender * stride + run->header * row_bytes(bits);
+            read_factors(run, bits, count > 0, header, scratch + sender * layout->pitch);
             EACH(j, count) {
-                int theirs = word_at(header + BLOCK / 2);
-                int exponent = theirs - shift_at(header, j);
+                int theirs = word_at(header + row_bytes(bits) - 2);
+                int exponent = theirs - shift_at(header, bits, j);
                 exponents[j] = sender ? MAX(exponents[j], exponent) : exponent;
                 top = MAX(top, theirs);
             }
         }
-        uint8_t *header = message + run->header * HEADER_BYTES;
-        if (count) write_header(run, exponents, 0, count, top, header);
-        read_factors(run, count > 0, header, factors);
+        uint8_t *header = message + run->header * row_bytes(bits);
+        if (count) write_header(run, bits, exponents, 0, count, top, header);
+        read_factors(run, bits, count > 0, header, factors);
         EACH_BLOCK(run->length, run->width) {
             int64_t row = row_at(layout, run, at);
             decode_block(layout, from, row, scratch + column, mean);
@@ -346,11 +406,13 @@ CLONED decode_runs(
     float before, float after, void *flat, int64_t kind
 ) {
     Received from = {received, senders, stride, before, after};
+    int bits = layout->bits;
     float copy[BLOCK];
     EACH_RUN {
         EACH(sender, senders) {
-            const uint8_t *header = received + sender * stride + run->header * HEADER_BYTES;
-            read_factors(run, layout->column_scales, header, scratch + sender * layout->pitch);
+            const uint8_t *header = received + sender * stride + run->header * row_bytes(bits);
+            float *factors = scratch + sender * layout->pitch;
+            read_factors(run, bits, layout->column_scales, header, factors);
         }
         EACH_BLOCK(run->length, run->width) {
             int count = MIN(run->length - at, BLOCK);

@@ -97,7 +97,7 @@ class CpuCodec(Codec):
         header_row = 0
         residual_row = 0
         for run in self.runs:
-            codes_row = header_row + run.sent_header_rows(self.column_scales)
+            codes_row = header_row + run.sent_header_rows(self.bits, self.column_scales)
             entries.append([*run, run.width, run.header_rows, header_row, codes_row, residual_row])
             header_row = codes_row + run.blocks
             residual_row += run.blocks

@@ -1,4 +1,4 @@
-"""The mean of a bucket of gradients over all ranks, in 4 or 8 bits between the nodes.
+"""The mean of a bucket of gradients over all ranks, in 2, 4 or 8 bits between the nodes.
 
 Two nodes swap their messages. With more, each node owns a slice: it receives that slice from all,
 averages it in fp32, and sends the mean back, quantized again. Either way a node sends as many
@@ -20,6 +20,7 @@ from torch import Tensor
 
 from consensus_opt.methods import Method
 from consensus_opt.quantized._checker import Checker
+from consensus_opt.quantized._columns import has_column_scales
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
 from consensus_opt.quantized._resharding import Resharding
@@ -42,7 +43,7 @@ class Exchange:
     All ranks must start the same buckets, and wait for them, in the same order.
 
     Attributes:
-        column_scales: Whether each column of a matrix has a scale, which only 4 bits offer.
+        column_scales: Whether each column of a matrix has a scale, which 8 bits do not offer.
         bytes_sent: Payload that this process has sent to other nodes.
         plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
         is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
@@ -56,7 +57,7 @@ class Exchange:
 
     def __init__(self, bits: int, column_scales: bool = True) -> None:
         self.bits = bits
-        self.column_scales = column_scales and bits == 4
+        self.column_scales = column_scales and has_column_scales(bits)
         self.bytes_sent = 0
         self.plain_bytes = 0
         self.count = 0

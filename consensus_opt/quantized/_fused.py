@@ -85,7 +85,7 @@ class FusedCodec(Codec):
                 length=run.length,
                 residual=residual_row,
                 header=header_row,
-                codes=header_row + run.sent_header_rows(self.column_scales),
+                codes=header_row + run.sent_header_rows(self.bits, self.column_scales),
                 columns=run.columns - run.gap,
                 column=(run.start - run.origin) % max(run.columns, 1),
                 top=tops.get(run.origin, 0),

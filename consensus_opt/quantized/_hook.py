@@ -164,7 +164,7 @@ def quantized_hook(
     state: QuantizedState,
     bucket: dist.GradBucket,  # type: ignore[name-defined]
 ) -> torch.futures.Future[Tensor]:
-    """Average a bucket of gradients in 4 or 8 bits; a hook for ``register_comm_hook``.
+    """Average a bucket of gradients in 2, 4 or 8 bits; a hook for ``register_comm_hook``.
 
     The gradients, the log and the errors are those of :func:`quantized_gradients`.
     """

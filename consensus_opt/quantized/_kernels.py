@@ -29,6 +29,7 @@ MAX_SHIFT = tl.constexpr(_columns.MAX_SHIFT)
 MAX_EXPONENT = tl.constexpr(_columns.MAX_EXPONENT)
 MIN_STEP = tl.constexpr(codec.MIN_STEP)
 KEPT_LEVELS = tl.constexpr(float(_columns.KEPT_LEVELS))
+MAX_SCALE_2 = tl.constexpr(codec.MAX_SCALES[2])
 MAX_SCALE_4 = tl.constexpr(codec.MAX_SCALES[4])
 MAX_SCALE_8 = tl.constexpr(codec.MAX_SCALES[8])
 
@@ -111,6 +112,30 @@ def _flushed(values):
 
 
 @triton.jit
+def _read_shifts(header, column, exists, BITS: tl.constexpr):
+    ROW: tl.constexpr = BLOCK * BITS // 16 + 1
+    if BITS == 2:
+        at = header + column // BLOCK * 2 * ROW + column % BLOCK // 8
+        lower = tl.load(at, exists, 0).to(tl.int32) >> (column % 8 * 2) & 3
+        upper = tl.load(at + ROW, exists, 0).to(tl.int32) >> (column % 8 * 2) & 3
+        shifts = lower | upper << 2
+    else:
+        at = header + column // BLOCK * ROW + column % BLOCK // 4
+        shifts = tl.load(at, exists, 0).to(tl.int32) >> (column % 4 * 4) & 0xF
+    return shifts
+
+
+@triton.jit
+def _write_shifts(shifts, top, message, entry, blocks, BITS: tl.constexpr):
+    """Write those header rows of a run that have the numbers of these blocks."""
+    rows = tl.load(entry + HEADER) + blocks * (2 if BITS == 2 else 1)
+    exists = rows < tl.load(entry + CODES)
+    _pack(shifts, top, message, rows, exists, BITS)
+    if BITS == 2:
+        _pack(shifts >> 2, top, message, rows + 1, exists, BITS)
+
+
+@triton.jit
 def _mean(
     received, senders, stride, before, after, entry, shifted, BITS: tl.constexpr, ROWS: tl.constexpr
 ):
@@ -127,9 +152,7 @@ def _mean(
         message = received.to(tl.pointer_type(tl.int16))
         # Read this sender's column scales.
         header = message + tl.load(entry + HEADER) * (WORDS + 1)
-        at = header + column // BLOCK * (WORDS + 1) + column % BLOCK // 4
-        packed = tl.load(at, _only_if(has_header, exists), 0).to(tl.int32)
-        shifts = packed >> (column % 4 * 4) & 0xF
+        shifts = _read_shifts(header, column, _only_if(has_header, exists), BITS)
         top = tl.load(header + WORDS, has_header, 0).to(tl.int32)
         exponents = tl.maximum(exponents, top - shifts)
         largest_top = tl.maximum(largest_top, top)
@@ -157,14 +180,22 @@ def _encode(
     # Find each block's scale, rounded up to bf16.
     largest = tl.max(values.to(tl.int32, bitcast=True) & 0x7FFFFFFF, 1)[:, None]  # NaN wins here
     is_finite = largest < 0x7F800000
-    scale = tl.div_rn(tl.where(is_finite, largest, 0).to(tl.float32, bitcast=True), LEVELS)
+    values = tl.where(is_finite, values, 0.0)
     least = tl.where(shifted != 0, MIN_STEP * 2**MAX_SHIFT, MIN_STEP)
-    scale = _clamp(scale, least, MAX_SCALE_4 if BITS == 4 else MAX_SCALE_8)
+    if BITS == 2:
+        above = tl.maximum(tl.max(values, 1)[:, None], least)
+        below = tl.maximum(-tl.min(values, 1)[:, None], least)
+        scale = tl.maximum(tl.maximum(above, below) * 0.5, tl.div_rn(tl.minimum(above, below), 1.5))
+        scale = _clamp(scale, least, MAX_SCALE_2)
+        scale = tl.where(above > below, -scale, scale)
+    else:
+        scale = tl.div_rn(tl.where(is_finite, largest, 0).to(tl.float32, bitcast=True), LEVELS)
+        scale = _clamp(scale, least, MAX_SCALE_4 if BITS == 4 else MAX_SCALE_8)
     scale_bits = (scale.to(tl.int32, bitcast=True) + 0xFFFF) >> 16
     scale = from_bf16_bits(scale_bits)
     step = scale * _power(-shifts)
     # Express the gradient and the residual in levels; at most one level is fed back.
-    levels = _flushed(tl.div_rn(tl.where(is_finite, values, 0.0), scale))
+    levels = _flushed(tl.div_rn(values, scale))
     at = residual + (tl.load(entry + RESIDUAL) + blocks) * BLOCK + tl.arange(0, BLOCK)[None, :]
     left = tl.load(at, exists, 0.0)
     most = tl.where(shifted != 0, KEPT_LEVELS, 1.0)
@@ -173,12 +204,12 @@ def _encode(
     fed = _clamp(kept, -1.0, 1.0)
     # Round, and keep what is lost for the next step.
     wanted = levels + fed
-    codes = (_clamp(wanted, -LEVELS, LEVELS) + ROUNDER) - ROUNDER
+    codes = (_clamp(wanted, -2.0 if BITS == 2 else -LEVELS, LEVELS) + ROUNDER) - ROUNDER
     error = wanted - codes
-    tl.store(at, tl.where(levels != 0, 0.0, left) + (error + (kept - fed)) * step, exists)
-    header = tl.load(entry + HEADER) + blocks
+    left = tl.where((levels != 0) | (left == 0), 0.0, left)  # this also turns -0 into 0
+    tl.store(at, left + (error + (kept - fed)) * step, exists)
     rows = tl.load(entry + CODES) + blocks
-    _pack(shifts, top, message, header, header < tl.load(entry + CODES), BITS)
+    _write_shifts(shifts, top, message, entry, blocks, BITS)
     _pack(codes, tl.where(is_finite, scale_bits, 0x7FC0), message, rows, exists, BITS)
     return error, levels, scale
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._columns import BLOCK, Run
+from consensus_opt.quantized._columns import BLOCK, Run, has_column_scales
 from consensus_opt.quantized._partition import MIN_ROWS, Partition, grid_for
 from consensus_opt.quantized._self_check import codec_for
 
@@ -116,7 +116,9 @@ class Layout:
         used, other = (in_grids, contiguous) if column_scales else (contiguous, in_grids)
         self.residual_names = [each.residual_name for each in used]
         pairs = map(Recut, used, other)
-        self.recuts = [each for each in pairs if bits == 4 and each.used != each.other]
+        self.recuts = [
+            each for each in pairs if has_column_scales(bits) and each.used != each.other
+        ]
         shards = [
             list(zip(*(each.runs(rank) for each in used), strict=True))
             for rank in range(place.ranks)
@@ -126,7 +128,8 @@ class Layout:
         own = shards[place.rank]
         self.rows = [[run.blocks for run in runs] for runs in own]
         self.slices = [
-            sum(run.blocks + run.sent_header_rows(column_scales) for run in runs) for runs in own
+            sum(run.blocks + run.sent_header_rows(bits, column_scales) for run in runs)
+            for runs in own
         ]
         self.of_slice = self.codec
         if owners > 1:

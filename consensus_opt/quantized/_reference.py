@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from consensus_opt.quantized._columns import BLOCK, KEPT_LEVELS, MAX_SHIFT
+from consensus_opt.quantized._columns import BLOCK, KEPT_LEVELS, MAX_SHIFT, has_column_scales
 from consensus_opt.quantized._layout import Gradient
 
 
@@ -26,22 +26,31 @@ def quantize(values: Tensor, residual: Tensor, bits: int, most: int = 1) -> Tens
 
     It keeps at most ``most`` levels of the residual, and one of them is added to the values.
     """
-    levels = 2 ** (bits - 1) - 1
+    highest = 2 ** (bits - 1) - 1
+    lowest = -2 if bits == 2 else -highest
     blocks = values.view(-1, BLOCK)
     dropped = residual.view(-1, BLOCK)
-    # A block's scale is rounded up to bf16.
-    exact = blocks.abs().amax(1, keepdim=True) / torch.tensor([[float(levels)]])
-    nearest = exact.bfloat16()
-    above = nearest.nextafter(torch.full_like(nearest, torch.inf))
-    scale = torch.where(nearest < exact, above, nearest).float()
+    exact = blocks.abs().amax(1, keepdim=True) / torch.tensor([[float(-lowest)]])
+    if bits == 2:  # the largest magnitude gets a negative code, and the other sign reaches 1.5
+        sign = torch.where(blocks.amax(1) > -blocks.amin(1), -1.0, 1.0).unsqueeze(1)
+        near = (sign * blocks).amax(1, keepdim=True)
+        scale = sign * _up_to_bf16(exact.maximum(near / torch.tensor([[1.5]])))
+    else:
+        scale = _up_to_bf16(exact)
     # From here on, all numbers count in levels.
     kept = (dropped / scale).clamp(-most, most)
     fed = kept.clamp(-1, 1)
     wanted = blocks / scale + fed
-    codes = wanted.round().clamp(-levels, levels)
+    codes = wanted.round().clamp(lowest, highest)
     # A zero is sent as zero, and keeps its residual.
     dropped.copy_(torch.where(blocks == 0, dropped, (wanted - codes + (kept - fed)) * scale))
     return torch.where(blocks == 0, 0.0, codes * scale).flatten()
+
+
+def _up_to_bf16(exact: Tensor) -> Tensor:
+    nearest = exact.bfloat16()
+    above = nearest.nextafter(torch.full_like(nearest, torch.inf))
+    return torch.where(nearest < exact, above, nearest).float()
 
 
 class Reference:
@@ -63,7 +72,7 @@ class Reference:
     def of(cls, like: Tensor, nodes: int, bits: int = 4) -> Reference:
         """Return the reference of ``quantized_gradients(bits)`` for a contiguous parameter."""
         _, size, columns = Gradient.of("", like)
-        return cls(size, nodes, bits, columns if bits == 4 else None)
+        return cls(size, nodes, bits, columns if has_column_scales(bits) else None)
 
     def mean(self, gradients: Sequence[Tensor]) -> Tensor:
         """Return what all ranks hold, given each node's own mean gradient."""

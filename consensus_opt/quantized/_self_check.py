@@ -38,7 +38,7 @@ _RUNS = (
     Run(0, 7 * BLOCK, columns=6 * BLOCK, origin=0, size=7 * BLOCK),
     Run(21 * BLOCK, 4 * BLOCK + 9, 3 * BLOCK, origin=20 * BLOCK, size=7 * BLOCK + 9, gap=BLOCK),
 )
-_FORMATS = _Format(4, True), _Format(4, False), _Format(8, False)
+_FORMATS = _Format(4, True), _Format(4, False), _Format(8, False), _Format(2, True)
 
 
 def codec_for(

@@ -306,7 +306,7 @@ QUANTIZED_CASES = st.builds(
     replace,
     CASES,
     specs=st.lists(st.one_of(LARGE_SPECS, SPECS), min_size=1, max_size=4),
-    method=st.builds(quantized_gradients, st.sampled_from([4, 8])),
+    method=st.builds(quantized_gradients, st.sampled_from([4, 8, 2])),
 )
 WORKERS = {
     "two": (st.sampled_from([2, 2, 2, 2, 1]), st.none()),

@@ -119,7 +119,7 @@ def test_a_command_that_cannot_start_ends_as_in_a_shell(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--bits 3 -- true", "'3' is not one of '4', '8'"),
+        ("--bits 3 -- true", "'3' is not one of '2', '4', '8'"),
         ("--replica-size 0 -- true", "0 is not in the range x>=1"),
         ("--total-steps 0 -- true", "0 is not in the range x>=1"),
         ("--records . -- true", "is a directory"),

@@ -16,6 +16,7 @@ from consensus_opt.cli._verify.engines import Shard, Trained, Trainer
 from consensus_opt.cli._verify.job import Job
 from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
 from consensus_opt.cli._verify.table import ranks_with
+from consensus_opt.quantized._columns import has_column_scales
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._reference import Reference
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
@@ -38,7 +39,7 @@ _SHAPES = (
 )
 _STEPS = 4
 """DDP rebuilds its buckets after the first step, and ZeRO's exchange overlaps from the second."""
-_MOST_ERROR = {4: 0.12, 8: 0.015}
+_MOST_ERROR = {2: 0.5, 4: 0.12, 8: 0.015}
 """By bits, the largest relative error that is allowed in the sum of all steps' gradients."""
 
 
@@ -115,7 +116,7 @@ def _reference(task: Task, layer: int, shard: Shard, workers: int, dtype: torch.
     bits = task.method.gradient_bits
     assert bits is not None
     columns = Gradient.of("", torch.empty(shard.shape, device="meta")).columns
-    reference = Reference(shard.size, workers, bits, columns if bits == 4 else None)
+    reference = Reference(shard.size, workers, bits, columns if has_column_scales(bits) else None)
     data = Data(task, layer, CPU)
     weights = [torch.zeros(shard.size, dtype=dtype)]
     for step in range(task.steps):

@@ -58,6 +58,7 @@ def _on_each_rank() -> Iterator[Row]:
         "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
         "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
         "8 bits": partial(gradients.check_simulation, workers=4, dtype=_FP32, bits=8),
+        "2 bits": partial(gradients.check_simulation, workers=3, dtype=_FP32, bits=2),
     }
     yield Row("simulation: quantized gradients", quantized, compiles=True)
     for name, formula in (
@@ -101,7 +102,8 @@ def _between_ranks() -> Iterator[Row]:
 
 def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
     quantized = _quantized(train)
-    quantized["8 bits"] = partial(gradients.check, train=train, dtype=_FP32, bits=8)
+    for bits in 8, 2:
+        quantized[f"{bits} bits"] = partial(gradients.check, train=train, dtype=_FP32, bits=bits)
     by_rank = {key: partial(_with_each_rank_a_worker, check) for key, check in quantized.items()}
     yield Row(f"{name}: quantized gradients", by_rank, needs)
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])

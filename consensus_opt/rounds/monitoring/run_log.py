@@ -27,7 +27,7 @@ ADVICE = (
     "train() afterwards"
 )
 _SPARSE_INTERVAL = 16
-_USUAL_ERRORS = {4: "11%", 8: "0.6%"}
+_USUAL_ERRORS = {2: "40%", 4: "11%", 8: "0.6%"}
 """The quantization error of normally distributed gradients, by their bits."""
 _CAUSES = (
     "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "

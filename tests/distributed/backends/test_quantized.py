@@ -79,6 +79,7 @@ def shared_folder() -> Iterator[str]:
 @CHECKS.add
 def four_nodes_of_one_rank_follow_the_reference(rank: int) -> None:
     follows_the_reference(partial(wrap, method=quantized_gradients(8)), rank, 4, 1, bits=8)
+    follows_the_reference(partial(wrap, method=quantized_gradients(2)), rank, 4, 1, bits=2)
     summary = follows_the_reference(wrap, rank, 4, 1).summary()
     dist.all_reduce(sent := torch.tensor(summary["bytes_sent"]))
     blocks, headers = 9 + 2 + 57 + 1 + 2 + 1, 9 + 2 + 2 + 1 + 2 + 1  # Linear(6, 90) is one row
@@ -89,6 +90,7 @@ def four_nodes_of_one_rank_follow_the_reference(rank: int) -> None:
 def two_nodes_of_two_ranks_follow_the_reference(rank: int) -> None:
     follows_the_reference(partial(in_pairs, gradient_as_bucket_view=True), rank, 2, 2)
     follows_the_reference(partial(in_pairs, static_graph=True), rank, 2, 2)
+    follows_the_reference(partial(in_pairs, method=quantized_gradients(2)), rank, 2, 2, bits=2)
 
 
 @CHECKS.add

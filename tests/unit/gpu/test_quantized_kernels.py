@@ -135,11 +135,12 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     compare_far_offsets(scratch)
     compare(4, [(700, 130), (3, 64), (67, 1), (90, 0), (101, 517), (9000, 1025)], torch.float32, 1)
     fused.ROWS = 512  # the interpreter's time goes with the number of programs
-    for bits, (dtype, senders) in product((4, 8), zip(ADDRESSABLE, (3, 2, 2), strict=True)):
+    for bits, (dtype, senders) in product((2, 4, 8), zip(ADDRESSABLE, (3, 2, 2), strict=True)):
         compare(bits, [(0, SIZE)], dtype, senders)
     fused.ROWS = 32
     for dtype, senders in zip(ADDRESSABLE, (3, 2, 1), strict=True):
         compare(4, MATRICES, dtype, senders, shifted=True)
+    compare(2, MATRICES, torch.float32, 3, shifted=True)
     from consensus_opt.quantized import _kernels as kernels
 
     kernels.ROUNDER = 0.0  # as if a compiler had simplified the rounding away
@@ -193,7 +194,7 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
 @needs_triton
 def test_kernels_compile_once_for_an_a100_and_round_as_a_cpu_does(tmp_path: Path) -> None:
     (found,) = run_ranks(1, compile_kernels, TRITON, tmp_path, timeout=400)
-    expected = [*product(KERNELS, (4, 8)), ("find_exponents", 0)]
+    expected = [*product(KERNELS, (2, 4, 8)), ("find_exponents", 0)]
     assert sorted(each[:2] for each in found) == sorted(expected)
     for name, _, ptx in found:
         assert ".target sm_80" in ptx

@@ -263,7 +263,7 @@ def test_a_method_that_was_pickled_without_the_option_keeps_its_numbers() -> Non
 
 
 def test_a_wrong_option_says_what_to_write() -> None:
-    with pytest.raises(ValueError, match=r"only gradients in 4 bits take, and bits is 8; leave it"):
+    with pytest.raises(ValueError, match=r"gradients in 2 or 4 bits take, and bits is 8; leave it"):
         quantized_gradients(8, column_scales=True)
     with pytest.raises(TypeError, match=r"column_scales is 'no'; it must be True or False; write"):
         quantized_gradients(column_scales="no")  # type: ignore[arg-type]

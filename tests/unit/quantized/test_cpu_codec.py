@@ -28,7 +28,7 @@ from tests.support.thoroughness import examples
 from tests.unit.gpu.test_quantized_kernels import SIZE, assert_same_bits, exchange, hard_values
 
 CPU = torch.device("cpu")
-FORMATS = (4, True), (4, False), (8, False)
+FORMATS = (4, True), (4, False), (8, False), (2, True), (2, False)
 pytestmark = needs_kernels
 
 

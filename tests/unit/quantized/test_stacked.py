@@ -44,7 +44,7 @@ def gradients(n: int, step: int) -> torch.Tensor:
     return torch.randn(n, SIZE, generator=torch.Generator().manual_seed(step))
 
 
-@pytest.mark.parametrize(("n", "bits"), [(2, 4), (3, 4), (8, 4), (2, 8), (5, 8)])
+@pytest.mark.parametrize(("n", "bits"), [(2, 4), (3, 4), (8, 4), (2, 8), (5, 8), (2, 2), (3, 2)])
 def test_all_workers_get_the_gradient_of_the_reference(n: int, bits: int) -> None:
     (x, optimizer), reference = stacked(n, bits), Reference.of(torch.empty(SIZE), n, bits)
     for step in range(4):
@@ -84,7 +84,7 @@ def test_records_show_a_seventh_of_ddps_bytes_and_the_error(n: int) -> None:
     assert optimizer.summary()["quantization_error"] == record.quantization_error
 
 
-@pytest.mark.parametrize("bits", [4, 8])
+@pytest.mark.parametrize("bits", [2, 4, 8])
 def test_the_log_has_the_bits_and_the_error_of_normal_gradients(
     bits: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -186,8 +186,8 @@ def test_the_last_bucket_of_a_small_model_is_a_small_part_of_it() -> None:
 
 
 def test_wrong_settings_say_what_to_write() -> None:
-    with pytest.raises(ValueError, match=r"bits is 2; it must be 4 or 8; write"):
-        quantized_gradients(2)
+    with pytest.raises(ValueError, match=r"bits is 3; it must be 2, 4 or 8; write"):
+        quantized_gradients(3)
     with pytest.raises(ValueError, match=r"write quantized_gradients\(\)"):
         controlled_streaming(tolerance=0)
     with pytest.raises(ValueError, match=r"write controlled_streaming\(\), which also takes a top"):
