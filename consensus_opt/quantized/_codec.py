@@ -20,7 +20,8 @@ or quotient counts as 0, since some GPU kernels divide that way.
 With 2 bits, symmetric codes would use only three of the four levels. So the codes are -2, -1, 0 and
 1, and the scale has the sign that gives the block's largest magnitude a negative code. If ``far``
 is that magnitude, and ``near`` the largest one of the other sign, then ``|scale| = max(far / 2,
-near / 1.5)``. So no value is more than half a level away from a code.
+near / 1.5)``. So no value is more than half a level away from a code. Error feedback cannot make
+up for a value that stays above the code 1 in every step.
 
 A message has rows of ``row_bytes(bits)``, run after run. A block's row holds its codes in two's
 complement, the first in the lowest bits, and then the scale. With column scales, a run's blocks
