@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from benchmarks.common.store import Run, select
 from benchmarks.quality.ablations import ABLATIONS
-from benchmarks.quality.runs import DDP, EIGHT_BITS, FOUR_BITS, LINE, ddp_workers
+from benchmarks.quality.runs import DDP, EIGHT_BITS, FOUR_BITS, LINE, TWO_BITS, ddp_workers
 
 SEEDS = (3, 4, 5)
 """No default of the package is chosen on these."""
@@ -65,6 +65,7 @@ QUANTIZED_ROWS = (
     *(Row(task, n, (FOUR_BITS,)) for task, n in dict.fromkeys(row[:2] for row in ROWS)),
     Row("vit", 8, (FOUR_BITS,)),
     Row("muon", 8, (EIGHT_BITS,)),
+    *(Row(task, 8, (TWO_BITS,), seeds=2) for task in ("adamw", "muon", "cnn-sgd", "lars")),
 )
 
 

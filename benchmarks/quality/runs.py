@@ -24,6 +24,7 @@ from consensus_opt.quantized._exchange import Exchange
 
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
+TWO_BITS = "quantized_gradients(bits=2)"
 WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
 
 
@@ -44,19 +45,23 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
     """
     training = replace(TASKS[task], steps=steps or TASKS[task].steps)
     torch.manual_seed(seed)
-    with _without_denormals():
+    with without_denormals():
         if method == DDP:
             found = _as_ddp(training, workers, seed)
         elif ablation := ABLATIONS.get(method):
             with ablation.change():
                 found = _with_method(training, workers, recipe(ablation.method), seed)
-        elif recipe(method).gradient_bits:
-            found = _quantized(training, workers, recipe(method), seed)
         else:
-            found = _with_method(training, workers, recipe(method), seed)
+            found = train_with(training, workers, recipe(method), seed)
     if not math.isfinite(found["loss"]):
         found["loss"] = None  # JSON has no NaN
     return {"task": task, "workers": workers, "method": method, "seed": seed, **found}
+
+
+def train_with(training: Training, n: int, method: Method, seed: int) -> Run:
+    """Return the score and the traffic of n workers. The seed is that of their batches."""
+    kind = _quantized if method.gradient_bits else _with_method
+    return kind(training, n, method, seed)
 
 
 def _as_ddp(training: Training, n: int, seed: int) -> Run:
@@ -153,7 +158,7 @@ class Warnings(logging.Handler):
 
 
 @contextmanager
-def _without_denormals() -> Iterator[None]:
+def without_denormals() -> Iterator[None]:
     """Moments of weights without a gradient decay to denormal numbers, which are slow."""
     torch.set_flush_denormal(True)
     try:

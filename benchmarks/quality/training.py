@@ -219,5 +219,5 @@ def score(training: Training, model: nn.Module) -> dict[str, float]:
         outputs = model.eval()(inputs)
         loss += training.loss(outputs, targets).item() * len(targets) / len(y)
         right += int((outputs.argmax(-1) == targets).sum()) if training.has_classes else 0
-    accuracy = {"accuracy": round(100 * right / len(y), 2)} if training.has_classes else {}
+    accuracy = {"accuracy": round(100 * right / y.numel(), 2)} if training.has_classes else {}
     return {"loss": round(loss, 4), **accuracy}

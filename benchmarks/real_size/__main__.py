@@ -21,10 +21,7 @@ _WEIGHTS = (
     "hf download timm/resnet50.tv_in1k model.safetensors\n"
     "hf download google/vit-base-patch16-224 config.json model.safetensors"
 )
-_RACES = "races"
-_PARTS = [_RACES, *studies.PARTS]
-"""The races come first, because other parts use their losses."""
-_DONE = "{task} under {launcher}, {method} {flags}, seed {seed}, {mbit} Mbit/s: {seconds:.0f} s"
+_DONE = "{task} under {launcher}, {method} {flags}, seed {seed}, {mbit} Mbit/s: done"
 
 
 def run_missing_jobs(options: Namespace) -> None:
@@ -36,38 +33,39 @@ def run_missing_jobs(options: Namespace) -> None:
         shell(_WEIGHTS).checked()
     cache = Path("runs/real_size").resolve()
     cache.mkdir(parents=True, exist_ok=True)
-    launchers = [*(options.launchers or LAUNCHERS), "python"]  # it starts jobs without a network
     for part in options.parts:
-        if part == _RACES:
-            _run_missing_races(options, cache)
-            continue
-        for job in studies.PARTS[part]():
-            is_wanted = job.task in options.tasks and job.launcher in launchers
-            if is_wanted and studies.is_missing(job, store.read(options.json), jobs.processor()):
+        if part == studies.CLOCK:
+            _run_missing_heats(options, cache)
+        for job in studies.PARTS[part]:
+            if _is_wanted(options, job) and not studies.run_of(job, store.read(options.json)):
                 store.extend(options, jobs.run, [(job, cache)], _DONE)
 
 
-def _run_missing_races(options: Namespace, cache: Path) -> None:
+def _run_missing_heats(options: Namespace, cache: Path) -> None:
     for race in races.RACES:
-        is_wanted = race.task in options.tasks and "torchrun" in (options.launchers or LAUNCHERS)
-        if is_wanted and not race.runs_in(store.read(options.json)):
-            store.extend(options, race.run, [(cache,)], _DONE)
+        if _is_wanted(options, race):
+            heats = race.missing_heats(store.read(options.json), jobs.processor())
+            store.extend(options, race.run, [(heat, cache) for heat in heats], _DONE)
+
+
+def _is_wanted(options: Namespace, job: jobs.Job | races.Race) -> bool:
+    has_launcher = options.launchers is None or job.launcher in options.launchers
+    return job.task in options.tasks and has_launcher
 
 
 def main() -> None:
     parser = store.command_line("real_size", __doc__, jobs=False)
     add = parser.add_argument
-    add("--parts", nargs="+", choices=_PARTS, default=_PARTS, help="to run")
+    add("--parts", nargs="+", choices=studies.PARTS, default=list(studies.PARTS), help="to run")
     add("--tasks", nargs="+", choices=jobs.TASKS, default=list(jobs.TASKS), help="to run")
     add("--launchers", nargs="+", choices=LAUNCHERS, help="to run; all by default")
-    add("--figure", type=Path, default=Path("runs/real_size.png"), help="accuracy over minutes")
+    add("--figure", type=Path, default=Path("runs/real_size.png"), help="loss over minutes")
     options = store.parse(parser)
     if not options.kept:
         run_missing_jobs(options)
     runs = store.read(options.json)
-    print(*rivals_report.tables(runs), *report.tables(runs), sep="\n\n")
-    report.draw(options.figure, runs)
-    rivals_report.draw(options.figure.with_stem(f"{options.figure.stem}_rivals"), runs)
+    print(*report.tables(runs), sep="\n\n")
+    rivals_report.draw(options.figure, runs)
 
 
 if __name__ == "__main__":

@@ -6,9 +6,10 @@ import json
 import math
 import os
 import re
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, fields, replace
 from functools import partial
 from pathlib import Path
@@ -18,23 +19,21 @@ from benchmarks import network
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.nodes import launch
-from benchmarks.real_size import text, turns
+from benchmarks.real_size import simulated, text, turns
 
 NO_NETWORK = "no network"
-TWO_BITS = "2 bits, simulated"
+SIMULATED = "simulated"
+"""The launcher of a job whose workers all train in one process."""
 DOSE = "4 bits with four times the error"
 CHECKED = "4 bits beside the reference"
 BASELINES = {
     NO_NETWORK: "--baseline",
     "fp32": "--baseline",
     "fp16": "--baseline --fp16-allreduce",
-    "PowerSGD": "--baseline --powersgd 32",
-    "PowerSGD of rank 4": "--baseline --powersgd 4 --powersgd-start 2",
-    TWO_BITS: "--baseline",
+    "PowerSGD": "--baseline",
     DOSE: "--baseline",
     CHECKED: "--method quantized_gradients --replica-size node",
 }
-"""At rank 32, PowerSGD sends about as many bytes of ResNet-50 as 4 bits do."""
 FAST = 10_000
 """The Mbit/s of a job that is not timed."""
 ENVIRONMENT = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**36)}
@@ -49,14 +48,13 @@ _HOROVOD = {
 }
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
 _SCRIPTS = "benchmarks/real_size/scripts"
-_ROUNDINGS = {TWO_BITS: "two-bits", DOSE: "dose", CHECKED: "check"}
+_ROUNDINGS = {DOSE: "dose", CHECKED: "check"}
 """The argument of `scripts/rounded.py`, for the jobs that it starts."""
 _EPOCH = re.compile(
     r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% \(loss ([\d.]+|nan)\)"
     r".* ([\d.]+) s \(\D+([\d.]+) s\D+([\d.]+) s",
     re.M,
 )
-_SETTING = re.compile(r"--set (\w+)=(\S+)")
 _TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
 _COMPARED = re.compile(r"(\d+) of (\d+) values differ from the reference")
 _VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
@@ -84,31 +82,26 @@ class Task:
     val: int = 500
     test: int = 10_000
     iterations: int = 0
+    nodes: int = 2
 
 
 OVERFIT = "overfit"
 _RESNET = Task("ResNet-50", 23_528_522, "SGD", "resnet50_finetune", batch=64, epochs=4, train=3840)
 _VIT = Task("ViT-B/16", 85_806_346, "Adam", "vit_b_finetune", batch=64, epochs=4, train=2048)
 _ONCE = {"train": 40_000, "val": 256, "test": 4000}
+_GPT = Task(
+    "GPT", 3_233_408, "Adam", "", text.BATCH, epochs=4, train=0, val=256, test=2048, iterations=120
+)
+EIGHT_NODES = "gpt-eight"
 TASKS = {
-    "gpt": Task(
-        "GPT",
-        3_233_408,
-        "Adam",
-        "",
-        text.BATCH,
-        epochs=4,
-        train=0,
-        val=256,
-        test=2048,
-        iterations=120,
-    ),
-    "resnet-once": replace(_RESNET, iterations=40, **_ONCE),
-    "vit-once": replace(
+    "gpt": _GPT,
+    EIGHT_NODES: replace(_GPT, model="GPT on eight nodes", nodes=8),
+    "resnet": replace(_RESNET, iterations=40, **_ONCE),
+    "vit": replace(
         _VIT, recipe="vit_b_finetune --lr 1e-4 --head-factor 10", iterations=24, **_ONCE
     ),
-    "resnet": _RESNET,
-    "vit": _VIT,
+    "resnet-epochs": _RESNET,  # these two repeat their images; they chose the learning rates
+    "vit-epochs": _VIT,
     OVERFIT: replace(
         _RESNET, model="ResNet-50 that overfits", batch=16, epochs=15, train=640, val=100
     ),
@@ -178,23 +171,34 @@ def commands(job: Job, images: Path, folder: Path) -> list[str]:
     if job.method in _ROUNDINGS:
         script = f"{_SCRIPTS}/rounded.py {_ROUNDINGS[job.method]} {script}"
     script += f" {arguments(job, images, folder)}"
-    if job.method == NO_NETWORK:  # each node trains a model of its own, on its half of the images
+    if job.method == NO_NETWORK:  # each node trains a model of its own, on its part of the samples
         alone = "deepspeed --num_accelerators 1" if job.launcher == "deepspeed" else "python"
         return [f"{alone} {script}/{m}" for m in range(job.nodes)]
     return launch.commands(job.launcher, script, folder, job.nodes, ranks=1)
 
 
 def _method_flags(job: Job, folder: Path) -> str:
-    """Return the flags of the method and the job's own. DeepSpeed gets each --set in its JSON."""
+    """Return the flags of the method and the job's own. DeepSpeed gets them in its JSON."""
     baseline = BASELINES.get(job.method)
     if job.launcher != "deepspeed":
         engine = "" if job.method == NO_NETWORK else _ENGINES.get(job.launcher, "")
         return f"{engine} {baseline or f'--method {job.method} --replica-size node'} {job.flags}"
     config = json.loads((ROOT / "examples" / "vit_quantized.json").read_text())
-    config["consensus"]["method"] = job.method  # a baseline drops the block
-    config["consensus"] |= {key: json.loads(value) for key, value in _SETTING.findall(job.flags)}
+    config["consensus"] |= settings(job)  # a baseline drops the block
     (folder / "deepspeed.json").write_text(json.dumps(config))
-    return f"--deepspeed {folder}/deepspeed.json {baseline or ''} {_SETTING.sub('', job.flags)}"
+    return f"--deepspeed {folder}/deepspeed.json {baseline or ''}"
+
+
+def settings(job: Job) -> dict[str, object]:
+    """Return the job's method as in DeepSpeed's block. Its flags have to be --period or --set."""
+    found: dict[str, object] = {"method": job.method}
+    words = shlex.split(job.flags.replace("--period ", "--set period="))
+    for word in words[1::2]:
+        key, value = word.split("=")
+        with suppress(ValueError):  # a word needs no quotes
+            value = json.loads(value)
+        found[key] = value
+    return found
 
 
 def images_of(job: Job, cache: Path) -> Path:
@@ -214,6 +218,10 @@ def images_of(job: Job, cache: Path) -> Path:
 
 def run(job: Job, cache: Path) -> store.Run:
     """Run the job. Its time runs from the launcher's start to the end of the last process."""
+    if job.launcher == SIMULATED:
+        held_out = TASKS[job.task].test
+        found = simulated.train(settings(job), job.nodes, job.steps, job.seed, held_out)
+        return asdict(job) | found
     (found,) = run_in_turns([job], cache)
     return found
 
@@ -234,6 +242,8 @@ def run_in_turns(jobs: Sequence[Job], cache: Path) -> list[store.Run]:
 def _on_cluster(job: Job, folder: Path, threads: Executor) -> Iterator[turns.SuspendableJob]:
     """Make the job's nodes. Its folder is inside the cache."""
     first, *others = commands(job, images_of(job, folder.parent), folder)
+    if job.method == NO_NETWORK:  # each node prints its epochs, which could split a stamped line
+        others = [f"{line} >/dev/null" for line in others]
     lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
     lines = [f"PYTHONPATH+={os.pathsep}{ROOT}/examples; {line}" for line in lines]
     with network.cluster(job.nodes, job.mbit * 1e6 / 8, label=folder.name) as nodes:

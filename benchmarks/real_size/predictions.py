@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from benchmarks import network
+from benchmarks.common import report
 from benchmarks.common.store import Run
-from benchmarks.real_size.jobs import NO_NETWORK, TASKS, Job
-from consensus_opt.cli.estimates import Cluster, choose, estimate
+from benchmarks.real_size.jobs import TASKS
+from benchmarks.real_size.measures import Timed, step_seconds, timed
+from benchmarks.real_size.races import ALONE
+from benchmarks.real_size.rivals import ESTIMATED, FP16, FP32, QUANTIZED, STREAMING, Contender
+from consensus_opt.cli.estimates import Cluster, Option, choose, estimate
 
-_ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torch", "mpirun": "mpi"}
+_ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torch"}
 _LATENCY = 50e-6
 """The default of `plan`."""
+_PLANNED = FP32, FP16, QUANTIZED, STREAMING
+"""The first options of `plan`, in its order."""
 
 
 class Overhead(NamedTuple):
@@ -22,59 +27,59 @@ class Overhead(NamedTuple):
     predicted: float
 
 
-def slowdown(run: Run, alone: Run) -> float:
-    """Return how much slower the shared cores were than in the job without a network."""
-    return float(_per_step(run, run["forward"]) / _per_step(alone, alone["forward"]))
+def comparable(runs: Sequence[Run]) -> Iterator[Timed]:
+    """Yield the races in which each node has its own core, and both methods take part.
 
-
-def step(run: Run) -> float:
-    """Return the mean seconds of a training step."""
-    return _per_step(run, sum(run["training"]))
-
-
-def _per_step(run: Run, seconds: float) -> float:
-    return seconds / len(run["training"]) / Job.of(run).iterations
-
-
-def link(found: Mapping[str, Run]) -> float:
-    """Return the time of an fp32 all-reduce on these runs' link, in steps without a network."""
-    run = found["fp32"]
-    return _cluster(run).link(TASKS[run["task"]].parameters, step(found[NO_NETWORK]))
-
-
-def overhead(run: Run, alone: Run) -> Overhead:
-    """Return the measured and the predicted overhead of a run.
-
-    Both refer to the step of `alone`, the job without a network. The speed of the cores varies, so
-    that step is scaled to their speed during `run`.
+    Streaming has the same steps with either kind of mean.
     """
-    task = TASKS[run["task"]]
-    seconds = step(alone) * slowdown(run, alone)
-    options = estimate(_cluster(run), task.parameters, seconds, task.optimizer)
-    predicted = next(each for each in options if _method(each.name) == run["method"]).seconds
-    return Overhead(step(run) / seconds - 1, predicted / seconds - 1)
+    for race, found in timed(runs):
+        streaming = found.get(STREAMING) or found.get(ESTIMATED)
+        if TASKS[race.task].nodes == 2 and streaming:
+            yield Timed(race, found | {STREAMING: streaming})
 
 
-def advice(found: Mapping[str, Run]) -> str:
-    """Return the method that `plan` recommends for the link of these runs."""
-    run = found["fp32"]
-    task = TASKS[run["task"]]
-    options = estimate(_cluster(run), task.parameters, step(found[NO_NETWORK]), task.optimizer)
-    return _method(choose(options, task.optimizer).name)
+def overheads(found: Timed) -> dict[Contender, Overhead]:
+    """Return the overhead of each option that `plan` knows."""
+    alone = step_seconds(found.runs[ALONE])
+    by_contender = {}
+    for place, contender in enumerate(_PLANNED):
+        run = found.runs.get(contender)
+        if run:
+            planned = _options(found, run["launcher"])[place].seconds
+            by_contender[contender] = Overhead(step_seconds(run) / alone - 1, planned / alone - 1)
+    return by_contender
 
 
-def _cluster(run: Run) -> Cluster:
-    """Return the cluster with the bandwidth that `check` measures, which excludes TCP's headers."""
-    bandwidth = run["mbit"] * 1e6 / 8 * network.PAYLOAD
-    engine = _ENGINES[run["launcher"]]
+def advice(found: Timed) -> Contender:
+    """Return the option that `plan` recommends for a race."""
+    options = _options(found, found.race.launcher)
+    best = choose(options, TASKS[found.race.task].optimizer)
+    return STREAMING if best.tolerance else _PLANNED[options.index(best)]
+
+
+def fastest(found: Timed) -> Contender:
+    """Return the option of `plan` whose whole job took the least time."""
+    return min((each for each in _PLANNED if each in found.runs), key=found.seconds)
+
+
+def table(runs: Sequence[Run]) -> str:
+    """Return the measured and the predicted overheads, and the fastest and the advised method."""
+    rows = []
+    for found in comparable(runs):
+        cells = dict.fromkeys(_PLANNED, "")
+        for contender, overhead in overheads(found).items():
+            cells[contender] = f"{overhead.measured:.2f}; {overhead.predicted:.2f}"
+        methods = f"{fastest(found).title}; {advice(found).title}"
+        rows.append([found.race.title, *cells.values(), methods])
+    titles = (each.title for each in _PLANNED)
+    return report.markdown(["job", *titles, "fastest; recommended"], rows)
+
+
+def _options(found: Timed, launcher: str) -> list[Option]:
+    task = TASKS[found.race.task]
+    engine = _ENGINES[launcher]
     is_sharded = engine == "deepspeed"
-    return Cluster(
-        run["nodes"], 1, bandwidth, _LATENCY, engine, is_sharded=is_sharded, on_cpus=True
+    cluster = Cluster(
+        task.nodes, 1, found.bandwidth, _LATENCY, engine, is_sharded=is_sharded, on_cpus=True
     )
-
-
-def _method(option: str) -> str:
-    """Return the study's name for an option of `plan`."""
-    if "(" in option:
-        return option.removesuffix("()")
-    return "fp16" if "fp16" in option else "fp32"
+    return estimate(cluster, task.parameters, step_seconds(found.runs[ALONE]), task.optimizer)

@@ -2,78 +2,144 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
+from operator import itemgetter
 from pathlib import Path
 
+from benchmarks.common.report import grouped
 from benchmarks.common.store import Run, select
-from benchmarks.real_size import jobs, rivals
-from benchmarks.real_size.jobs import Job
-from benchmarks.real_size.rivals import ESTIMATED, FP16, FP32, QUANTIZED, STREAMING, Contender
+from benchmarks.real_size import jobs
+from benchmarks.real_size.jobs import EIGHT_NODES, TASKS, Job
+from benchmarks.real_size.rivals import (
+    ESTIMATED,
+    FP16,
+    FP32,
+    NEVER_BLOCKING,
+    QUANTIZED,
+    STREAMING,
+    TUNED,
+    TWO_BITS,
+    Contender,
+)
 
 ALONE = Contender(jobs.NO_NETWORK, jobs.NO_NETWORK)
 ALL_REDUCES = FP32, FP16
-"""Where the link alone decides their time, they take no turns, and a few steps will do."""
-_FEWER_BYTES = 1.86
-"""4 bits send so many times the bytes of 2 bits, if both have the same scales."""
+Heat = tuple[Contender, ...]
 
 
 @dataclass(frozen=True)
 class Race:
-    """Contenders on one task behind one link. Their runs count for the losses of the seed too."""
+    """Contenders on one task behind one link. Whole jobs count for the losses of the seed too.
+
+    Attributes:
+        heats: The groups of contenders that fit into memory together, and take turns.
+        extrapolated: Contenders whose time the link alone decides. They run a few steps, apart.
+        length: The part of their steps that the contenders in the heats take.
+    """
 
     task: str
-    link: int
+    launcher: str
+    mbit: int
     seed: int
-    contenders: tuple[Contender, ...]
-
-    @property
-    def mbit(self) -> int:
-        return rivals.RATES[self.task][self.link]
+    heats: Sequence[Heat]
+    extrapolated: Sequence[Contender] = ()
+    length: float = 1
 
     @property
     def title(self) -> str:
-        return f"{jobs.TASKS[self.task].model} at {self.mbit} Mbit/s (link {self.link})"
-
-    @property
-    def all_reduces(self) -> list[Contender]:
-        """The baselines that are timed apart from the race."""
-        return [each for each in ALL_REDUCES if each not in self.contenders]
+        return f"{TASKS[self.task].model}, {self.launcher}, {self.mbit} Mbit/s"
 
     def job(self, contender: Contender) -> Job:
-        """Return the job that gives a contender's time.
+        """Return the job that gives a contender's time."""
+        is_short = contender in self.extrapolated
+        return Job(
+            self.task,
+            self._launcher(contender),
+            contender.method,
+            seed=0 if is_short else self.seed,
+            nodes=TASKS[self.task].nodes,
+            mbit=self.mbit,
+            flags=contender.flags,
+            length=0.025 if is_short else round(self.length * contender.length, 3),
+        )
 
-        That of 2 bits has 4 bits, behind a link that is faster by the ratio of their bytes.
-        """
-        job = replace(contender.job(self.task, self.seed), mbit=self.mbit)
-        if contender == ALONE:
-            return replace(job, launcher="python")
-        if contender in self.all_reduces:
-            return replace(job, seed=rivals.LINKS.index(self.link), length=0.25 / self.link)
-        if contender == rivals.TWO_BITS:
-            mbit = round(_FEWER_BYTES * self.mbit)
-            return replace(job, method=QUANTIZED.method, mbit=mbit, length=0.25)
-        return job
+    def _launcher(self, contender: Contender) -> str:
+        """PowerSGD needs DDP. DeepSpeed's own all-reduce would also all-gather the parameters."""
+        if self.launcher != "deepspeed":
+            return "python" if contender == ALONE else self.launcher
+        uses_ddp = contender.method in jobs.BASELINES and contender != ALONE
+        return "torchrun" if uses_ddp else self.launcher
 
-    def run(self, cache: Path) -> list[Run]:
-        """Run all its jobs, on idle cores."""
-        found = jobs.run_in_turns([self.job(each) for each in self.contenders], cache)
+    def run(self, heat: Heat, cache: Path) -> list[Run]:
+        """Run the jobs of a heat, on idle cores."""
+        found = jobs.run_in_turns([self.job(each) for each in heat], cache)
         return [run | {"race": self.title} for run in found]
 
     def runs_in(self, runs: Sequence[Run]) -> dict[Contender, Run]:
-        """Return each contender's run, or nothing unless all of them have taken part."""
-        own = {Job.of(run): run for run in select(runs, race=self.title)}
-        if any(self.job(each) not in own for each in self.contenders):
-            return {}
-        return {each: own[self.job(each)] for each in self.contenders}
+        """Return each contender's run, or nothing unless one processor has timed all of them."""
+        for own in grouped(select(runs, race=self.title), itemgetter("processor")).values():
+            by_job = {Job.of(run): run for run in own}
+            found = {each: by_job.get(self.job(each)) for each in chain(*self.heats)}
+            if all(found.values()):
+                return found
+        return {}
+
+    def missing_heats(self, runs: Sequence[Run], processor: str) -> list[Heat]:
+        """Return the heats that this processor has to run, unless some processor has run all."""
+        if self.runs_in(runs):
+            return []
+        done = set(map(Job.of, select(runs, race=self.title, processor=processor)))
+        return [heat for heat in self.heats if not done.issuperset(map(self.job, heat))]
 
 
+_RESNET_POWERSGD, _RESNET_PERIODIC = TUNED["resnet"]
+_VIT_POWERSGD, _VIT_PERIODIC = TUNED["vit"]
 RACES = (
-    Race("gpt", link=10, seed=2, contenders=(*rivals.TUNED["gpt"], *rivals.OURS, ALONE)),
-    Race("gpt", link=2, seed=1, contenders=(FP16, QUANTIZED, STREAMING, ESTIMATED, ALONE)),
+    Race(
+        "gpt",
+        "torchrun",
+        mbit=45,
+        seed=2,
+        heats=[(*TUNED["gpt"], QUANTIZED, STREAMING, ESTIMATED, ALONE)],
+        extrapolated=ALL_REDUCES,
+    ),
+    Race(
+        "gpt", "torchrun", mbit=225, seed=1, heats=[(FP16, QUANTIZED, STREAMING, ESTIMATED, ALONE)]
+    ),
+    Race("gpt", "torchrun", mbit=80, seed=1, heats=[(QUANTIZED, TWO_BITS, ALONE)]),
+    Race(
+        EIGHT_NODES,
+        "torchrun",
+        mbit=45,
+        seed=0,
+        heats=[(*TUNED[EIGHT_NODES], ESTIMATED, NEVER_BLOCKING), (QUANTIZED, TWO_BITS, ALONE)],
+        extrapolated=[FP16],
+        length=0.1,
+    ),
+    Race(
+        "resnet",
+        "torchrun",
+        mbit=80,
+        seed=1,
+        heats=[(_RESNET_POWERSGD, QUANTIZED, TWO_BITS, ESTIMATED, ALONE)],
+        extrapolated=ALL_REDUCES,
+    ),
+    Race(
+        "resnet",
+        "horovodrun",
+        mbit=80,
+        seed=0,
+        heats=[(_RESNET_PERIODIC, QUANTIZED, STREAMING, ALONE)],
+        extrapolated=[FP16],
+    ),
+    Race(
+        "vit",
+        "deepspeed",
+        mbit=150,
+        seed=1,
+        heats=[(_VIT_POWERSGD, ESTIMATED), (QUANTIZED, ALONE), (_VIT_PERIODIC,)],
+        extrapolated=[FP16],
+    ),
 )
-
-
-def all_reduces() -> Iterator[Job]:
-    """Short timed jobs in fp32 and fp16, behind the link of each race."""
-    return (race.job(each) for race in RACES for each in race.all_reduces)

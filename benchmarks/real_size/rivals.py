@@ -8,12 +8,10 @@ from dataclasses import dataclass, replace
 from itertools import product
 
 from benchmarks.real_size import jobs
-from benchmarks.real_size.jobs import Job
+from benchmarks.real_size.jobs import EIGHT_NODES, TASKS, Job
 
 SEEDS = (0, 1, 2)
 TUNING_SEED = 9
-LINKS = (10, 2)
-"""A link is named by the time of an fp32 all-reduce, in steps without a network."""
 
 
 @dataclass(frozen=True)
@@ -26,8 +24,15 @@ class Contender:
     length: float = 1
 
     def job(self, task: str, seed: int) -> Job:
-        """Return the job that gives its loss, which does not depend on the link."""
-        return Job(task, "torchrun", self.method, seed, flags=self.flags, length=self.length)
+        """Return the job that gives its loss, which does not depend on the link.
+
+        An all-reduce and PowerSGD compute the same from a batch on any number of nodes.
+        """
+        if task == EIGHT_NODES and self.method in jobs.BASELINES:
+            task = "gpt"
+        launcher = jobs.SIMULATED if task == EIGHT_NODES else "torchrun"
+        nodes = TASKS[task].nodes
+        return Job(task, launcher, self.method, seed, nodes, flags=self.flags, length=self.length)
 
     def longer(self, length: float) -> Contender:
         return replace(self, length=length)
@@ -59,8 +64,6 @@ def diloco(period: int, delay: int, lr: float, momentum: float) -> Contender:
 
 FP32 = Contender("fp32", "fp32")
 FP16 = Contender("fp16", "fp16")
-LONGER = FP32.longer(1.5)
-"""It shows how much further steps lower the loss."""
 RANK_ONE = powersgd(1, bf16=False)
 """A task can tell methods apart if this ends at least three standard errors behind fp32."""
 QUANTIZED = Contender("`quantized_gradients()`", "quantized_gradients")
@@ -68,20 +71,36 @@ STREAMING = Contender("`controlled_streaming()`", "controlled_streaming")
 ESTIMATED = Contender(
     "`controlled_streaming(exact_mean=False)`", "controlled_streaming", "--set exact_mean=false"
 )
-TWO_BITS = Contender(jobs.TWO_BITS, jobs.TWO_BITS)
+"""It trains as `STREAMING` does, so the loss of either stands for both."""
+NEVER_BLOCKING = Contender(
+    "the same with `max_exchanges=0`", ESTIMATED.method, f"{ESTIMATED.flags} --set max_exchanges=0"
+)
+TWO_BITS = Contender("`quantized_gradients(bits=2)`", "quantized_gradients", "--set bits=2")
 DOSE = Contender(jobs.DOSE, jobs.DOSE)
-OURS = QUANTIZED, STREAMING, ESTIMATED, TWO_BITS
+OURS = QUANTIZED, TWO_BITS, STREAMING, ESTIMATED, NEVER_BLOCKING
 
 REPEATED = {
     "gpt": FP32.with_lr("2.0002e-3"),
-    "resnet-once": FP32.with_lr("1.0001e-2"),
-    "vit-once": FP32.with_lr("1.0001e-4"),
+    EIGHT_NODES: FP32.with_lr("2.0002e-3"),
+    "resnet": FP32.with_lr("1.0001e-2"),
+    "vit": FP32.with_lr("1.0001e-4"),
 }
 """For each task, the baseline with a learning rate that is higher by 0.01 %."""
+STRETCHED = {"gpt": 1.5, EIGHT_NODES: 1.5, "resnet": 0.5, "vit": 0.5}
+"""For each task, the length of the baseline that shows how the loss falls with the steps."""
+_FINE_TUNING_TRIALS = (
+    FP32,
+    powersgd(4),
+    powersgd(16),
+    local_sgd(4, delay=3),
+    local_sgd(8, delay=3),
+    diloco(4, delay=3, lr=0.8, momentum=0.25),
+    diloco(8, delay=3, lr=0.8, momentum=0.25),
+)
 TRIALS = {
     "gpt": (
         FP32,
-        LONGER,
+        FP32.longer(1.5),
         FP32.with_lr("1e-3"),
         FP32.with_lr("4e-3"),
         powersgd(16),
@@ -95,17 +114,39 @@ TRIALS = {
         diloco(16, delay=1, lr=0.7, momentum=0.5),
         diloco(16, delay=3, lr=0.7, momentum=0.75),
     ),
+    EIGHT_NODES: (
+        FP32,
+        powersgd(16),
+        powersgd(32),
+        local_sgd(4, delay=3),
+        local_sgd(8, delay=3),
+        diloco(4, delay=3, lr=0.7, momentum=0.5),
+        diloco(8, delay=3, lr=0.7, momentum=0.5),
+    ),
+    "resnet": tuple(each.longer(0.5) for each in _FINE_TUNING_TRIALS),
+    "vit": tuple(each.longer(0.5) for each in (*_FINE_TUNING_TRIALS, powersgd(32))),
 }
+"""The first trial of a task is the baseline of the others."""
 TUNED = {
     "gpt": (
         powersgd(16).longer(1.15),
         local_sgd(8, delay=3).longer(1.35),
         diloco(8, delay=3, lr=0.7, momentum=0.5).longer(1.45),
     ),
+    EIGHT_NODES: (powersgd(16).longer(1.15), local_sgd(4, delay=3).longer(2.4)),
+    "resnet": (powersgd(16), local_sgd(8, delay=3).longer(1.1)),
+    "vit": (powersgd(32), local_sgd(4, delay=3).longer(1.4)),
 }
-"""The best trial of each rival for link 10, with about the steps that it needs for fp32's loss."""
-RATES = {"gpt": {10: 45, 2: 225}}
-"""The rates in Mbit/s that come close to the links."""
+"""The best trial of each rival for link 10, with about the steps that it needs for fp32's loss.
+
+DiLoCo's steps cost as much as local SGD's, so on the last three tasks only the better one is here.
+"""
+_FURTHER = {"gpt": (FP16,), EIGHT_NODES: (NEVER_BLOCKING,), "resnet": (), "vit": (DOSE,)}
+
+
+def compared(task: str) -> list[Contender]:
+    """Return the contenders whose losses are compared with the baseline's."""
+    return [RANK_ONE, *TUNED[task], QUANTIZED, TWO_BITS, STREAMING, *_FURTHER[task]]
 
 
 def noise() -> Iterator[Job]:
@@ -123,20 +164,20 @@ def step_trials() -> Iterator[Job]:
     """Short timed jobs of PowerSGD, whose step depends on its rank and on DDP's buckets."""
     for rank, flags in (16, ""), (32, ""), (16, " --buckets 1"):
         job = powersgd(rank).job("gpt", TUNING_SEED)
-        yield replace(job, flags=job.flags + flags, mbit=RATES["gpt"][10], length=0.1)
+        yield replace(job, flags=job.flags + flags, mbit=45, length=0.1)
 
 
 def losses() -> Iterator[Job]:
     """For one seed, all contenders get the same weights and batches."""
-    for (task, tuned), seed in product(TUNED.items(), SEEDS):
-        yield from (each.job(task, seed) for each in (*OURS, *tuned, FP16))
+    for seed, task in product(SEEDS, TUNED):
+        yield from (each.job(task, seed) for each in compared(task))
 
 
 def gradients() -> Iterator[Job]:
     """A few steps of ViT-B beside the reference implementation."""
-    yield Job("vit-once", "torchrun", jobs.CHECKED, 0, flags="--stop-after 1", length=0.25)
+    yield Job("vit", "torchrun", jobs.CHECKED, 0, flags="--stop-after 1", length=0.25)
 
 
 def dose() -> Iterator[Job]:
-    """ViT-B with both methods, and with four times the error of 4 bits."""
-    return (each.job("vit-once", seed) for seed in SEEDS for each in (QUANTIZED, DOSE, STREAMING))
+    """ViT-B with 4 bits, and with four times their error."""
+    return (each.job("vit", seed) for seed in SEEDS for each in (QUANTIZED, DOSE))

@@ -7,27 +7,26 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import measures, races, rivals
 from benchmarks.real_size.jobs import TASKS
+from benchmarks.real_size.measures import Timed, timed
 from benchmarks.real_size.races import ALONE
-from benchmarks.real_size.rivals import FP16, FP32, SEEDS, TUNING_SEED, Contender
+from benchmarks.real_size.rivals import FP32, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
 
-
-class Timed(NamedTuple):
-    """The runs of a race, and those of the all-reduces behind its link."""
-
-    race: races.Race
-    runs: dict[Contender, Run]
-
-    def seconds(self, contender: Contender, factor: float = 1) -> float:
-        """Return the time of a contender's whole job, with this factor on its steps."""
-        steps = factor * contender.job(self.race.task, self.race.seed).steps
-        return measures.job_seconds(self.runs[contender], self.runs[ALONE], steps)
+_COLOURS = {
+    "fp32": "#4c4c4c",
+    "fp16": "#a6a6a6",
+    "PowerSGD": "#cc79a7",
+    "local_sgd": "#009e73",
+    "diloco": "#56b4e9",
+    "quantized_gradients": "#e69f00",
+    "controlled_streaming": "#0072b2",
+}
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
@@ -45,7 +44,8 @@ def trials(runs: Sequence[Run]) -> str:
     for task, tried in rivals.TRIALS.items():
         for contender in tried:
             job = contender.job(task, TUNING_SEED)
-            for difference in measures.differences(runs, task, contender, [TUNING_SEED]):
+            difference = measures.trial_difference(runs, task, contender)
+            if difference is not None:
                 needed = job.steps * measures.step_factor(runs, task, difference)
                 sent = run_of(job, runs)["sent"] / job.steps / 1e6
                 figures = str(job.steps), f"{difference:+.3f}", f"{needed:.0f}", f"{sent:.2f}"
@@ -64,9 +64,8 @@ def step_trials(runs: Sequence[Run]) -> str:
 
 def losses(runs: Sequence[Run], task: str) -> str:
     repeated = rivals.REPEATED[task]
-    others = FP16, rivals.RANK_ONE, *rivals.TUNED.get(task, ()), *rivals.OURS, rivals.DOSE
     rows = []
-    for contender in FP32, repeated, *others:
+    for contender in FP32, repeated, *rivals.compared(task):
         gap = measures.gap_of(runs, task, contender)
         if gap is None:
             continue
@@ -85,15 +84,6 @@ def losses(runs: Sequence[Run], task: str) -> str:
     return report.markdown([TASKS[task].model, *headings], rows)
 
 
-def timed(runs: Sequence[Run]) -> Iterator[Timed]:
-    """Yield the races that have run."""
-    for race in races.RACES:
-        found = race.runs_in(runs)
-        if found:
-            baselines = {each: run_of(race.job(each), runs) for each in race.all_reduces}
-            yield Timed(race, {each: run for each, run in baselines.items() if run} | found)
-
-
 def times(runs: Sequence[Run], found: Timed) -> str:
     rows = [
         [
@@ -105,14 +95,18 @@ def times(runs: Sequence[Run], found: Timed) -> str:
         for contender, run in found.runs.items()
     ]
     headings = "step, s", "whole job ÷ no network", "minutes to fp32's loss"
-    return report.markdown([found.race.title, *headings], rows)
+    return report.markdown([f"{found.race.title} (link {found.link:.0f})", *headings], rows)
 
 
 def _minutes_to_loss(runs: Sequence[Run], found: Timed, contender: Contender) -> str:
     """Return the time, and in brackets the times at both ends of the loss's interval."""
     task = found.race.task
     is_baseline = contender in races.ALL_REDUCES
-    gap = measures.Gap(0.0, math.nan) if is_baseline else measures.gap_of(runs, task, contender)
+    gap = (
+        measures.Gap(0.0, math.nan, math.nan)
+        if is_baseline
+        else measures.gap_of(runs, task, contender)
+    )
     if gap is None:
         return ""
 
@@ -132,25 +126,34 @@ def _name(contender: Contender) -> str:
 
 
 def draw(path: Path, runs: Sequence[Run]) -> None:
-    """Draw the validation loss over minutes, for each race behind link 10."""
-    panels = [partial(_panel, runs, each) for each in timed(runs) if each.race.link == 10]
+    """Draw the validation loss over minutes, for each race of whole jobs that has a tuned rival."""
+    panels = [
+        partial(_panel, runs, found)
+        for found in timed(runs)
+        if found.race.length == 1 and found.runs.keys() & rivals.TUNED[found.race.task]
+    ]
     if panels:
-        report.figure(path, panels, columns=len(panels))
+        report.figure(path, panels, columns=1 if len(panels) % 2 else 2)
 
 
 def _panel(runs: Sequence[Run], found: Timed, axes: Any) -> None:
     """The epochs of a job are spread evenly over the time that the table gives it."""
-    drawn = [each for each in found.runs if each not in (rivals.STREAMING, rivals.TWO_BITS, ALONE)]
-    for contender, colour in zip(drawn, report.COLOURS, strict=False):
-        job = (FP32 if contender == FP16 else contender).job(found.race.task, found.race.seed)
-        whole = run_of(job, runs)
-        if whole:
-            values = whole["val_loss"]
-            epoch = found.seconds(contender) / len(values) / 60
-            minutes = [epoch * (number + 1) for number in range(len(values))]
-            line = "o-" if contender in rivals.OURS else ".--"
-            axes.plot(minutes, values, line, color=colour, label=_name(contender).strip("`"))
+    race = found.race
+    for contender, own in found.runs.items():
+        is_short = contender in race.extrapolated
+        whole = run_of(FP32.job(race.task, race.seed), runs) if is_short else own
+        if whole is None or contender == ALONE:
+            continue
+        values = whole["val_loss"]
+        epoch = found.seconds(contender) / len(values) / 60
+        minutes = [epoch * (number + 1) for number in range(len(values))]
+        line = ".--"
+        if contender in rivals.OURS:
+            line = "s:" if contender.flags else "o-"
+        label = _name(contender).strip("`")
+        axes.plot(minutes, values, line, color=_COLOURS[contender.method], label=label)
     labels = {"xlabel": "minutes", "ylabel": "validation loss after each quarter"}
-    report.style(axes, found.race.title, xscale="log", **labels)
+    report.style(axes, race.title, xscale="log", **labels)
     axes.xaxis.set_major_formatter("{x:g}")
+    axes.xaxis.set_minor_formatter(lambda x, _: f"{x:g}" if f"{x:e}"[0] in "25" else "")
     axes.legend(frameon=False, fontsize=8, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.2))

@@ -28,6 +28,8 @@ _SCRIPT_CHANGES = {
     "horovod": "Leave out compression=.",
     "mpi": "Remove your own all-reduce of gradients.",
 }
+_TWO_BITS_KINDS = "Adam", "SGD"
+"""With these optimizers, 2 bits ended close to the baseline's loss."""
 
 
 def one_node(cluster: Cluster) -> str:
@@ -76,6 +78,8 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     else:
         notes.append(_accuracy_first(found, best))
         notes.append(optimizer_note)
+    if kind in _TWO_BITS_KINDS and not left_out:
+        notes.append(_two_bits(cluster, params, step))
     notes.append(long_link(cluster, params, step))
     notes.append(_source(cluster, params, step, found))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
@@ -123,6 +127,18 @@ def _accuracy_first(found: list[Option], best: Option) -> str:
     return (
         f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is too small "
         "to make up for that."
+    )
+
+
+def _two_bits(cluster: Cluster, params: int, step: float) -> str:
+    """Mention 2 bits if their step is clearly shorter. Few tasks have tested their loss."""
+    seconds = cluster.quantized(params, step, bits=2)
+    saved = cluster.quantized(params, step) - seconds
+    if saved < (prices.CLEAR - 1) * seconds:
+        return ""
+    return (
+        f"With bits=2, a step of quantized gradients takes about {scaled(saved, 's')} less. That "
+        "can raise the loss, so compare it with that of 4 bits first."
     )
 
 

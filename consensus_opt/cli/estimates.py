@@ -13,6 +13,7 @@ from typing import NamedTuple
 from consensus_opt.cli import _prices as prices
 from consensus_opt.cli.planner import all_reduce_seconds
 from consensus_opt.quantized._codec import BLOCK, row_bytes
+from consensus_opt.quantized._columns import SHIFT_BITS
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
 from consensus_opt.quantized._partition import header_rows
 
@@ -204,8 +205,8 @@ class Cluster:
             return step + sending
         return step + max(LAST_BUCKET * sending, sending - HIDDEN * step)
 
-    def quantized_bytes(self, params: int) -> float:
-        """Return the size of a node's gradients in 4 bits, with their column scales.
+    def quantized_bytes(self, params: int, bits: int = 4) -> float:
+        """Return the size of a node's quantized gradients, with their column scales.
 
         Those depend on the model's shapes. We count them for a transformer of this size that has
         a layer for every 64 of its width, as GPT-2 has.
@@ -221,12 +222,13 @@ class Cluster:
             size = max(2, outputs * width // self.shards) * columns
             values += size
             shifts += BLOCK * header_rows(size, columns, runs)
-        return params * QUANTIZED_BYTES * (1 + shifts / values)
+        per_value = QUANTIZED_BYTES * row_bytes(bits) / row_bytes(4)
+        return params * per_value * (1 + SHIFT_BITS / bits * shifts / values)
 
-    def quantized(self, params: int, step: float) -> float:
-        """Return the seconds of a step that exchanges its gradients in 4 bits, bucket by bucket."""
+    def quantized(self, params: int, step: float, bits: int = 4) -> float:
+        """Return the seconds of a step that exchanges quantized gradients, bucket by bucket."""
         stages = 1 if self.nodes == 2 else 2  # to the owners of the slices, and back
-        as_signs = self.quantized_bytes(params) / BYTES  # so many signs have the same bytes
+        as_signs = self.quantized_bytes(params, bits) / BYTES  # so many signs have the same bytes
         sending = self.transfer(as_signs) + self.lost_to_pause(as_signs)
         kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / self.kernel_speed
         if self.engine in ("torch", "deepspeed"):  # NCCL sends one message after the other

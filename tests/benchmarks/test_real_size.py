@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.common import store
-from benchmarks.real_size import jobs, races, report, studies
+from benchmarks.real_size import jobs, races, report, rivals, studies
 from benchmarks.real_size.jobs import OVERFIT, TASKS, Job
 from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.examples.test_examples import needs_images
@@ -36,7 +36,7 @@ def test_a_job_between_two_nodes_gives_its_epochs_its_bytes_and_its_flatness(
     assert run["norm"] == pytest.approx(73, abs=5), "of SqueezeNet's initial weights"
 
 
-def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:
+def test_the_line_of_an_epoch_gives_its_times_and_its_validation() -> None:
     output = "100.5 other lines\n112.0 [0]<stdout>:epoch 1: loss 2, model 40.25% (loss 1.9), 9.0 s"
     output += " (forward passes 2.50 s of CPU), then 1.00 s to evaluate and save\n"
     found = jobs.read(output, clock=lambda moment: moment - 100)
@@ -48,41 +48,34 @@ def test_a_job_that_stopped_early_gets_its_further_steps_added() -> None:
         "evaluation": [1.0],
         "forward": 2.5,
     }
-    assert report.seconds(found | {"task": "vit", "seconds": 13}) == 13 + 3 * 9
 
 
-def test_a_timed_run_counts_for_the_accuracy_only_if_it_is_whole() -> None:
-    whole, stopped = (asdict(studies.timed("vit", "deepspeed", "fp32", link)) for link in (2, 10))
-    found = (
-        studies.run_of(Job("vit", "deepspeed", "fp32", seed), [whole, stopped]) for seed in (0, 1)
-    )
-    assert list(found) == [None, whole]
-    assert not studies.run_of(studies.timed("vit", "deepspeed", "fp32", 2), [whole | {"mbit": 100}])
+def test_a_timed_run_counts_for_the_loss_only_if_it_has_the_same_training() -> None:
+    wanted = rivals.STREAMING.job("vit", 1)
+    timed = replace(rivals.ESTIMATED.job("vit", 1), launcher="deepspeed", mbit=100)
+    run = asdict(timed)
+    assert studies.run_of(wanted, [run]) == run
+    for change in {"length": 0.5}, {"seed": 0}, {"flags": rivals.NEVER_BLOCKING.flags}:
+        assert not studies.run_of(wanted, [run | change])
+    assert not studies.run_of(timed, [run | {"mbit": 500}])
 
 
-def test_the_table_of_low_rank_has_the_jobs_that_have_run() -> None:
-    result = {"seconds": 390, "training": [80] * 4, "test": 89.5, "loss": 0.36, "sent": 4.2e8}
-    run = asdict(next(studies.low_rank())) | result
-    rows = report.low_rank([run]).splitlines()[2:]
-    assert rows == ["| PowerSGD of rank 4 | 6.5 | 89.50 | 0.360 | 0.42 |"]
+def test_a_rivals_flags_become_the_keys_of_deepspeeds_block() -> None:
+    job = rivals.diloco(8, delay=3, lr=0.7, momentum=0.5).job("vit", 0)
+    outer = {"type": "SGD", "lr": 0.7, "momentum": 0.5, "nesterov": True}
+    rounds = {"period": 8, "delay": 3, "compress": "int8"}
+    assert jobs.settings(job) == {"method": "diloco", "outer": outer, **rounds}
 
 
-def test_times_are_compared_only_on_one_processor() -> None:
-    *row, found = next(report.timed(store.read(report.KEPT)))
-    runs, elsewhere = [*found.values()], {"processor": "A slower one", "seconds": 1e4}
-    assert [*report.timed([found[jobs.NO_NETWORK] | elsewhere, *runs])] == [(*row, found)]
-    assert [*report.timed([runs[0] | elsewhere, *runs[1:]])] == []
-
-
-def test_a_row_that_another_processor_began_starts_anew_and_a_finished_one_does_not() -> None:
-    def missing(runs: list[store.Run], processor: str) -> list[Job]:
-        return [job for job in studies.clock() if studies.is_missing(job, runs, processor)]
-
-    runs = [asdict(job) | {"processor": "first"} for job in studies.clock()]
-    *_, (*_, last) = studies.timed_rows()
-    assert missing(runs, "second") == []
-    assert missing(runs[:-1], "first") == [last["controlled_streaming"]]
-    assert set(missing(runs[:-1], "second")) == set(last.values())
+def test_a_race_resumes_on_its_processor_and_starts_anew_on_another() -> None:
+    heats = [(rivals.QUANTIZED,), (races.ALONE,)]
+    race = races.Race("gpt", "torchrun", mbit=45, seed=0, heats=heats)
+    where = {"race": race.title, "processor": "first"}
+    first, second = (asdict(race.job(contender)) | where for (contender,) in heats)
+    assert race.missing_heats([first], "first") == heats[1:]
+    assert race.missing_heats([first], "other") == heats
+    assert race.missing_heats([first, second], "other") == []
+    assert not race.runs_in([first, second | {"processor": "other"}])
 
 
 def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> None:
@@ -95,8 +88,7 @@ def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> Non
 
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
-    used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part()]
-    used += [found[jobs.NO_NETWORK] for *_, found in report.timed(runs)]
+    used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
     used += [run for race in races.RACES for run in race.runs_in(runs).values()]
     assert runs
     assert [run for run in runs if run not in used] == []

@@ -54,53 +54,50 @@ def test_a_dose_has_four_times_the_error_of_the_reference() -> None:
         torch.testing.assert_close(dosed(gradient) - gradient, 4 * (plain(gradient) - gradient))
 
 
-def test_two_bits_keep_the_sum_of_each_column_and_send_zeros_as_zeros() -> None:
-    given = gradients(100)
-    given[50:, :, ::3] = 0
-    rounded = rounding.TwoBits(given[0])
-    sent = torch.stack([rounded(each.flatten()) for each in given]).view_as(given)
-    assert not sent[50:, :, ::3].any()
-    assert ((sent - given).sum(0).norm(dim=0) < 0.15 * given.sum(0).norm(dim=0)).all()
+def test_the_noise_of_two_methods_gives_the_interval_of_a_paired_t_test() -> None:
+    found = {"baseline": (5, 9, 7), "other": (6, 11, 10)}
+    losses = [(name, *each) for name, own in found.items() for each in enumerate(own)]
+    noise = measures.noise([*losses, ("with one seed", 0, 100)])
+    assert noise == pytest.approx((math.sqrt(0.5), 2))
+    error = 1 / math.sqrt(3)
+    assert measures.gap([1, 2, 3], noise) == pytest.approx((2, error, 4.303 * error), rel=1e-3)
 
 
-def test_two_bits_have_four_levels_in_a_block() -> None:
-    vector = torch.randn(8192, generator=torch.Generator().manual_seed(0))
-    blocks = rounding.TwoBits(vector)(vector).view(-1, 64)
-    assert max(len(block.unique()) for block in blocks) == 4
-
-
-def test_an_interval_is_students_and_at_least_that_of_the_repeated_baseline() -> None:
-    margin = 4.303 / math.sqrt(3)
-    assert measures.gap([1, 2, 3], [0.1, -0.1]) == pytest.approx((2, margin), rel=1e-3)
-    assert measures.gap([2, 2, 2], [0.1, -0.1]) == pytest.approx((2, 0.1 * margin), rel=1e-3)
-    assert math.isnan(measures.gap([2], [0.1, -0.1]).margin)
+def test_an_interval_has_the_larger_of_the_tasks_noise_and_the_methods_scatter() -> None:
+    noise = measures.Noise(math.sqrt(0.5), degrees=2)
+    assert measures.gap([2], noise).error == pytest.approx(1)
+    assert measures.gap([2, 2, 2, 2], noise).error == pytest.approx(0.5)
+    assert measures.gap([-3, 3], noise).error == pytest.approx(3)
+    assert math.isnan(measures.gap([2], measures.noise([("baseline", 0, 5)])).margin)
 
 
 def test_a_higher_loss_costs_as_many_steps_as_the_baseline_needs_for_it() -> None:
-    found = {rivals.FP32: 2.0, rivals.LONGER: 1.9}
+    found = {rivals.FP32: 2.0, rivals.FP32.longer(1.5): 1.9}
     runs = [asdict(each.job("gpt", 9)) | {"loss": loss} for each, loss in found.items()]
     factors = [measures.step_factor(runs, "gpt", each) for each in (0, 0.2, -0.1)]
     assert factors == pytest.approx([1, 2.25, 1 / 1.5])
 
 
-def test_further_steps_are_added_and_periodic_rivals_evaluate_for_free() -> None:
-    alone = {"seconds": 105, "training": [25] * 4, "evaluation": [0.5] * 4}
-    times = {"seconds": 300, "training": [90, 60, 60, 60], "evaluation": [6] * 4}
-    for contender, beside_training in (rivals.STREAMING, 30), (rivals.local_sgd(8, 1), 8):
+def test_further_steps_are_added_and_periodic_rivals_pay_only_for_their_steps() -> None:
+    alone = asdict(races.ALONE.job("gpt", 0)) | {"seconds": 105, "training": [25] * 4}
+    times = {"seconds": 300, "training": [90, 60, 60, 60]}
+    for contender, beside_steps in (rivals.STREAMING, 60), (rivals.local_sgd(8, 1), 5):
         run = asdict(contender.job("gpt", 0)) | times
-        assert measures.job_seconds(run, alone, steps=500) == beside_training + 270 + 20 * 0.5
+        assert measures.job_seconds(run, alone, steps=500) == beside_steps + 500 * 0.5
 
 
 def test_each_compared_task_tells_methods_apart_and_each_rival_was_tried() -> None:
     for task, tuned in rivals.TUNED.items():
         gap = measures.gap_of(RUNS, task, rivals.RANK_ONE)
-        assert gap.mean > gap.margin > 0, "for up to four seeds, that is over three standard errors"
-        assert {each.longer(1) for each in tuned} <= set(rivals.TRIALS[task])
+        assert gap.mean > max(gap.margin, 3 * gap.error) > 0
+        tried = rivals.TRIALS[task]
+        tried = [each for each in tried if measures.trial_difference(RUNS, task, each) is not None]
+        assert {each.longer(1) for each in tuned} <= {each.longer(1) for each in tried}
 
 
 def test_a_race_counts_only_whole_and_only_with_runs_that_took_turns() -> None:
     race = races.RACES[0]
-    single = [asdict(race.job(each)) for each in race.contenders]
+    single = [asdict(race.job(each)) | {"processor": "any"} for each in race.heats[0]]
     in_turns = [run | {"race": race.title} for run in single]
     assert not race.runs_in(single + in_turns[1:])
     assert list(race.runs_in(single + in_turns).values()) == in_turns
@@ -108,9 +105,9 @@ def test_a_race_counts_only_whole_and_only_with_runs_that_took_turns() -> None:
 
 def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "results.md").read_text()
-    for task in "gpt", "vit-once":
+    for task in rivals.TUNED:
         assert f"\n\n{rivals_report.losses(RUNS, task)}\n\n" in page
-    timed = list(rivals_report.timed(RUNS))
+    timed = list(measures.timed(RUNS))
     assert [each.race for each in timed] == list(races.RACES)
     for each in timed:
         assert f"\n\n{rivals_report.times(RUNS, each)}\n\n" in page
@@ -119,10 +116,10 @@ def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("as_root")
-def test_real_jobs_follow_the_reference_and_powersgd_sends_bf16(
+def test_real_jobs_follow_the_reference_and_the_simulation_and_powersgd_sends_bf16(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    task = replace(TASKS["gpt"], epochs=2, iterations=2, batch=4, val=4, test=8)
+    task = replace(TASKS["gpt"], epochs=2, iterations=2, val=4, test=16)
     monkeypatch.setitem(TASKS, "gpt", task)
     both = Job("gpt", "torchrun", jobs.CHECKED, seed=0), rivals.powersgd(4).job("gpt", seed=0)
     checked, rival = jobs.run_in_turns(both, tmp_path)
@@ -130,3 +127,6 @@ def test_real_jobs_follow_the_reference_and_powersgd_sends_bf16(
     assert 4 < rival["sent"] / task.parameters < 4.5, "two steps send two bytes per parameter"
     assert rival["loss"] == pytest.approx(checked["loss"], abs=0.2)
     assert rival["loss"] < math.log(128) - 0.5
+    simulated = jobs.run(Job("gpt", jobs.SIMULATED, "quantized_gradients", seed=0), tmp_path)
+    assert simulated["loss"] == pytest.approx(checked["loss"], abs=1e-3)
+    assert simulated["test"] == pytest.approx(checked["test"], abs=0.5)

@@ -211,11 +211,7 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
 @pytest.mark.parametrize(
     ("table", "file", "page"),
     [
-        (real_size.accuracy, "real_size.json", RESULTS),
-        (real_size.clock, "real_size.json", RESULTS),
-        (real_size.low_rank, "real_size.json", RESULTS),
         (real_size.dppf, "real_size.json", RESULTS),
-        (real_size.ablations, "real_size.json", RESULTS),
         (quality.defaults, "quality.json", RESULTS),
         (gradients.table, "gradients.json", RESULTS),
     ],
@@ -231,10 +227,9 @@ def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, pa
     ("table", "file", "cells"),
     [
         (real_size.tuning, "real_size.json", "| ResNet-50 | `--lr 0.02` | 90.04 | 0.341 |"),
-        (real_size.scatter, "real_size.json", "| 83.83, not run, not run | 83.83 | -1.83 |"),
         (quality.variants, "quality.json", "(tolerance=2)` | -0.037 ± 0.012 | 1/33; 12% | 3 |"),
     ],
-    ids=["tuning", "scatter", "variants"],
+    ids=["tuning", "variants"],
 )
 def test_a_table_that_only_its_command_prints_has_the_results(
     table: Callable[..., str], file: str, cells: str

@@ -13,8 +13,7 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
-from benchmarks.real_size import report, rivals_report
-from benchmarks.real_size.studies import low_rank, run_of
+from benchmarks.real_size import measures, report, rivals_report
 from consensus_opt.cli import estimates, units
 
 README = (ROOT / "README.md").read_text()
@@ -55,16 +54,20 @@ def has_figures(page: str, topic: str, *figures: str) -> bool:
     return any(all(figure in rest for figure in figures) for rest in numbers)
 
 
-def test_the_headline_has_the_times_of_the_default_method_and_of_its_rivals() -> None:
+def minutes_to_loss(title: str) -> dict[str, str]:
     runs = store.read(report.KEPT)
-    timed = next(rivals_report.timed(runs))
-    times = dict(re.findall(r"^\| (.+?) \|.*\*\*(.+)\*\*", rivals_report.times(runs, timed), re.M))
+    (timed,) = (each for each in measures.timed(runs) if each.race.title == title)
+    return dict(re.findall(r"^\| (.+?) \|.*\*\*(.+)\*\*", rivals_report.times(runs, timed), re.M))
+
+
+def test_the_headline_has_the_times_of_the_default_method_and_of_its_rivals() -> None:
+    times = minutes_to_loss("GPT, torchrun, 45 Mbit/s")
     shown = (times[name] for name in ("`controlled_streaming()`", "PowerSGD in bf16", "fp16"))
-    assert has_figures(README, "from scratch", str(timed.race.mbit))
+    assert has_figures(README, "from scratch", "45")
     assert has_figures(README, "reached DDP's loss", *shown)
     assert has_figures(README, "local SGD", times["local SGD"])
-    minutes = (f"{report.seconds(run_of(job, runs)) / 60:.1f}" for job in low_rank())
-    assert has_figures(README, "PowerSGD", *minutes)
+    times = minutes_to_loss("ResNet-50, horovodrun, 80 Mbit/s")
+    assert has_figures(README, "ResNet-50", times["local SGD"], times["`controlled_streaming()`"])
 
 
 def test_the_table_has_the_methods_and_speeds_of_plan() -> None:

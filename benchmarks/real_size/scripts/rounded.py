@@ -1,6 +1,6 @@
 """Run a training script on two nodes under DDP, with gradients that `rounding.py` has rounded.
 
-    rounded.py {two-bits,dose,check} SCRIPT [ARGUMENT...]
+    rounded.py {dose,check} SCRIPT [ARGUMENT...]
 
 Two nodes swap their messages and average them, so an exact all-reduce of the rounded gradients
 simulates a codec. With `check`, the script trains with `quantized_gradients()`, and each step
@@ -64,7 +64,6 @@ class Checked(Simulated):
 
 
 KINDS = {
-    "two-bits": partial(Simulated, rounding.TwoBits),
     "dose": partial(Simulated, rounding.Dosed),
     "check": Checked,
 }

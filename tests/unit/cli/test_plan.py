@@ -381,24 +381,19 @@ def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]
     assert main(f"{line} --workers 2".split()) == 0, "this form has had a default since 0.1.0"
 
 
-TIMED = {
-    f"{task}, {launcher}, link {link}": found
-    for task, launcher, link, found in report.timed(store.read(report.KEPT))
-}
+TIMED = {found.race.title: found for found in predictions.comparable(store.read(report.KEPT))}
 
 
 def test_the_method_of_the_fastest_whole_job_is_advised_but_for_the_misses_on_the_page() -> None:
     missed = [
-        (job, advised)
+        (job, advised.method)
         for job, found in TIMED.items()
-        if (advised := predictions.advice(found)) != report.fastest(found)
+        if (advised := predictions.advice(found)) != predictions.fastest(found)
     ]
     assert TIMED
     assert set(missed) <= {
-        ("resnet, torchrun, link 10", "quantized_gradients"),
-        ("resnet, mpirun, link 10", "quantized_gradients"),
-        ("resnet, torchrun, link 2", "quantized_gradients"),
-        ("resnet, mpirun, link 2", "quantized_gradients"),
+        ("GPT, torchrun, 225 Mbit/s", "quantized_gradients"),
+        ("ResNet-50, horovodrun, 80 Mbit/s", "quantized_gradients"),
     }
 
 
@@ -408,20 +403,27 @@ def is_close(overhead: predictions.Overhead) -> bool:
 
 def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_page() -> None:
     missed = [
-        (job, method)
+        (job, contender.method)
         for job, found in TIMED.items()
-        for method, overhead in report.overheads(found).items()
+        for contender, overhead in predictions.overheads(found).items()
         if not is_close(overhead)
     ]
     assert TIMED
     assert set(missed) <= {
-        ("vit, deepspeed, link 10", "controlled_streaming"),
-        ("resnet, mpirun, link 10", "controlled_streaming"),
-        ("resnet, horovodrun, link 2", "fp16"),
-        ("resnet, horovodrun, link 2", "quantized_gradients"),
-        ("vit, deepspeed, link 2", "controlled_streaming"),
-        ("resnet, mpirun, link 2", "quantized_gradients"),
+        ("GPT, torchrun, 45 Mbit/s", "controlled_streaming"),
+        ("GPT, torchrun, 225 Mbit/s", "quantized_gradients"),
+        ("GPT, torchrun, 225 Mbit/s", "controlled_streaming"),
+        ("ViT-B/16, deepspeed, 150 Mbit/s", "controlled_streaming"),
     }
+
+
+def test_two_bits_are_mentioned_only_where_the_link_limits_a_suitable_optimizer() -> None:
+    assert "bits=2" in advise(cluster(10), PARAMS, 1.0, "sgd")
+    assert "bits=2" not in advise(cluster(2), PARAMS, 1.0, "sgd")
+    for optimizer in "lars", "lamb", "muon":
+        assert "bits=2" not in advise(cluster(10), PARAMS, 1.0, optimizer)
+    fewer, more = (cluster(10).quantized_bytes(PARAMS, bits) for bits in (2, 4))
+    assert 18 / 34 < fewer / more < 0.55
 
 
 def cells_of(table: str) -> list[str]:
@@ -430,7 +432,7 @@ def cells_of(table: str) -> list[str]:
 
 def test_the_page_has_the_measured_overheads_and_plan_is_no_worse_than_it_shows() -> None:
     """`python -m benchmarks.real_size --kept` prints the table. A cell is "measured; predicted"."""
-    table = report.plan(store.read(report.KEPT))
+    table = predictions.table(store.read(report.KEPT))
     page = (ROOT / "benchmarks" / "README.md").read_text()
     start = page.index(table.splitlines()[0])
     shown_table = page[start:].partition("\n\n")[0]
