@@ -42,7 +42,7 @@ def run_missing_jobs(options: Namespace) -> None:
 
 
 def _run_missing_heats(options: Namespace, cache: Path) -> None:
-    for race in races.RACES:
+    for race in *races.RACES, *races.DUELS:
         if _is_wanted(options, race):
             heats = race.missing_heats(store.read(options.json), jobs.processor())
             store.extend(options, race.run, [(heat, cache) for heat in heats], _DONE)

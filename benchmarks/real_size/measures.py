@@ -153,9 +153,9 @@ class Timed(NamedTuple):
         return job_seconds(self.runs[contender], self.runs[ALONE], steps)
 
 
-def timed(runs: Sequence[Run]) -> Iterator[Timed]:
-    """Yield the races that have run."""
-    for race in RACES:
+def timed(runs: Sequence[Run], races: Sequence[Race] = RACES) -> Iterator[Timed]:
+    """Yield those of the races that have run."""
+    for race in races:
         found = race.runs_in(runs)
         if found:
             short = {each: run_of(race.job(each), runs) for each in race.extrapolated}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from operator import itemgetter
 from pathlib import Path
@@ -26,6 +26,7 @@ from benchmarks.real_size.rivals import (
 
 ALONE = Contender(jobs.NO_NETWORK, jobs.NO_NETWORK)
 ALL_REDUCES = FP32, FP16
+ON_FASTER_LINK = replace(NEVER_BLOCKING, title="the same behind a faster link")
 Heat = tuple[Contender, ...]
 
 
@@ -94,6 +95,22 @@ class Race:
         return [heat for heat in self.heats if not done.issuperset(map(self.job, heat))]
 
 
+class Duel(Race):
+    """A race of streaming that never blocks against the task's fastest rival, which comes first."""
+
+    @property
+    def rival(self) -> Contender:
+        return self.heats[0][0]
+
+    def job(self, contender: Contender) -> Job:
+        """Behind a link that is five times as fast, streaming also gives the loss of a new seed."""
+        job = super().job(contender)
+        if contender == ON_FASTER_LINK:
+            return replace(job, mbit=5 * self.mbit, seed=(self.seed + 1) % 2)
+        return job
+
+
+_, _GPT_PERIODIC, _ = TUNED["gpt"]
 _RESNET_POWERSGD, _RESNET_PERIODIC = TUNED["resnet"]
 _VIT_POWERSGD, _VIT_PERIODIC = TUNED["vit"]
 RACES = (
@@ -141,5 +158,28 @@ RACES = (
         seed=1,
         heats=[(_VIT_POWERSGD, ESTIMATED), (QUANTIZED, ALONE), (_VIT_PERIODIC,)],
         extrapolated=[FP16],
+    ),
+)
+DUELS = (
+    Duel(
+        "gpt",
+        "torchrun",
+        mbit=55,
+        seed=1,
+        heats=[(_GPT_PERIODIC, NEVER_BLOCKING, ON_FASTER_LINK, ALONE)],
+    ),
+    Duel(
+        "resnet",
+        "horovodrun",
+        mbit=45,
+        seed=1,
+        heats=[(_RESNET_PERIODIC, NEVER_BLOCKING, ON_FASTER_LINK, ALONE)],
+    ),
+    Duel(
+        "vit",
+        "deepspeed",
+        mbit=90,
+        seed=0,
+        heats=[(_VIT_POWERSGD, NEVER_BLOCKING), (ON_FASTER_LINK, ALONE)],
     ),
 )

@@ -75,6 +75,9 @@ ESTIMATED = Contender(
 NEVER_BLOCKING = Contender(
     "the same with `max_exchanges=0`", ESTIMATED.method, f"{ESTIMATED.flags} --set max_exchanges=0"
 )
+_TOLERANT = Contender(
+    "the same with `tolerance=3`", ESTIMATED.method, f"{ESTIMATED.flags} --set tolerance=3"
+)
 TWO_BITS = Contender("`quantized_gradients(bits=2)`", "quantized_gradients", "--set bits=2")
 DOSE = Contender(jobs.DOSE, jobs.DOSE)
 OURS = QUANTIZED, TWO_BITS, STREAMING, ESTIMATED, NEVER_BLOCKING
@@ -113,6 +116,8 @@ TRIALS = {
         diloco(8, delay=3, lr=0.7, momentum=0.5),
         diloco(16, delay=1, lr=0.7, momentum=0.5),
         diloco(16, delay=3, lr=0.7, momentum=0.75),
+        NEVER_BLOCKING,
+        _TOLERANT,
     ),
     EIGHT_NODES: (
         FP32,
@@ -141,12 +146,12 @@ TUNED = {
 
 DiLoCo's steps cost as much as local SGD's, so on the last three tasks only the better one is here.
 """
-_FURTHER = {"gpt": (FP16,), EIGHT_NODES: (NEVER_BLOCKING,), "resnet": (), "vit": (DOSE,)}
+_FURTHER = {"gpt": (FP16,), EIGHT_NODES: (), "resnet": (), "vit": (DOSE,)}
 
 
 def compared(task: str) -> list[Contender]:
     """Return the contenders whose losses are compared with the baseline's."""
-    return [RANK_ONE, *TUNED[task], QUANTIZED, TWO_BITS, STREAMING, *_FURTHER[task]]
+    return [RANK_ONE, *TUNED[task], QUANTIZED, TWO_BITS, STREAMING, NEVER_BLOCKING, *_FURTHER[task]]
 
 
 def noise() -> Iterator[Job]:

@@ -14,8 +14,8 @@ from benchmarks.common.store import Run
 from benchmarks.real_size import measures, races, rivals
 from benchmarks.real_size.jobs import TASKS
 from benchmarks.real_size.measures import Timed, timed
-from benchmarks.real_size.races import ALONE
-from benchmarks.real_size.rivals import FP32, SEEDS, TUNING_SEED, Contender
+from benchmarks.real_size.races import ALONE, DUELS, ON_FASTER_LINK
+from benchmarks.real_size.rivals import FP32, NEVER_BLOCKING, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
 
 _COLOURS = {
@@ -34,6 +34,7 @@ def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield step_trials(runs)
     yield from (losses(runs, task) for task in rivals.REPEATED)
     yield from (times(runs, each) for each in timed(runs))
+    yield duels(runs)
     for run in runs_of(rivals.gradients(), runs):
         counts = f"{run['different']:,} of {run['compared']:,} gradient values"
         yield f"In the real job of ViT-B, {counts} differed from the reference implementation."
@@ -96,6 +97,25 @@ def times(runs: Sequence[Run], found: Timed) -> str:
     ]
     headings = "step, s", "whole job ÷ no network", "minutes to fp32's loss"
     return report.markdown([f"{found.race.title} (link {found.link:.0f})", *headings], rows)
+
+
+def duels(runs: Sequence[Run]) -> str:
+    rows = []
+    for found in timed(runs, DUELS):
+        rival = found.race.rival
+        alone = found.seconds(ALONE)
+        rows.append(
+            [
+                f"{found.race.title} (link {found.link:.0f})",
+                f"{_name(rival)}: {_minutes_to_loss(runs, found, rival)}",
+                _minutes_to_loss(runs, found, NEVER_BLOCKING),
+                f"{found.seconds(NEVER_BLOCKING) / alone:.2f}",
+                f"{found.seconds(ON_FASTER_LINK) / alone:.2f}",
+            ]
+        )
+    minutes = "minutes of the fastest rival", "minutes of tuned streaming"
+    ratios = "its whole job ÷ no network", "with five times the bandwidth"
+    return report.markdown(["job", *minutes, *ratios], rows)
 
 
 def _minutes_to_loss(runs: Sequence[Run], found: Timed, contender: Contender) -> str:
