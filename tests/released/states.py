@@ -69,10 +69,15 @@ _FIRST_ONE_BIT = {
     "one_bit_delayed": OneBit(co.streaming(compress="1bit", delay=2), True, 2),
     "dppf_streamed": OneBit(co.dppf(2, stream=True), False, 3),
 }
-ONE_BIT = _FIRST_ONE_BIT | {
+_ONE_BIT_OF_0_3 = _FIRST_ONE_BIT | {
     "control_adam_three": OneBit(co.controlled_streaming(), True, 3, near=0.3),
     "tolerance": OneBit(co.controlled_streaming(tolerance=0.5), False, 3, near=0.04, width=90),
     "target": OneBit(co.controlled_streaming(target=0.33), False, 2),
+}
+ONE_BIT = _ONE_BIT_OF_0_3 | {
+    "estimated_mean": OneBit(
+        co.controlled_streaming(exact_mean=False, max_exchanges=0), True, 2, near=0.12, width=90
+    ),
 }
 _FIRST_QUANTIZED = {
     "gradients_two": OneBit(co.quantized_gradients(column_scales=False), True, 2, width=90),
@@ -81,6 +86,7 @@ _FIRST_QUANTIZED = {
 QUANTIZED = _FIRST_QUANTIZED | {
     "columns_two": OneBit(co.quantized_gradients(), True, 2, width=90),
     "columns_three": OneBit(co.quantized_gradients(), False, 3, width=90),
+    "two_bits": OneBit(co.quantized_gradients(2, check_identical=False), True, 2, width=90),
 }
 """They have the fields of a training in one bit, and DDP around the model."""
 CONTROL = co.consensus_control("star", co.GradientNorm(0.01), (0.0, 1.0), accelerated=False)
@@ -117,7 +123,7 @@ RELEASES = {
     ],
     "4f4dd6c": [*product(_FIRST_ONE_BIT, (*FORMS, "state_dict"))],  # 0.3.0.dev0
     "0.3.0": [
-        *product(ONE_BIT, ("checkpoint", "pickle", "state_dict")),
+        *product(_ONE_BIT_OF_0_3, ("checkpoint", "pickle", "state_dict")),
         *product(("streaming_int8", "pushed_from_leader"), (*FORMS, "state_dict")),
         ("sharded", "fsdp"),
     ],
@@ -132,6 +138,11 @@ RELEASES = {
     "0.5.0": [
         *product(("columns_two", "columns_three"), (*FORMS, "state_dict")),
         *product(("control_adam", "share_delayed"), ("checkpoint", "pickle", "state_dict")),
+        ("sharded", "fsdp"),
+    ],
+    "0.6.0": [
+        *product(("two_bits", "columns_three"), (*FORMS, "state_dict")),
+        *product(("estimated_mean", "share_delayed"), ("checkpoint", "pickle", "state_dict")),
         ("sharded", "fsdp"),
     ],
 }
