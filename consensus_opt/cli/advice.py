@@ -70,6 +70,7 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
         notes.append(f"{optimizer_note} {loss}")
         notes.append(_round_trip(cluster, step))
         notes.append(_setup(cluster, best))
+        notes.append(_tuned_streaming(cluster, params))
     elif best.name == QUANTIZED:
         code = _code(cluster, best)
         notes.append(_accuracy_first(found, best))
@@ -139,6 +140,21 @@ def _two_bits(cluster: Cluster, params: int, step: float) -> str:
     return (
         f"With bits=2, a step of quantized gradients takes about {scaled(saved, 's')} less. That "
         "can raise the loss, so compare it with that of 4 bits first."
+    )
+
+
+def _tuned_streaming(cluster: Cluster, params: int) -> str:
+    """Name the arguments with which streaming was fastest in ``benchmarks.real_size``."""
+    seconds = scaled(cluster.all_reduce(4 * params), "s")
+    mean = (
+        f"Sending the mean model takes {seconds} for each evaluation, and about a seventh of that "
+        "with exact_mean=False."
+    )
+    if cluster.nodes > 2:  # there the higher loss cancelled the gain of steps that never block
+        return mean
+    return (
+        f"{mean} With max_exchanges=0, no step blocks. On two nodes that kept the loss of our "
+        "three largest benchmarks, but check it on your model."
     )
 
 

@@ -89,6 +89,6 @@ def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> Non
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
-    used += [run for race in races.RACES for run in race.runs_in(runs).values()]
+    used += [run for race in (*races.RACES, *races.DUELS) for run in race.runs_in(runs).values()]
     assert runs
     assert [run for run in runs if run not in used] == []

@@ -103,6 +103,19 @@ def test_a_race_counts_only_whole_and_only_with_runs_that_took_turns() -> None:
     assert list(race.runs_in(single + in_turns).values()) == in_turns
 
 
+def test_each_duel_has_the_rival_that_was_fastest_in_the_races_of_its_task() -> None:
+    for duel in races.DUELS:
+        over_alone = {}
+        for found in measures.timed(RUNS):
+            tuned = found.runs.keys() & rivals.TUNED[duel.task]
+            for rival in tuned if found.race.task == duel.task else ():
+                gap = measures.gap_of(RUNS, duel.task, rival)
+                factor = measures.step_factor(RUNS, duel.task, gap.mean)
+                over_alone[rival] = found.seconds(rival, factor) / found.seconds(races.ALONE)
+        assert len(over_alone) > 1
+        assert duel.rival == min(over_alone, key=over_alone.get)
+
+
 def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "results.md").read_text()
     for task in rivals.TUNED:
@@ -111,6 +124,8 @@ def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
     assert [each.race for each in timed] == list(races.RACES)
     for each in timed:
         assert f"\n\n{rivals_report.times(RUNS, each)}\n\n" in page
+    assert [each.race for each in measures.timed(RUNS, races.DUELS)] == list(races.DUELS)
+    assert f"\n\n{rivals_report.duels(RUNS)}\n\n" in page
     rivals_report.draw(tmp_path / "rivals.png", RUNS)
     assert (tmp_path / "rivals.png").exists()
 

@@ -426,6 +426,19 @@ def test_two_bits_are_mentioned_only_where_the_link_limits_a_suitable_optimizer(
     assert 18 / 34 < fewer / more < 0.55
 
 
+def test_streaming_is_advised_with_the_arguments_that_made_it_faster_on_so_many_nodes() -> None:
+    on_two, on_eight, quantized = (
+        " ".join(advise(Cluster(nodes, 1, bandwidth, 50e-6), 25_000_000, 0.1).split())
+        for nodes, bandwidth in [(2, 50e6), (8, 50e6), (2, 400e6)]
+    )
+    assert "the mean model takes 2 s for each evaluation" in on_two
+    assert "max_exchanges=0" in on_two
+    assert "exact_mean=False" in on_eight
+    assert "max_exchanges" not in on_eight
+    assert "Use quantized_gradients()" in quantized
+    assert "exact_mean" not in quantized
+
+
 def cells_of(table: str) -> list[str]:
     return [cell.strip() for row in table.splitlines() for cell in row.split("|")]
 
