@@ -131,7 +131,7 @@ TRIALS = {
     "resnet": tuple(each.longer(0.5) for each in _FINE_TUNING_TRIALS),
     "vit": tuple(each.longer(0.5) for each in (*_FINE_TUNING_TRIALS, powersgd(32))),
 }
-"""The first trial of a task is the baseline of the others."""
+"""The first trial of a task is the baseline of the others. The GPT's last two tune streaming."""
 TUNED = {
     "gpt": (
         powersgd(16).longer(1.15),
@@ -144,7 +144,8 @@ TUNED = {
 }
 """The best trial of each rival for link 10, with about the steps that it needs for fp32's loss.
 
-DiLoCo's steps cost as much as local SGD's, so on the last three tasks only the better one is here.
+DiLoCo's steps cost as much as local SGD's, so the last three tasks have only the latter. Its trials
+were better, except on ViT-B, where both were behind PowerSGD's.
 """
 _FURTHER = {"gpt": (FP16,), EIGHT_NODES: (), "resnet": (), "vit": (DOSE,)}
 

@@ -12,7 +12,7 @@ from typing import Any
 from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import measures, races, rivals
-from benchmarks.real_size.jobs import TASKS
+from benchmarks.real_size.jobs import EIGHT_NODES, TASKS
 from benchmarks.real_size.measures import Timed, timed
 from benchmarks.real_size.races import ALONE, DUELS, ON_FASTER_LINK
 from benchmarks.real_size.rivals import FP32, NEVER_BLOCKING, SEEDS, TUNING_SEED, Contender
@@ -66,9 +66,10 @@ def step_trials(runs: Sequence[Run]) -> str:
 def losses(runs: Sequence[Run], task: str) -> str:
     repeated = rivals.REPEATED[task]
     rows = []
+    shown_for_two_nodes = (repeated, rivals.RANK_ONE) if task == EIGHT_NODES else ()
     for contender in FP32, repeated, *rivals.compared(task):
         gap = measures.gap_of(runs, task, contender)
-        if gap is None:
+        if gap is None or contender in shown_for_two_nodes:
             continue
         own = [run_of(contender.job(task, seed), runs) for seed in SEEDS]
         difference = f"{gap.mean:+.3f} ± {gap.margin:.3f}".removesuffix(" ± nan")
