@@ -42,7 +42,8 @@ except ValueError as error:
     type=click.IntRange(1),
     metavar="N",
     help="Optimizer steps of the whole training, also those before a resume. The last one averages "
-    "the workers.  [default: what Trainer, Lightning or DeepSpeed's scheduler says]",
+    'the workers. "total_steps" in DeepSpeed\'s JSON does not replace this option.  [default: what '
+    "Trainer, Lightning or DeepSpeed's scheduler says]",
 )
 @click.option(
     "--records",

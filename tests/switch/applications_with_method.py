@@ -110,6 +110,7 @@ def horovod() -> None:
     def start(checkpoint: Any = None) -> tuple[nn.Module, Any]:
         model = nn.Sequential(network(), nn.BatchNorm1d(64, affine=False))
         inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        hvd.broadcast_optimizer_state(inner, 0)  # it takes a step, before the optimizer is wrapped
         _wrapper = nn.Sequential(model) if hvd.rank() == 0 else None  # as for an export
         options = {"compression": hvd.Compression.fp16, "gradient_predivide_factor": 2}
         optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), **options)

@@ -12,6 +12,8 @@ from consensus_opt.cli.report.words import Finding, counted, percent
 
 _ABOVE = 1.2
 """Up to this multiple of its target a distance is on target: sketches err by as much."""
+_NEGLIGIBLE = 0.01
+"""Below this share of its target, a distance gives no hint for a better target."""
 _OFTEN, _ENOUGH = 0.1, 5
 """The report gives advice only if it concerns this fraction of the rounds, and this many."""
 
@@ -81,13 +83,21 @@ def _against_target(controlled: Table, run: Run) -> Finding:
         text += f" Control caught up after step {controlled['step'][ratios > _ABOVE][-1]:,.0f}."
     is_idle = controlled["exchanges"].max() == 1 and ratios.max() <= 1
     if repeats_exchanges and is_idle and len(controlled) >= _ENOUGH:
-        return Finding(
-            "Distance",
-            f"{text} Control never acted: one exchange was always enough.",
-            "So far the run is plain gossip, which gossip_sgd() does without measuring. Control "
-            f"would act with a target= below {percent(ratios.max())} of the present one.",
-        )
+        text += " Control never acted: one exchange was always enough."
+        return Finding("Distance", text, _needless_control(ratios.max()))
     return Finding("Distance", text)
+
+
+def _needless_control(largest_ratio: float) -> str:
+    """Return the advice for a run whose distance has stayed at this share of its target."""
+    text = "So far the run is plain gossip, which gossip_sgd() does without measuring. "
+    if largest_ratio < _NEGLIGIBLE:
+        return text + (
+            "One exchange left next to no distance, as on a ring of two or three workers, where it "
+            "gives the exact mean. To send less instead, use controlled_streaming()."
+        )
+    share = percent(largest_ratio)
+    return text + f"Control would act with a target= below {share} of the present one."
 
 
 def _raise_limit(held: Table, rounds: int, method: str) -> str:

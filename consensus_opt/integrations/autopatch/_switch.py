@@ -35,9 +35,9 @@ _SUBGROUP = (
 )
 _FSDP = "under FSDP1, tensor parallelism or other sharding than that of FSDP2's fully_shard"
 _UNKNOWN = (
-    "in this job, whose gradients take no way that consensus-opt run knows; in place of an "
-    "all-reduce of your own, write model = DistributedDataParallel(model), or under MPI optimizer "
-    "= ConsensusOptimizer(optimizer, method)"
+    "for an optimizer whose gradients pass through none of DDP, FSDP2, Horovod and DeepSpeed; in "
+    "place of an all-reduce of your own, write model = DistributedDataParallel(model), or under "
+    "MPI optimizer = ConsensusOptimizer(optimizer, method)"
 )
 
 
@@ -76,7 +76,11 @@ def _report_unhandled(job: Job, have_stepped: set[int], optimizer: Any, *_: Any)
     if Connection.is_in_use:
         job.yield_to_script()
     elif job.has_unreported_subgroup or not job.awaits_optimizer:
-        job.step_aside(_reason(job, optimizer))
+        reason = _reason(job, optimizer)
+        # A first step may only create the state of an optimizer that is wrapped afterwards, as in
+        # Horovod's broadcast_optimizer_state().
+        if reason != _UNKNOWN or id(optimizer) in have_stepped:
+            job.step_aside(reason)
     elif id(optimizer) in have_stepped:  # in the first step, that of DDP may be still to come
         job.report_missing_optimizer()
     have_stepped.add(id(optimizer))

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 _SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
 _SAVES_OWN = (
     "The workers' models differ, and what the application evaluates or exports on rank 0 is worker "
-    "0's. DeepSpeed's checkpoints hold all workers, and consensus_opt.integrations.deepspeed."
-    "mean_state_dict(folder) returns their mean."
+    "0's. To export their mean, add --total-steps {} to consensus-opt run, so that the last step "
+    "averages them. DeepSpeed's checkpoints hold all workers, and "
+    "consensus_opt.integrations.deepspeed.mean_state_dict(folder) also returns their mean."
 )
 
 
@@ -108,7 +109,8 @@ def _start_with_scripts_block(job: Job, arguments: dict[str, Any]) -> Any:
     is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
     has_line = is_trainer or job.options.total_steps is None
     if has_line and not optimizer.method.keeps_workers_identical:
-        say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN)
+        steps = optimizer.total_steps or "N"
+        say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN.format(steps))
     job.follow_block(optimizer, names_saved_model=not has_line)
     return result
 

@@ -30,6 +30,7 @@ from consensus_opt.integrations.autopatch._switch_training import Training
 from consensus_opt.integrations.from_json.values import open_sinks
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.quantized._hook import compare_options
+from consensus_opt.rounds.monitoring.run_log import ADVICE
 from consensus_opt.rounds.monitoring.telemetry import Sink
 
 LACKS_COMMAND = (
@@ -124,7 +125,8 @@ class Job:
         monitor = optimizer._keeper.monitor
         monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
-        if self.options.total_steps is None:
+        if self.options.total_steps is None:  # the block's own "total_steps" averages nothing
+            monitor.log.mean_advice = f"add --total-steps to consensus-opt run, or {ADVICE}"
             return
         optimizer.total_steps = self.options.total_steps
         if not optimizer.method.keeps_workers_identical and optimizer.transport.size > 1:

@@ -24,7 +24,7 @@ from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 LOG = logging.getLogger("consensus_opt")
 ADVICE = (
     "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
-    "train() afterwards"
+    "train() afterwards (under DeepSpeed, that optimizer is consensus_of(engine))"
 )
 _SPARSE_INTERVAL = 16
 _USUAL_ERRORS = {2: "40%", 4: "11%", 8: "0.6%"}
@@ -95,6 +95,7 @@ class RunLog:
         self.unread_checks: set[Callable[[], Difference | None]] = set()
         self._difference: Difference | None = None  # the first one
         self.missing_mean: Callable[[], str] | None = None
+        self.mean_advice = ADVICE  # how the user gets the mean model
         # Bytes.
         self.bytes_sent = 0
         self._ddp_bytes = 0
@@ -369,7 +370,7 @@ class RunLog:
         elif not (self.has_formed_mean or self.are_workers_equal):
             texts.append(
                 "the mean model was never formed, so what this run evaluated or saved is one "
-                f"worker's model; {ADVICE}"
+                f"worker's model; {self.mean_advice}"
             )
         return texts
 
@@ -403,11 +404,13 @@ def _size(number: float) -> str:
 
 def _short(method: Method) -> str:
     """Return the name of a method, with the settings that differ from its recipe's defaults."""
+    graph = {} if method.topology is None else {"topology": method.topology}
     try:
-        default = getattr(recipes, method.name)()
-    except TypeError:  # the recipe has a required argument
+        default = getattr(recipes, method.name)(**graph)
+    except (TypeError, ValueError):  # the recipe needs another argument, or refuses this graph
         return str(method)
-    changed = ", ".join(_differences(method, default))
+    named = (f"{name}={value!r}" for name, value in graph.items())
+    changed = ", ".join([*named, *_differences(method, default)])
     return f"{method.name} [{changed}]" if changed else method.name
 
 

@@ -91,6 +91,14 @@ def test_control_that_never_acts_does_so_with_the_advised_target(tmp_path: Path)
     assert "never acted" not in said(write(tmp_path / "rounds.jsonl", lower))
 
 
+@pytest.mark.parametrize("workers", [2, 3])
+def test_a_ring_that_averages_exactly_is_advised_no_target(workers: int, tmp_path: Path) -> None:
+    records = simulated(co.consensus_control("ring", 2.0, (0, 1)), n=workers)
+    text = said(write(tmp_path / "rounds.jsonl", records))
+    assert "gives the exact mean" in text
+    assert "target= below" not in text
+
+
 def test_dppf_that_never_pushed_is_told_of_total_steps_unless_it_has_them(tmp_path: Path) -> None:
     records = simulated(co.dppf(2))
     for path in (

@@ -52,6 +52,11 @@ def test_the_start_line_names_method_workers_ranks_and_backend(
     [
         (dppf(), "dppf"),
         (dppf(8), "dppf [timing.period=8]"),
+        (gossip_sgd("ring"), "gossip_sgd [topology=Ring()]"),
+        (
+            consensus_control("ring", during=(0.0, 1.0)),
+            "consensus_control [topology=Ring(), control.during=(0.0, 1.0)]",
+        ),
         (controlled_streaming(max_exchanges=2), "controlled_streaming [control.max_exchanges=2]"),
     ],
 )
