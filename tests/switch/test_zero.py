@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import shutil
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from benchmarks.common import launchers
 from tests.support.launchers import launch_loosely
@@ -103,6 +106,13 @@ def test_streaming_resumes_and_ends_with_the_mean(folder: Path) -> None:
     assert min(steps_in(folder / "controlled_streaming_2.jsonl")) > 5
 
 
+def share_shards(first: Path, second: Path) -> None:
+    """Copy each node's shard to the other's disk: plain DeepSpeed 0.20.4 looks for all of them."""
+    (of_first,), (of_second,) = (list(each.glob("*_optim_states.pt")) for each in (first, second))
+    shutil.copy(of_first, second)
+    shutil.copy(of_second, first)
+
+
 def test_one_command_drops_the_prefix(
     folder: Path, quantized: Lines, dppf: Lines, tmp_path: Path
 ) -> None:
@@ -116,6 +126,8 @@ def test_one_command_drops_the_prefix(
     assert not list(tmp_path.glob("dropped/checkpoint*"))
     assert (root / "last" / "notes.txt").exists()
     assert links_in(root / ".last.original") == [2, 2]
+    if Version(version("deepspeed")) >= Version("0.20"):
+        share_shards(*tmp_path.glob("quantized/local?/last"))
     assert not any(run("without_prefix", tmp_path).values())
     assert (tmp_path / "dropped" / "checkpoint-6").is_dir()
 
