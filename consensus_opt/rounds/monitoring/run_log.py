@@ -337,14 +337,14 @@ class RunLog:
             text += f" Gradients that were still averaged between workers took {_size(averaged)}."
         if broadcast := self._ddp_broadcast_bytes:
             text += f" In addition, DDP broadcast {_size(broadcast)} of parameters and buffers."
-        if final := self.final_average_bytes:
-            text += f" The final average took another {_size(final)}."
         if (measured := self._measured) is not None:
             when = "" if measured is self._last else f" at step {measured.step}"
             target = f", and its target was {found['target']:.3g}" if "target" in found else ""
             text += f" The consensus distance{when} was {found['distance']:.3g}{target}."
         if "push" in found:
             text += f" The last push was {found['push']:.3g}."
+        if final := self.final_average_bytes:
+            text += f" The final average took another {_size(final)}, and made the workers equal."
         if (error := found.get("quantization_error")) is not None:
             text += f" The quantization error was {error:.1%} of the gradient's norm."
             if (usual := _USUAL_ERRORS.get(self._gradient_bits or 0)) is not None:

@@ -26,8 +26,9 @@ class RoundRecord:
         step: The clock when the round ended, and at least ``due_step``: a logger can still take it.
         round: Number of this round, from 1.
         exchanges: Exchanges that the round made.
-        distance: The consensus distance after the last exchange and before the force, so 0 after an
-            all-reduce. Streaming methods measure it where the latest gradients were computed.
+        distance: The consensus distance after the last exchange and before the force, so after an
+            all-reduce 0 or DPPF's radius. Streaming methods measure it where the latest gradients
+            were computed.
         distance_source: "exact", or "sketch" for an estimate within 3 %, or 10 % under streaming.
         target: The control's upper bound for the distance.
         radius: This worker's distance from the average before a push.
