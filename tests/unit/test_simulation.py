@@ -155,6 +155,7 @@ def test_another_loss_is_used() -> None:
     torch.testing.assert_close(simulation.step(x, y), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method", [gossip_sgd("ring"), dppf(alpha=0.1, lam=0.1, period=4)], ids=["gossip", "dppf"]
 )

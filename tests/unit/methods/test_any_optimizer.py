@@ -72,6 +72,7 @@ def test_the_rate_rises_by_what_the_mean_falls_short(is_noise: bool, gain: float
     assert rates[0] == pytest.approx(gain * 1e-4, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 4])
 def test_blocking_steps_of_sgd_move_the_mean_as_far_as_local_ones(n: int) -> None:
     methods = controlled_streaming(tolerance=0.3), local_sgd(99)
@@ -165,6 +166,7 @@ def test_a_blocking_step_raises_the_learning_rate_only_after_the_warm_up() -> No
     assert taken == pytest.approx([*warm_up, 0.25, 0.17])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", [ADAM, SGD])
 def test_a_blocking_step_sends_all_parameters_in_the_bits_that_it_records(inner: Any) -> None:
     last = Run(controlled_streaming(tolerance=0.15), 2, inner, (512, 32256)).train(40).records[-1]

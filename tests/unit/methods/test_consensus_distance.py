@@ -108,6 +108,7 @@ def over_many_turns(structure: str) -> tuple[list[Distance], float]:
     return [measure(rows, turn=turn) for turn in range(TURNS)], exact(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("structure", STRUCTURES)
 def test_the_square_is_unbiased(structure: str) -> None:
     measured, truth = over_many_turns(structure)
@@ -227,6 +228,7 @@ def test_a_round_counts_the_bytes_of_its_measurement() -> None:
 # ------------------------------------------------------------------ what it foretells
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accelerated", [False, True])
 @pytest.mark.parametrize("name", ["ring", "torus", "complete", "star", "one_peer_exponential"])
 @pytest.mark.parametrize("n", [1, 2, 6, 16])

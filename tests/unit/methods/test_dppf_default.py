@@ -76,6 +76,7 @@ def test_with_right_labels_dppf_costs_nothing() -> None:
     assert pushed > accuracy(local_sgd(4), CNN, 10) - 0.04
 
 
+@pytest.mark.slow
 def test_a_small_network_that_an_absolute_radius_ruins_is_unharmed() -> None:
     """Over 4 seeds: 0.94 (0.01) twice, and 0.80 (0.07) with a radius of 5, as users are warned."""
     averaged = accuracy(local_sgd(4), MLP, 5)
@@ -84,6 +85,7 @@ def test_a_small_network_that_an_absolute_radius_ruins_is_unharmed() -> None:
         assert accuracy(dppf(alpha=0.1, lam=0.5), MLP, 5) < averaged - 0.04
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize(("share", "steps"), [(0.3, None), (0.5, range(55, 68)), (1.2, range(4))])
 def test_a_radius_warns_beyond_a_third_of_the_norm_and_at_once_if_it_will_exceed_it(

@@ -69,6 +69,7 @@ def largest(drifts: list[float]) -> list[float]:
     return list(accumulate(means, max))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AVERAGES)
 def test_the_drift_is_how_far_steps_between_rounds_change_the_gaps(name: str) -> None:
     workers = Workers(method(AVERAGES[name]))
@@ -78,6 +79,7 @@ def test_the_drift_is_how_far_steps_between_rounds_change_the_gaps(name: str) ->
     assert workers.measured()[2:] == pytest.approx(largest(workers.drifts[1:-1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["all_reduce", "ring"])
 def test_a_sketch_tells_the_drift_of_many_values_within_its_error(name: str) -> None:
     workers = Workers(method(AVERAGES[name]), width=20_000)

@@ -44,6 +44,7 @@ class Training:
             return self.weight.detach().clone()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 8])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 def test_the_estimate_is_twice_as_close_to_the_mean_as_a_worker(workers: int, dtype: Any) -> None:

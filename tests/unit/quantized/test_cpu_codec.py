@@ -102,6 +102,7 @@ def test_sums_are_those_of_the_plain_operations(form: tuple[int, bool]) -> None:
     torch.testing.assert_close(*sums, rtol=1e-5, atol=0)
 
 
+@pytest.mark.slow
 def test_cpus_without_avx2_get_the_same_bits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

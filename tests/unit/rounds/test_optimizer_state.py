@@ -181,6 +181,7 @@ def test_it_keeps_nothing_of_its_own_in_a_checkpoint() -> None:
     assert optimizer.state_dict()[KEY].keys() == plain.state_dict()[KEY].keys()
 
 
+@pytest.mark.slow
 def test_with_unlike_data_it_learns_more_than_local_momentum() -> None:
     sgd = partial(torch.optim.SGD, lr=0.1, momentum=0.9)
     local, quasi_global = (

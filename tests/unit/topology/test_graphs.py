@@ -134,6 +134,7 @@ def test_base_graph_of_three_written_out() -> None:
     assert base_graph(3, 1) == (((0, 1, 1 / 2),), ((0, 2, 2 / 3),), ((0, 1, 1 / 2),))
 
 
+@pytest.mark.slow
 @given(n=st.integers(1, 150), k=st.integers(1, 8))
 @examples(60)
 def test_base_graph_links_each_pair_once_and_never_idles_all_ranks(n: int, k: int) -> None:
