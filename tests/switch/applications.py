@@ -269,7 +269,11 @@ def deepspeed() -> None:
     ddp = nn.parallel.DistributedDataParallel(network())
     train(ddp, torch.optim.SGD(ddp.parameters()), rank)
     block = {"consensus": {"method": "dppf", "period": 2, "total_steps": 3}}
-    assert not are_identical(start("block", config=config | block))
+    engine = start("block", config=config | block)
+    from consensus_opt.integrations.deepspeed import consensus_of  # the cases above need no import
+
+    assert not are_identical(engine)
+    consensus_of(engine).log_summary()  # now, before a later case forms a mean model
 
     case("Accelerate", rank)
     assert are_identical(with_accelerate(config, rank))

@@ -112,8 +112,7 @@ def test_deepspeed_takes_it_to_another_node(
 ) -> None:
     options = "--no_local_rank", "--master_addr", HOSTS[0], "--hostfile", tmp_path / "hosts"
     line = *RUN, BIN / "deepspeed", *options, "--module", MODULE, "deepspeed", tmp_path
-    output = on_first_node(*line)
-    said = lines_of(output)
+    said = lines_of(on_first_node(*line))
     assert re.match("Nothing is quantized under DeepSpeed: .*'offload_optimizer'", said["refused"])
     assert re.match("Nothing is quantized under DeepSpeed: .*sparse gradients", said["sparse"])
     assert re.match("Nothing is quantized .*tp_model_init", said["tensor parallelism"])
@@ -121,7 +120,7 @@ def test_deepspeed_takes_it_to_another_node(
     for name in "dict", "path", "DDP beside an engine", "Accelerate", "Trainer":
         assert said[name].startswith(f"{START} (backend gloo) with quantized_gradients.")
     assert re.search(r"is worker 0's.* add --total-steps 3 .*\n.* with dppf", said["block"])
-    assert re.search("never formed.* add --total-steps .*consensus_of", output)
+    assert re.search("never formed.* add --total-steps .*consensus_of", said["block"])
     assert re.search(
         r"exports their mean.\n.* with controlled_streaming", said["Trainer with a block"]
     )
