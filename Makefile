@@ -106,8 +106,10 @@ $(STAMPS)/docs: $(INSTALLER)
 	@tools/install.sh docs
 	@mkdir -p $(@D) && touch $@
 
+# Like their bytecode, mypy's cache of the libraries is made once, during the installation.
 $(STAMPS)/test: $(INSTALLER)
 	@tools/install.sh test,lint
+	@$(IN_ENV) mypy -c 'import networkx, numpy, torch' >/dev/null || true
 	@source tools/lib.sh && debian_install dataset-fashion-mnist iproute2 || true
 	@mkdir -p $(@D) && touch $@ $(STAMPS)/demo $(STAMPS)/report $(STAMPS)/lint $(STAMPS)/docs
 
