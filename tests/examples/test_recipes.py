@@ -94,7 +94,13 @@ def _evaluate(rank: int, command: list[str]) -> str:
 
 def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
     listed = re.findall(r"`(--method [a-z][^`]*|--baseline)`", recipes.PAGE.read_text())
-    flags = [each.split() for each in dict.fromkeys((*listed, "--method lsgd"))]
+    of_the_last_row = (  # --method NAME --set KEY=VALUE
+        "--method dppf --set stream=true",
+        "--method streaming",
+        "--method gossip_sgd --set topology=one_peer_exponential",
+        "--method lsgd",
+    )
+    flags = [each.split() for each in dict.fromkeys((*listed, *of_the_last_row))]
     assert len(flags) == 11
     run_ranks(2, _train_with_each, runs, flags, timeout=480)
     for number, words in enumerate(flags):
