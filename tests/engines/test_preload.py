@@ -56,7 +56,8 @@ import fcntl, time
 fcntl.flock(lock := open(__file__), fcntl.LOCK_EX)
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 os.kill(int(os.environ["WORD"]), signal.SIG{name})
-time.sleep(3600)
+for _ in range(36000):  # a signal that comes just before a sleep does not interrupt it
+    time.sleep(0.1)
 """
     line = ["sh", "-c", 'WORD=$$ exec "$@"', "sh", *python, code]
     assert launchers.execute(line, 120).status == status

@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 from contextlib import suppress
+from select import select
 
 SERVERS = "CONSENSUS_OPT_PRELOAD"
 NAMESPACES = [f"/proc/self/ns/{kind}" for kind in ("net", "uts", "mnt")]
@@ -47,6 +48,9 @@ def hand_over(command: list[str]) -> None:
         for name in _SIGNALS:
             signal.signal(signal.Signals[name], pass_on)
         server.sendall(b".")
+        # If a signal comes just before a blocking call, its handler runs only after that call.
+        while not select([server], [], [], 0.5)[0]:
+            pass
         status = pickle.load(answers)
     if status < 0:
         with suppress(OSError):  # SIGKILL has no handler
