@@ -11,7 +11,7 @@ do nothing without a ``"consensus"`` block in a DeepSpeed configuration:
 
 The import also adds finders to ``sys.meta_path``, for these hooks and for old module paths.
 
-``consensus-opt run`` adds these (``autopatch/_switch*.py``), in the processes that it starts:
+``consensus-opt run`` adds these (``_prefix/``), in the processes that it starts:
 
 - ``Optimizer.__init__`` and torch's ``_update_default_pg`` import the package, as do the imports
   of DeepSpeed and Horovod. For that, ``sitecustomize`` runs this file by itself.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-_SITE = str(Path(__file__).absolute().parents[1] / "integrations" / "autopatch" / "_site")
+_SITE = str(Path(__file__).absolute().parents[1] / "_prefix" / "_site")
 _OPTIONS = "PYTHON_CONSENSUS_OPT"
 """The deepspeed launcher exports this to all nodes, because its name begins with PYTHON."""
 _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
@@ -19,7 +19,7 @@ _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
 _CHECK = """import sys
 sys.path.insert(0, sys.argv[1])
 sys.path = [path for path in sys.path if path]  # without the application's own modules
-from consensus_opt.integrations.autopatch._switch_options import read_method
+from consensus_opt._prefix.options import read_method
 try:
     read_method(sys.argv[2])
 except ValueError as error:

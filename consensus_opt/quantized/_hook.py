@@ -32,7 +32,7 @@ from consensus_opt.quantized._ddp import BucketHook, advice_on_buffers
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._limits import check_fixed_size
 from consensus_opt.quantized._records import StepRecorder
-from consensus_opt.rounds.monitoring._job import Job, one_worker_warning
+from consensus_opt.rounds.monitoring._job import JobDescription, one_worker_warning
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.telemetry import Sink, tell
 from consensus_opt.rounds.parameters import Announcer
@@ -49,7 +49,7 @@ class _Connection(NamedTuple):
     """
 
     transport: Transport
-    job: Job
+    job: JobDescription
     log: RunLog
     step_numbers: Iterator[int]
 
@@ -217,7 +217,7 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
         warn_of_unordered_nccl(transport, SoloTransport(), ddp.parameters())
         log = RunLog()
         Finalize(None, log.finish, exitpriority=0)  # this prints the summary when Python ends
-        job = Job.of(method, transport, shards=SoloTransport())
+        job = JobDescription.of(method, transport, shards=SoloTransport())
         _CONNECTIONS[group, options] = _Connection(transport, job, log, count(1))
     return _CONNECTIONS[group, options]
 

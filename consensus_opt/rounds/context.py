@@ -16,7 +16,7 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.monitoring._job import Job
+from consensus_opt.rounds.monitoring._job import JobDescription
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.probes import Searched
@@ -134,9 +134,9 @@ class Context:
         return self.job.rank
 
     @cached_property
-    def job(self) -> Job:
+    def job(self) -> JobDescription:
         """The job in plain values, as the log takes it."""
-        return Job.of(self.method, self.transport, self.shards, self.total_steps)
+        return JobDescription.of(self.method, self.transport, self.shards, self.total_steps)
 
     @cached_property
     def _weight_itemsize(self) -> int | None:

@@ -26,7 +26,8 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, local_sgd, quantized_gradients
-from consensus_opt.integrations.autopatch import _switch, _switch_job
+from consensus_opt._prefix import job as prefixed_job
+from consensus_opt._prefix import patches
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import flat, loss_of
@@ -194,7 +195,7 @@ def a_sub_group_is_left_alone(rank: int) -> None:
 def nodes_are_those_of_the_launcher_or_else_of_the_hosts(rank: int) -> None:
     def size(hosts: str, local_size: int = 1) -> Any:
         described = [f'["{AUTO}", "{host}", {local_size}]' for host in hosts]
-        return _switch.start(AUTO).replica_size(described)
+        return patches.start(AUTO).replica_size(described)
 
     assert [size("aaaa", 4), size("aaaa", 2), size("abab", 2)] == [1, "node", "node"]
     assert [size("aaaa"), size("aabb"), size("abab"), size("aaaabb")] == [1, 2, 1, 2]
@@ -218,7 +219,7 @@ def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
 
 
 def with_the_switch(rank: int, names: list[str]) -> Any:
-    _switch.start(AUTO)
+    patches.start(AUTO)
     return run_checks(rank, {name: CHECKS[name] for name in names})
 
 
@@ -236,7 +237,7 @@ def test_on_four_ranks(outcomes: list[Any], name: str) -> None:
 
 def on_two_nodes(rank: int, options: str, variables: dict[str, str], bits: int) -> None:
     os.environ.update(variables, LOCAL_RANK=str(rank % 2))
-    _switch.start(options)
+    patches.start(options)
     with saying(rank, "Training starts on 2 workers of 2 ranks"):
         follows_the_reference(plain, rank, 2, 2, bits)
 
@@ -248,7 +249,7 @@ def test_a_worker_is_a_node_or_what_the_option_says() -> None:
 
 def without_ddp(rank: int, way: str, said: str) -> None:
     warnings.simplefilter("ignore")
-    _switch.start(AUTO)
+    patches.start(AUTO)
     model = network()
     if way == "FSDP2":
         fully_shard(model)
@@ -281,7 +282,7 @@ def test_one_line_says_that_nothing_is_quantized(ranks: int, way: str, said: str
 
 def with_an_odd_rank(rank: int, options: str | None) -> tuple[int, ...] | str:
     if rank != 1 or options:
-        _switch.start(options if rank == 1 else AUTO)
+        patches.start(options if rank == 1 else AUTO)
     _, ddp, optimizer = start(plain)
     if rank == 1 and not options:
         return "no switch"  # it would wait in its all-reduce until the launcher ends the job
@@ -301,12 +302,12 @@ def without_having_met(rank: int) -> None:
     """DeepSpeed's ranks may arrive at any time, so they get a line first, and the error later."""
     if rank == 0:
         with (
-            mock.patch.object(_switch_job.process_groups, "job_timeout", return_value=1.0),
-            mock.patch.object(_switch_job.time, "monotonic", side_effect=count(step=0.3)),
+            mock.patch.object(prefixed_job.process_groups, "job_timeout", return_value=1.0),
+            mock.patch.object(prefixed_job.time, "monotonic", side_effect=count(step=0.3)),
             saying(rank, "waits for rank 1, which is slow or did not start with"),
             pytest.raises(RuntimeError, match="rank 1 did not start"),
         ):
-            _switch.start(AUTO).agree_on_replica_size(have_met=False)
+            patches.start(AUTO).agree_on_replica_size(have_met=False)
 
 
 def test_ranks_that_have_not_met_wait_for_the_timeout_and_say_for_whom() -> None:

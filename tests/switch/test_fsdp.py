@@ -27,9 +27,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.testing import assert_close
 
 from consensus_opt import local_sgd
+from consensus_opt._prefix import notices, patches
+from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.integrations import fsdp
-from consensus_opt.integrations.autopatch import _switch, _switch_notices
-from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
 from consensus_opt.patching import instances
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, loss_of
@@ -54,12 +54,12 @@ def start(replica_size: object, method: str = "", steps: int | None = STEPS) -> 
         options += f",method={method.encode().hex()}"
     if method and steps:
         options += f",total-steps={steps}"
-    _switch.start(options)
+    patches.start(options)
 
 
 @contextmanager
 def saying(part: str) -> Iterator[None]:
-    _switch_notices.say.cache_clear()
+    notices.say.cache_clear()
     with redirect_stderr(io.StringIO()) as printed:
         yield
     assert printed.getvalue().count(part) == (dist.get_rank() == 0), printed.getvalue()

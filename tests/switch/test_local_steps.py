@@ -25,9 +25,9 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, quantized_gradients
+from consensus_opt._prefix import notices, patches
+from consensus_opt._prefix.options import read_method
 from consensus_opt.cli import main
-from consensus_opt.integrations.autopatch import _switch, _switch_notices
-from consensus_opt.integrations.autopatch._switch_options import read_method
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.shared_jobs import selected
@@ -103,7 +103,7 @@ def expected() -> Tensor:
 
 @contextmanager
 def saying(*parts: str) -> Iterator[None]:
-    _switch_notices.say.cache_clear()
+    notices.say.cache_clear()
     with redirect_stderr(io.StringIO()) as printed:
         yield
     for part in parts:
@@ -356,7 +356,7 @@ def a_waiting_rank_names_the_cause(rank: int) -> None:
         if text.startswith("Rank 0 has waited"):
             store.set("notice", text)
 
-    with mock.patch.multiple(_switch_notices, NOTICE_SECONDS=0.2, say=say):
+    with mock.patch.multiple(notices, NOTICE_SECONDS=0.2, say=say):
         train(ddp, optimizer, steps=range(3))
         if rank == 1:  # it goes on only when rank 0 has spoken
             assert b"branch on their own validation result" in store.get("notice")
@@ -405,7 +405,7 @@ def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
 
 
 def with_the_prefix(rank: int, method: str, names: list[str]) -> Any:
-    _switch.start(options(method))
+    patches.start(options(method))
     return run_checks(rank, {name: CHECKS[name] for name in names})
 
 
@@ -422,7 +422,7 @@ def test_on_two_ranks(outcomes: list[Any], name: str) -> None:
 
 def beside_our_lines(rank: int, method: str, size: int, records: Path) -> None:
     """The edited script lets DDP average its first gradients too, and so has the same numbers."""
-    _switch.start(f"{options(method, size=size)},records={bytes(records).hex()}")
+    patches.start(f"{options(method, size=size)},records={bytes(records).hex()}")
     unedited = expected()
     ddp = DDP(network())
     loss_of(ddp, 0).backward()
@@ -457,7 +457,7 @@ def with_distributed_checkpoints(rank: int, folder: Path) -> None:
         names = "model_state_dict", "optim_state_dict"
         return dict(zip(names, get_state_dict(model, optimizer), strict=True))
 
-    _switch.start(options("dppf(2)"))
+    patches.start(options("dppf(2)"))
     first, resumed = DDP(network()), DDP(network())
     train(first, optimizer := torch.optim.SGD(first.parameters(), 0.1, 0.9), steps=range(5))
     dcp.save(state(first, optimizer), checkpoint_id=folder)
@@ -474,7 +474,7 @@ def test_a_distributed_checkpoint_holds_worker_0_and_the_clock(tmp_path: Path) -
 
 
 def without_total_steps(rank: int, method: str) -> None:
-    _switch.start(options(method, steps=None))
+    patches.start(options(method, steps=None))
     if method == "dppf":
         with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
             expected()
@@ -489,7 +489,7 @@ def test_only_streaming_runs_without_the_number_of_steps(method: str) -> None:
 
 
 def with_master_weights(rank: int) -> None:
-    _switch.start(options("dppf"))
+    patches.start(options("dppf"))
     ddp = DDP(network())
     with saying("no torch.optim.Optimizer updates the parameters of DistributedDataParallel"):
         train(ddp, adam(copy.deepcopy(ddp.module)), steps=range(3))
@@ -501,7 +501,7 @@ def test_ddp_goes_on_averaging_if_no_optimizer_holds_its_parameters() -> None:
 
 
 def compiled(rank: int) -> None:
-    _switch.start(options("controlled_streaming"))
+    patches.start(options("controlled_streaming"))
     ddp = DDP(network())
     optimizer = adam(ddp)
     optimizer.step = torch.compile(optimizer.step, backend="eager")
@@ -514,7 +514,7 @@ def test_the_model_and_the_step_may_be_compiled() -> None:
 
 
 def quantized(rank: int, records: Path) -> None:
-    _switch.start(f"{options('quantized_gradients(8)')},records={bytes(records).hex()}")
+    patches.start(f"{options('quantized_gradients(8)')},records={bytes(records).hex()}")
     expected()
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import consensus_opt as co
-from consensus_opt.integrations.autopatch._switch_options import Options, read_method
+from consensus_opt._prefix.options import Options, read_method
 from consensus_opt.methods.schedules import Constant
 from tests.switch.test_command import run
 

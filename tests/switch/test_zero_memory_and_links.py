@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from consensus_opt import controlled_streaming, dppf, quantized_gradients
-from consensus_opt.integrations.autopatch._switch_deepspeed_memory import choose
-from consensus_opt.integrations.deepspeed._identical_files import link_to_worker_0
+from consensus_opt._prefix.deepspeed_memory import choose
+from consensus_opt.integrations.deepspeed._checkpoints.identical_files import link_to_worker_0
 from consensus_opt.integrations.deepspeed._memory import Memory, TrainingState
 
 NAME = "mp_rank_00_model_states.pt"

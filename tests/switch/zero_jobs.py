@@ -247,9 +247,9 @@ def four_ranks() -> None:
 if __name__ == "__main__":
     warnings.simplefilter("ignore", FutureWarning)
     if os.environ.get("PREFIX_OPTIONS"):  # a preloaded rank does not run the prefix's sitecustomize
-        from consensus_opt.integrations.autopatch import _switch
+        from consensus_opt._prefix import patches
 
-        _switch.start(os.environ["PREFIX_OPTIONS"])
+        patches.start(os.environ["PREFIX_OPTIONS"])
     deepspeed.init_distributed("gloo")
     name = sys.argv[-2]
     globals().get(name, partial(local_steps, name))()

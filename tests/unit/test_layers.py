@@ -12,6 +12,7 @@ import consensus_opt
 
 LAYERS = (
     "cli",
+    "_prefix",
     "integrations",
     "simulation",
     "checkpoint",

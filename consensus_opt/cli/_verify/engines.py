@@ -11,13 +11,13 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, QuantizedState, quantized_hook
+from consensus_opt._prefix import patches
 from consensus_opt.backends.ddp import WorkersOfDDP, local_gradients
 from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.backends.replicas import group_into_workers
-from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import PASSES, Model, Task
-from consensus_opt.integrations.autopatch import _switch
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched
 from consensus_opt.transports import Transport
@@ -49,10 +49,10 @@ class Trained(NamedTuple):
     has_master_weights: bool = False
 
 
-Trainer: TypeAlias = Callable[[Job, Task], Trained]
+Trainer: TypeAlias = Callable[[VerifyJob, Task], Trained]
 
 
-def ddp(job: Job, task: Task) -> Trained:
+def ddp(job: VerifyJob, task: Task) -> Trained:
     """Train with DistributedDataParallel and a ``ConsensusOptimizer``."""
     transport = _shared(job, "torch", lambda: find_transport(job.timeout, None, job.replica_size))
     model = Model(task, job.rank, job.device)
@@ -65,7 +65,7 @@ def ddp(job: Job, task: Task) -> Trained:
     return Trained(model.history())
 
 
-def hook(job: Job, task: Task) -> Trained:
+def hook(job: VerifyJob, task: Task) -> Trained:
     """Train with ``quantized_hook``, and with gradients that are views of DDP's buckets."""
     model = Model(task, job.rank, job.device)
     wrapper = _in_ddp(model, gradient_as_bucket_view=True)
@@ -74,7 +74,7 @@ def hook(job: Job, task: Task) -> Trained:
     return Trained(model.history())
 
 
-def fsdp2(job: Job, task: Task) -> Trained:
+def fsdp2(job: VerifyJob, task: Task) -> Trained:
     """Train with each layer sharded over the ranks of a worker."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -96,7 +96,7 @@ def fsdp2(job: Job, task: Task) -> Trained:
     return Trained(history, [_rows_of_rank(job, shape) for shape in task.shapes])
 
 
-def _rows_of_rank(job: Job, shape: tuple[int, ...]) -> Shard:
+def _rows_of_rank(job: VerifyJob, shape: tuple[int, ...]) -> Shard:
     """Return the shard that FSDP gives this rank, which cuts the first axis as ``chunk`` does."""
     chunks = torch.empty(shape, device="meta").chunk(job.replica_size)
     index = job.rank % job.replica_size
@@ -105,7 +105,7 @@ def _rows_of_rank(job: Job, shape: tuple[int, ...]) -> Shard:
     return Shard(index * chunks[0].numel(), chunks[index].numel(), chunks[index].shape)
 
 
-def mpi(job: Job, task: Task) -> Trained:
+def mpi(job: VerifyJob, task: Task) -> Trained:
     """Train with a ``ConsensusOptimizer`` over MPI."""
     from consensus_opt.backends.mpi.transport import MPITransport
 
@@ -121,7 +121,7 @@ def mpi(job: Job, task: Task) -> Trained:
     return Trained(model.history())
 
 
-def horovod(job: Job, task: Task) -> Trained:
+def horovod(job: VerifyJob, task: Task) -> Trained:
     """Train with our ``DistributedOptimizer``, over the transport that it takes by default."""
     from consensus_opt.backends.horovod_gloo import connect
     from consensus_opt.integrations import horovod as hvd
@@ -143,14 +143,14 @@ def horovod(job: Job, task: Task) -> Trained:
 
 
 @contextmanager
-def as_under_run(job: Job) -> Iterator[None]:
+def as_under_run(job: VerifyJob) -> Iterator[None]:
     """Patch the libraries as ``consensus-opt run`` does, for the rest of this process."""
-    _switch.start(f"bits=4,replica-size={job.replica_size}")
+    patches.start(f"bits=4,replica-size={job.replica_size}")
     with patched(Connection, is_in_use=False):  # the patches would yield to the earlier rows
         yield
 
 
-def unedited_ddp(job: Job, task: Task) -> Trained:
+def unedited_ddp(job: VerifyJob, task: Task) -> Trained:
     """Train with plain DistributedDataParallel under ``consensus-opt run``."""
     model = Model(task, job.rank, job.device)
     with as_under_run(job):
@@ -159,7 +159,7 @@ def unedited_ddp(job: Job, task: Task) -> Trained:
     return Trained(model.history())
 
 
-def unedited_horovod(job: Job, task: Task) -> Trained:
+def unedited_horovod(job: VerifyJob, task: Task) -> Trained:
     """Train with plain Horovod under ``consensus-opt run``."""
     from consensus_opt.backends.horovod import hvd
 
@@ -173,7 +173,7 @@ def unedited_horovod(job: Job, task: Task) -> Trained:
     return Trained(model.history())
 
 
-def close(job: Job, optimizer: ConsensusOptimizer) -> None:
+def close(job: VerifyJob, optimizer: ConsensusOptimizer) -> None:
     """Free the communicators of an optimizer that shares none, once no rank uses them."""
     if job.device.type == "cuda":
         torch.cuda.synchronize()
@@ -182,7 +182,7 @@ def close(job: Job, optimizer: ConsensusOptimizer) -> None:
     optimizer.workers.shards.abandon()
 
 
-def _shared(job: Job, name: str, connect: Callable[[], Transport]) -> Transport:
+def _shared(job: VerifyJob, name: str, connect: Callable[[], Transport]) -> Transport:
     key = name, job.replica_size
     if key not in job.connections:
         job.connections[key] = connect()

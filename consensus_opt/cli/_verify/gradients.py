@@ -13,7 +13,7 @@ from torch import Tensor
 
 from consensus_opt import quantized_gradients
 from consensus_opt.cli._verify.engines import Shard, Trained, Trainer
-from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
 from consensus_opt.cli._verify.table import ranks_with
 from consensus_opt.quantized._columns import has_column_scales
@@ -43,7 +43,7 @@ _MOST_ERROR = {2: 0.5, 4: 0.12, 8: 0.015}
 """By bits, the largest relative error that is allowed in the sum of all steps' gradients."""
 
 
-def check(job: Job, train: Trainer, dtype: torch.dtype, bits: int = 4) -> str:
+def check(job: VerifyJob, train: Trainer, dtype: torch.dtype, bits: int = 4) -> str:
     """Train, and return the first fault that this rank finds; collective."""
     task = Task(quantized_gradients(bits), dtype, _SHAPES, _STEPS, job.replica_size)
     trained = train(job, task)
@@ -52,7 +52,7 @@ def check(job: Job, train: Trainer, dtype: torch.dtype, bits: int = 4) -> str:
     return between_ranks or _compare_with_reference(job, task, trained) or with_all_reduce
 
 
-def check_simulation(job: Job, workers: int, dtype: torch.dtype, bits: int = 4) -> str:
+def check_simulation(job: VerifyJob, workers: int, dtype: torch.dtype, bits: int = 4) -> str:
     """Compare stacked workers on this rank's device with the reference."""
     task = Task(quantized_gradients(bits), dtype, _SHAPES[:5], _STEPS, replica_size=1)
     for layer, found in enumerate(simulate(task, workers, job.device)):
@@ -62,7 +62,7 @@ def check_simulation(job: Job, workers: int, dtype: torch.dtype, bits: int = 4) 
     return ""
 
 
-def _compare_ranks(job: Job, history: list[Tensor]) -> str:
+def _compare_ranks(job: VerifyJob, history: list[Tensor]) -> str:
     """Name the ranks whose weights differ from those of most ranks; collective."""
     places = [(step, layer) for step in range(_STEPS + 1) for layer in range(len(history))]
     own = [zlib.crc32(history[layer][step].float().numpy().tobytes()) for step, layer in places]
@@ -75,7 +75,7 @@ def _compare_ranks(job: Job, history: list[Tensor]) -> str:
     return ""
 
 
-def _compare_with_all_reduce(job: Job, task: Task, history: list[Tensor], most: float) -> str:
+def _compare_with_all_reduce(job: VerifyJob, task: Task, history: list[Tensor], most: float) -> str:
     """Compare the final weights with those that unquantized gradients would give; collective."""
     sums = []
     for layer in range(len(history)):
@@ -92,7 +92,7 @@ def _compare_with_all_reduce(job: Job, task: Task, history: list[Tensor], most: 
     return f"the weights are {error:.1%} from an exact all-reduce's, and {most:.1%} is allowed"
 
 
-def _compare_with_reference(job: Job, task: Task, trained: Trained) -> str:
+def _compare_with_reference(job: VerifyJob, task: Task, trained: Trained) -> str:
     layers = range(len(task.shapes))
     if trained.shards is None:
         own = {layer: _whole(task, layer) for layer in layers[job.rank :: job.world.size]}

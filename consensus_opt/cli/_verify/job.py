@@ -24,6 +24,7 @@ from consensus_opt.backends.launch_order import installed_versions
 from consensus_opt.backends.launcher import disagreement, local_rank, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli.meeting import Rendezvous, engine_of_launcher
+from consensus_opt.deprecation import moved
 from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
@@ -41,7 +42,7 @@ _MODULES = {
 
 
 @dataclass(frozen=True)
-class Job:
+class VerifyJob:
     """One rank's view of the job.
 
     Attributes:
@@ -102,7 +103,7 @@ class Job:
 
 
 @contextmanager
-def connect(engine: str | None, timeout: float) -> Iterator[Job]:
+def connect(engine: str | None, timeout: float) -> Iterator[VerifyJob]:
     """Connect the ranks as ``check`` does, if there are several; collective."""
     launch = place()
     doubt = disagreement()
@@ -110,7 +111,7 @@ def connect(engine: str | None, timeout: float) -> Iterator[Job]:
         raise ValueError(doubt)
     LOG.setLevel(logging.WARNING)  # otherwise each training logs its start and its summary
     if launch is None or launch.size == 1:
-        yield Job(_device(), timeout)
+        yield VerifyJob(_device(), timeout)
         return
 
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # as consensus-opt run does
@@ -125,7 +126,7 @@ def connect(engine: str | None, timeout: float) -> Iterator[Job]:
         world.timeout += COMPILE_SECONDS  # the duplicate waits for ranks that still compile
         control = world.duplicate()
         nodes = gather_texts(control, json.dumps([machine(), world.rank - local_rank()]))
-    yield Job(_device(), timeout, engine, world, control, replica_size_for(nodes))
+    yield VerifyJob(_device(), timeout, engine, world, control, replica_size_for(nodes))
     with rendezvous.stage("shut down", "The rows above are complete."):
         gather_numbers(control, [0])  # a rank that exits would have the launcher end rank 0
         rendezvous.close()
@@ -174,3 +175,6 @@ def versions(device: torch.device) -> str:
             found.append("driver " + Path("/sys/module/nvidia/version").read_text().strip())
         found.append(torch.cuda.get_device_name(device))
     return ", ".join([*found, platform.platform()])
+
+
+__getattr__ = moved(__name__, Job="consensus_opt.cli._verify.job.VerifyJob")

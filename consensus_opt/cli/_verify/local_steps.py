@@ -15,7 +15,7 @@ from torch import Tensor
 
 from consensus_opt import Method, controlled_streaming, dppf, gossip_sgd, streaming
 from consensus_opt.cli._verify.engines import Trainer
-from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
 from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import reference
@@ -40,7 +40,7 @@ the other way, and the signs of that block differ from then on.
 
 
 def check(
-    job: Job,
+    job: VerifyJob,
     train: Trainer,
     method: Method,
     dtype: torch.dtype = torch.float32,
@@ -72,7 +72,7 @@ def _steps(method: Method) -> int:
     return _CONTROLLED_STEPS if method == CONTROLLED.method else _STEPS
 
 
-def _difference(job: Job, task: Task, found: Tensor, expected: Tensor) -> str:
+def _difference(job: VerifyJob, task: Task, found: Tensor, expected: Tensor) -> str:
     """Allow for the last bits, because a backend adds the workers in an order of its own."""
     precision = torch.float16 if task.method.compress == "fp16" else task.dtype
     last_bits = 32 if precision == torch.float32 else 4
@@ -101,7 +101,7 @@ class Formula(NamedTuple):
     follow: Callable[[Tensor], Iterator[Tensor]]
 
 
-def check_simulation(job: Job, formula: Formula, workers: int) -> str:
+def check_simulation(job: VerifyJob, formula: Formula, workers: int) -> str:
     """Compare stacked workers on this rank's device with the reference."""
     task = Task(formula.method, torch.float32, [(100, 250)], _steps(formula.method), replica_size=1)
     data = Data(task, 0, CPU)

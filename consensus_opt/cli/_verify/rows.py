@@ -15,7 +15,7 @@ import torch
 from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
 from consensus_opt.cli._verify import engines, gradients, local_steps, zero
 from consensus_opt.cli._verify.engines import Trainer
-from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
 from consensus_opt.cli._verify.table import Check, Row
 from consensus_opt.quantized import _cpu_codec, _self_check
@@ -73,10 +73,10 @@ def _on_each_rank() -> Iterator[Row]:
 
 
 def _between_ranks() -> Iterator[Row]:
-    needs_torch: list[Check] = [partial(Job.why_not, engine="torch")]
-    needs_deepspeed: list[Check] = [partial(Job.why_not, engine="deepspeed"), zero.start]
-    needs_mpi: list[Check] = [partial(Job.why_not, engine="mpi"), _start_mpi]
-    needs_horovod: list[Check] = [partial(Job.why_not, engine="horovod"), _start_horovod]
+    needs_torch: list[Check] = [partial(VerifyJob.why_not, engine="torch")]
+    needs_deepspeed: list[Check] = [partial(VerifyJob.why_not, engine="deepspeed"), zero.start]
+    needs_mpi: list[Check] = [partial(VerifyJob.why_not, engine="mpi"), _start_mpi]
+    needs_horovod: list[Check] = [partial(VerifyJob.why_not, engine="horovod"), _start_horovod]
 
     yield from _of_backend("DDP", engines.ddp, needs_torch)
     yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
@@ -147,16 +147,16 @@ def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
     }
 
 
-def _with_each_rank_a_worker(check: Check, job: Job) -> str:
+def _with_each_rank_a_worker(check: Check, job: VerifyJob) -> str:
     return check(replace(job, replica_size=1))
 
 
-def _with_simulated_parts(check: Check, job: Job) -> str:
+def _with_simulated_parts(check: Check, job: VerifyJob) -> str:
     """Cut the model as the simulation does, which more than two nodes of several ranks do not."""
     return check(job) if job.workers == 2 else _with_each_rank_a_worker(check, job)
 
 
-def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: Job) -> str:
+def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: VerifyJob) -> str:
     """Return the warning with which a training would fall back to the plain operations."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -165,7 +165,7 @@ def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: Job) -> s
     return " ".join(str(caught[-1].message).split()) if caught else "they do not work"
 
 
-def _lacks_kernels(source: Path, job: Job) -> str:
+def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
         return "CONSENSUS_OPT_KERNELS is 0"
     if job.device.type == "cuda":
@@ -173,29 +173,29 @@ def _lacks_kernels(source: Path, job: Job) -> str:
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
 
 
-def _lacks_nodes(job: Job) -> str:
+def _lacks_nodes(job: VerifyJob) -> str:
     if job.replica_size > 1:
         return ""
     return "it needs equal nodes of several consecutive ranks, or 4 ranks on one node"
 
 
-def _is_under_run(_: Job) -> str:
+def _is_under_run(_: VerifyJob) -> str:
     is_patched = os.environ.get("PYTHON_CONSENSUS_OPT")
     return "start verify without consensus-opt run for this row" if is_patched else ""
 
 
-def _start_mpi(job: Job) -> str:
+def _start_mpi(job: VerifyJob) -> str:
     from consensus_opt.backends.mpi.runtime import MPI
 
     return _is_of_another_mpi("mpi4py", MPI.COMM_WORLD.size, job)
 
 
-def _start_horovod(job: Job) -> str:
+def _start_horovod(job: VerifyJob) -> str:
     from consensus_opt.backends.horovod import hvd
 
     hvd.init()
     return _is_of_another_mpi("Horovod", hvd.size(), job)
 
 
-def _is_of_another_mpi(name: str, size: int, job: Job) -> str:
+def _is_of_another_mpi(name: str, size: int, job: VerifyJob) -> str:
     return "" if size == job.world.size else f"{name} was built for another MPI than the launcher's"

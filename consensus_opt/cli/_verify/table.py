@@ -15,10 +15,10 @@ from contextlib import contextmanager
 from typing import NamedTuple, NoReturn, TypeAlias
 
 from consensus_opt.backends.failure_detection import brief
-from consensus_opt.cli._verify.job import COMPILE_SECONDS, Job, versions
+from consensus_opt.cli._verify.job import COMPILE_SECONDS, VerifyJob, versions
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
-Check: TypeAlias = Callable[[Job], str]
+Check: TypeAlias = Callable[[VerifyJob], str]
 """Returns what is wrong on this rank, or an empty string."""
 _RAISED = "raised "
 _GRACE = 3.0
@@ -49,7 +49,7 @@ class _Outcome(NamedTuple):
     details: str
 
 
-def run(job: Job, rows: Sequence[Row]) -> bool:
+def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
     """Print the versions and the table, and tell whether no row has failed; collective."""
 
     def show(text: str) -> None:
@@ -100,7 +100,7 @@ def _has_raised(texts: list[str]) -> bool:
 class _Attempt:
     """One row on this rank. If the ranks cannot agree on its outcome, it ends the process."""
 
-    def __init__(self, job: Job, row: Row, later: Sequence[Row]) -> None:
+    def __init__(self, job: VerifyJob, row: Row, later: Sequence[Row]) -> None:
         self._job = job
         self._row = row
         self._later = later

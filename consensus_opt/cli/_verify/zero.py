@@ -10,13 +10,13 @@ import torch
 
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.cli._verify.engines import Shard, Trained, as_under_run, close
-from consensus_opt.cli._verify.job import Job
+from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import PASSES, Model, Task
 from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import consensus_of
 
 
-def start(job: Job) -> str:
+def start(job: VerifyJob) -> str:
     """Connect DeepSpeed, or say why it cannot train here. On a CPU it may compile an extension."""
     try:
         library.check_version()
@@ -35,7 +35,7 @@ def start(job: Job) -> str:
     return ""
 
 
-def train(job: Job, task: Task, stage: int, is_unedited: bool = False) -> Trained:
+def train(job: VerifyJob, task: Task, stage: int, is_unedited: bool = False) -> Trained:
     """Train at a stage of ZeRO, with a ``"consensus"`` block or under ``consensus-opt run``."""
     model = Model(task, job.rank, job.device)
     inner = task.inner(model.parameters())
@@ -80,7 +80,7 @@ def _config(task: Task, stage: int) -> dict[str, Any]:
     }
 
 
-def _shard(job: Job, parameter: Any, stage: int) -> Shard:
+def _shard(job: VerifyJob, parameter: Any, stage: int) -> Shard:
     """Return this rank's shard of a parameter, according to DeepSpeed and not to our adapter."""
     if stage == 3:
         padded = parameter.ds_tensor.ds_numel

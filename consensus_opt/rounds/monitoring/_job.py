@@ -6,11 +6,12 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
+from consensus_opt.deprecation import moved
 from consensus_opt.methods import Method
 from consensus_opt.transports.transport import Transport
 
 
-class Job(NamedTuple):
+class JobDescription(NamedTuple):
     """A job, as one of its processes sees it.
 
     Attributes:
@@ -36,7 +37,7 @@ class Job(NamedTuple):
     @classmethod
     def of(
         cls, method: Method, transport: Transport, shards: Transport, total_steps: int | None = None
-    ) -> Job:
+    ) -> JobDescription:
         """Describe the job that these transports connect, without communicating."""
         *inside, across = transport.levels()
         ranks_per_node = math.prod(level.size for level in inside)
@@ -55,7 +56,7 @@ class Job(NamedTuple):
         )
 
 
-def one_worker_warning(job: Job, spell: Callable[[str, object], str]) -> str | None:
+def one_worker_warning(job: JobDescription, spell: Callable[[str, object], str]) -> str | None:
     """Return a warning if several ranks form a single worker, which has nobody to average with.
 
     ``spell(name, value)`` returns how the user sets an option.
@@ -69,3 +70,6 @@ def one_worker_warning(job: Job, spell: Callable[[str, object], str]) -> str | N
         "does nothing: gradients are averaged in every step. Start more nodes, or make several "
         f"workers of these ranks, as with {spell('replica_size', smaller)}"
     )
+
+
+__getattr__ = moved(__name__, Job="consensus_opt.rounds.monitoring._job.JobDescription")

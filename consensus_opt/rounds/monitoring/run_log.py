@@ -18,7 +18,7 @@ from torch import Tensor
 
 from consensus_opt.methods import Method, recipes
 from consensus_opt.rounds.monitoring import gradient_sample
-from consensus_opt.rounds.monitoring._job import Job
+from consensus_opt.rounds.monitoring._job import JobDescription
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 
 LOG = logging.getLogger("consensus_opt")
@@ -120,7 +120,7 @@ class RunLog:
 
     def start(
         self,
-        job: Job,
+        job: JobDescription,
         trainer: str,
         clock: int,
         *,
@@ -158,7 +158,7 @@ class RunLog:
         sentences = [_start_line(job, trainer), self.start_note, advice]
         self._print(logging.INFO, " ".join(filter(None, sentences)))
 
-    def set_rank(self, job: Job) -> None:
+    def set_rank(self, job: JobDescription) -> None:
         """Decide whether this process prints."""
         self._is_rank_0 = job.is_rank_0
 
@@ -172,7 +172,7 @@ class RunLog:
             text = f"The workers are not identical. {self._difference.text} {_CAUSES}"
             self._print(logging.WARNING, text)
 
-    def _update_sizes(self, job: Job, dense_bytes: int) -> None:
+    def _update_sizes(self, job: JobDescription, dense_bytes: int) -> None:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = job.workers
         self._workers = n
@@ -228,7 +228,7 @@ class RunLog:
     def add(
         self,
         record: RoundRecord,
-        job: Job,
+        job: JobDescription,
         idle_seconds: float,
         *,
         dense_bytes: int = 0,
@@ -381,7 +381,7 @@ class RunLog:
             LOG.log(level, "consensus_opt: %s", text)
 
 
-def _start_line(job: Job, trainer: str) -> str:
+def _start_line(job: JobDescription, trainer: str) -> str:
     ranks = _counted(job.ranks_per_worker, "rank")
     text = (
         f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "

@@ -14,8 +14,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, QuantizedState, RankMismatchError, quantized_gradients
+from consensus_opt._prefix import patches
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.integrations.autopatch import _switch
 from consensus_opt.quantized import _hook
 from consensus_opt.rounds.monitoring import run_log
 from tests.distributed.backends.test_quantized import in_pairs, wrap
@@ -185,7 +185,7 @@ def test_on_four_ranks(outcomes: list[Any], name: str) -> None:
 
 
 def under_the_command(rank: int, options: str) -> int:
-    _switch.start(f"bits=4,replica-size=auto{options}")
+    patches.start(f"bits=4,replica-size=auto{options}")
     with catching_differences() as caught:
         train(lambda model, inner: (DDP(model), inner), rank, 2, odd=[1])
     return len(caught)

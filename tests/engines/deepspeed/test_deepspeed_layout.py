@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from consensus_opt.integrations.deepspeed import _layout as layout
-from consensus_opt.integrations.deepspeed._legacy_links import link_worker, prune
+from consensus_opt.integrations.deepspeed._checkpoints import layout
+from consensus_opt.integrations.deepspeed._checkpoints.legacy_links import link_worker, prune
 
 MODEL = "mp_rank_00_model_states.pt"
 

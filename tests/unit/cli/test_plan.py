@@ -21,12 +21,12 @@ from benchmarks.real_size import predictions, report
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
+from consensus_opt._prefix.options import read_method
 from consensus_opt.cli import _prices as prices
 from consensus_opt.cli import main, units
 from consensus_opt.cli._prices import Price
 from consensus_opt.cli.advice import advise
 from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option, choose, estimate
-from consensus_opt.integrations.autopatch._switch_options import read_method
 
 PARAMS = 10**8
 RACED = 10**6

@@ -16,13 +16,13 @@ _HERE = os.path.dirname(os.path.abspath(__file__))
 def _start():
     """Import the package and install its patches, or say that this Python lacks it."""
     try:
-        switch = import_module("consensus_opt.integrations.autopatch._switch")
+        patches = import_module("consensus_opt._prefix.patches")
     except ImportError as error:
         effect = "--method has no effect" if "method=" in _OPTIONS else "Nothing is quantized"
         text = "consensus_opt: {} in {} ({}); install consensus-opt there.\n"
         sys.stderr.write(text.format(effect, sys.executable, error))
     else:
-        switch.start(_OPTIONS)
+        patches.start(_OPTIONS)
 
 
 def _start_before(owner, name):
@@ -67,7 +67,7 @@ if _OPTIONS and sys.version_info >= (3, 10):
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # a launcher may not have passed it on
     _select_interfaces()
     # Run that file by itself, because importing it from the package would import torch.
-    _patching = run_path(os.path.join(_HERE, "..", "..", "..", "patching.py"))
+    _patching = run_path(os.path.join(_HERE, "..", "..", "patching.py"))
     after_import = _patching["after_import"]
     after_import("torch.optim", lambda optim: _start_before(optim.Optimizer, "__init__"))
     after_import(

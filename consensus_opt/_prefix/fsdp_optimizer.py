@@ -16,11 +16,11 @@ from torch import nn
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 from torch.optim import Optimizer
 
+from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.elastic.store import configured_address
-from consensus_opt.integrations.autopatch._switch_job import Job
-from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
-from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
 from consensus_opt.integrations.fsdp import FullyShardedEngine, transport_along
 from consensus_opt.integrations.fsdp_gradients import (
     divide_factor,
@@ -41,9 +41,9 @@ _SHARES_WORK = re.compile("muon|dion|shampoo|soap|zeroredundancy", re.IGNORECASE
 
 
 class Models(Protocol):
-    """What the optimizers need of ``_switch_fsdp.ShardedModels``."""
+    """What the optimizers need of ``fsdp.ShardedModels``."""
 
-    job: Job
+    job: PrefixedJob
     obstacles: Any
 
     def roots(self) -> list[nn.Module]: ...

@@ -16,7 +16,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed._checkpoints import layout
 
 _Pair = dict[str, dict[str, list[int]]]
 """For the tag's folder and that of its links: size and time of each file that we may delete."""

@@ -26,11 +26,13 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt._advice import advice
-from consensus_opt.integrations.deepspeed import _conversion as conversion
-from consensus_opt.integrations.deepspeed import _layout as layout
-from consensus_opt.integrations.deepspeed._conversion import MODEL_FILES, OPTIMIZER_FILES
+from consensus_opt.integrations.deepspeed._checkpoints import conversion, layout
+from consensus_opt.integrations.deepspeed._checkpoints.conversion import (
+    MODEL_FILES,
+    OPTIMIZER_FILES,
+)
+from consensus_opt.integrations.deepspeed._checkpoints.saved_mean import mean_of_workers
 from consensus_opt.integrations.deepspeed._library import all_gather
-from consensus_opt.integrations.deepspeed._saved_mean import mean_of_workers
 from consensus_opt.patching import patched
 from consensus_opt.rounds.monitoring.run_log import LOG
 

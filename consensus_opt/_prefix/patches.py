@@ -1,6 +1,6 @@
 """What ``consensus-opt run`` changes in a process that trains; ``patching.py`` has the list.
 
-Each library has its own module, and ``_switch_job.py`` holds what they share. A method that the
+Each library has its own module, and ``job.py`` holds what they share. A method that the
 script sets up itself takes precedence. If the command has no effect, one line says why.
 """
 
@@ -13,19 +13,19 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from consensus_opt._advice import UNDER_PREFIX
-from consensus_opt.integrations.autopatch import (
-    _switch_checkpoints,
-    _switch_ddp,
-    _switch_ddp_steps,
-    _switch_deepspeed,
-    _switch_env_file,
-    _switch_fsdp,
-    _switch_horovod,
-    _switch_step,
+from consensus_opt._prefix import (
+    ddp,
+    ddp_optimizer,
+    deepspeed,
+    deepspeed_env_file,
+    distributed_checkpoint,
+    fsdp,
+    hidden_optimizer,
+    horovod,
 )
-from consensus_opt.integrations.autopatch._switch_job import Job
-from consensus_opt.integrations.autopatch._switch_notices import place
-from consensus_opt.integrations.autopatch._switch_options import Options
+from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.notices import place
+from consensus_opt._prefix.options import Options
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.rounds.engine import Engine
 
@@ -42,31 +42,31 @@ _UNKNOWN = (
 
 
 @cache
-def start(options: str) -> Job:
+def start(options: str) -> PrefixedJob:
     """Patch the libraries, once; ``options`` are as in ``"bits=4,replica-size=auto"``."""
-    job = Job(Options.parse(options))
+    job = PrefixedJob(Options.parse(options))
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
     if job.options.to_plain:
-        from consensus_opt.integrations.autopatch import _switch_deepspeed_plain
+        from consensus_opt._prefix import deepspeed_to_plain
 
-        _switch_deepspeed_plain.install()
-        _switch_env_file.install()
+        deepspeed_to_plain.install()
+        deepspeed_env_file.install()
         return job
-    wrappers = _switch_ddp.install(job)
-    sharded = _switch_fsdp.install(job)
+    wrappers = ddp.install(job)
+    sharded = fsdp.install(job)
     if job.options.has_local_steps:
         job.training.ask_frameworks()
-        _switch_checkpoints.install()
-        _switch_step.install([partial(_switch_ddp_steps.adopt, job, wrappers), sharded.adopt])
-    _switch_horovod.install(job)
-    _switch_deepspeed.install(job)
-    _switch_env_file.install()
+        distributed_checkpoint.install()
+        hidden_optimizer.install([partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt])
+    horovod.install(job)
+    deepspeed.install(job)
+    deepspeed_env_file.install()
     register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
     return job
 
 
-def _report_unhandled(job: Job, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
+def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
     """After an optimizer's step, report gradients that none of the patches has taken over."""
     is_due = job.has_unreported_subgroup or not job.is_handled
     if not is_due or torch.compiler.is_compiling():
@@ -87,7 +87,7 @@ def _report_unhandled(job: Job, have_stepped: set[int], optimizer: Any, *_: Any)
     job.has_unreported_subgroup = False
 
 
-def _reason(job: Job, optimizer: Any) -> str:
+def _reason(job: PrefixedJob, optimizer: Any) -> str:
     if job.has_unreported_subgroup:
         return "over a sub-group of the ranks" if job.options.has_local_steps else _SUBGROUP
     if place().size == 1:

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
+from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch._switch_job import Job
-from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.methods import Method
 
 if TYPE_CHECKING:
-    from consensus_opt.integrations.autopatch._switch_deepspeed_memory import Workers
+    from consensus_opt._prefix.deepspeed_memory import Workers
 
 _SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
 _SAVES_OWN = (
@@ -33,12 +33,12 @@ _SAVES_OWN = (
 )
 
 
-def install(job: Job) -> None:
+def install(job: PrefixedJob) -> None:
     """Handle the calls of ``deepspeed.initialize``, which importing the package has wrapped."""
     INITIALIZE.handle_with(partial(_initialize, job))
 
 
-def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
+def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
     """Create an engine; collective. ``plain`` passes the script's call to DeepSpeed unchanged."""
     from consensus_opt.integrations.deepspeed import consensus_of, start
     from consensus_opt.integrations.deepspeed._library import init_distributed
@@ -76,9 +76,11 @@ def _initialize(job: Job, arguments: dict[str, Any], plain: Callable[[], Any]) -
     return result
 
 
-def _workers(job: Job, arguments: dict[str, Any], config: dict[str, Any], size: int) -> Workers:
+def _workers(
+    job: PrefixedJob, arguments: dict[str, Any], config: dict[str, Any], size: int
+) -> Workers:
     """Enlarge the default workers until they hold the model, or raise ValueError; collective."""
-    from consensus_opt.integrations.autopatch._switch_deepspeed_memory import Workers, choose
+    from consensus_opt._prefix.deepspeed_memory import Workers, choose
     from consensus_opt.integrations.deepspeed import _config as configuration
     from consensus_opt.integrations.deepspeed import _library as library
     from consensus_opt.integrations.deepspeed._memory import TrainingState, smallest_room
@@ -100,7 +102,7 @@ def _workers(job: Job, arguments: dict[str, Any], config: dict[str, Any], size: 
     return choose(states[0], room, job.options.method, world, size, is_given)
 
 
-def _start_with_scripts_block(job: Job, arguments: dict[str, Any]) -> Any:
+def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> Any:
     """Create the engine. If its workers will differ, say which model the application exports."""
     from consensus_opt.integrations.deepspeed import consensus_of, start
 

@@ -19,8 +19,8 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt.backends.ddp import hook_for_worker, restrict, unrestrict
-from consensus_opt.integrations.autopatch._switch_job import Job
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
 from consensus_opt.quantized._hook import connected_state, quantized_hook
@@ -32,7 +32,7 @@ _REPLACEABLE = (_ALL_REDUCE, *_IN_16_BITS)
 """The hooks that only compute a mean. Their state is a process group, or None for all ranks."""
 
 
-def install(job: Job) -> Wrappers:
+def install(job: PrefixedJob) -> Wrappers:
     """Patch the construction of DDP, and torch's functions that register a hook with a reducer."""
     wrappers = Wrappers(job)
     wrap(DDP, "__init__", wrappers.construct)
@@ -152,7 +152,7 @@ class Wrappers:
         parameters: Its keys are their parameters.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: PrefixedJob) -> None:
         self.job = job
         self.constructions = 0
         self.parameters: Any = WeakIdKeyDictionary()

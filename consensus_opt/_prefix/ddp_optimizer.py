@@ -12,17 +12,17 @@ from weakref import WeakSet
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from consensus_opt._prefix.ddp import Placeholder, Wrappers
+from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.models import find_model
 from consensus_opt.backends import ddp
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.integrations.autopatch._switch_ddp import Placeholder, Wrappers
-from consensus_opt.integrations.autopatch._switch_job import Job
-from consensus_opt.integrations.autopatch._switch_models import find_model
-from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import HierarchicalTransport, Transport
 
 
-def adopt(job: Job, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer | None:
+def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer | None:
     """Return a hidden optimizer if DDP holds some of these parameters; then it is collective."""
     found = wrappers.holding(Engine(optimizer).parameters())
     if not found:
@@ -64,7 +64,7 @@ class _OptimizerOfDDP(HiddenOptimizer):
     """Limits each DDP around its parameters to one worker, also those that are built later."""
 
     def __init__(
-        self, job: Job, wrappers: Wrappers, optimizer: Optimizer, found: list[Placeholder]
+        self, job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer, found: list[Placeholder]
     ) -> None:
         replica_size = job.agree_on_replica_size(any(each.have_met for each in found))
         timeout = ddp.job_timeout(nn.ModuleList(each.ddp() for each in found))

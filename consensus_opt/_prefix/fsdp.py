@@ -2,7 +2,7 @@
 
 The patches are on the classes behind ``fully_shard``, because a script has usually imported that
 function before they start. A model stays plain HSDP until a hidden optimizer steps its parameters
-(``_switch_fsdp_steps.py``). So a script that we cannot take over never trains without averaging.
+(``fsdp_optimizer.py``). So a script that we cannot take over never trains without averaging.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends import process_groups
-from consensus_opt.integrations.autopatch._switch_job import Job
-from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
-from consensus_opt.integrations.autopatch._switch_step import HiddenOptimizer
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.rounds.engine import Engine
@@ -34,7 +34,7 @@ from consensus_opt.rounds.monitoring.run_log import RunLog
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
 
 
-def install(job: Job) -> ShardedModels:
+def install(job: PrefixedJob) -> ShardedModels:
     """Wait for the first ``fully_shard``, which installs the other patches of FSDP2."""
     models = ShardedModels(job)
     after_import(f"{_PACKAGE}._fsdp_state", lambda state: wrap(state.FSDPState, "init", models.add))
@@ -48,7 +48,7 @@ class ShardedModels:
         obstacles: For each model and optimizer that stays with plain FSDP, the reason.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: PrefixedJob) -> None:
         self.job = job
         self.obstacles: Any = WeakIdKeyDictionary()
         self._is_patched = False
@@ -136,7 +136,7 @@ class ShardedModels:
 
     def _start_group(self, original: Any, group: Any) -> None:
         """Precede the first forward pass. A script without replicas need not seed ranks alike."""
-        from consensus_opt.integrations.autopatch._switch_fsdp_steps import copy_first_replica
+        from consensus_opt._prefix.fsdp_optimizer import copy_first_replica
 
         original(group)
         if group in self._may_differ:
@@ -160,10 +160,10 @@ class ShardedModels:
         if not self._modules or optimizer in self._decided:
             return None
         # That module imports FSDP, which most jobs do not need.
-        from consensus_opt.integrations.autopatch import _switch_fsdp_steps
+        from consensus_opt._prefix import fsdp_optimizer
 
         self._decided[optimizer] = None
-        return _switch_fsdp_steps.adopt(self, optimizer)
+        return fsdp_optimizer.adopt(self, optimizer)
 
     # ------------------------------------------------------------------ bytes
 

@@ -1,6 +1,6 @@
 """The checkpoints of DeepSpeed engines that are workers: saving, loading, and their mean model.
 
-Workers differ between rounds, so each engine saves its own files; ``_layout`` says where.
+Workers differ between rounds, so each engine saves its own files; ``layout.py`` says where.
 """
 
 from __future__ import annotations
@@ -17,13 +17,11 @@ from torch import Tensor
 
 from consensus_opt._advice import advice
 from consensus_opt.checkpoint.files import read, write
-from consensus_opt.integrations.deepspeed import _identical_files as identical_files
-from consensus_opt.integrations.deepspeed import _layout as layout
-from consensus_opt.integrations.deepspeed import _universal as universal
-from consensus_opt.integrations.deepspeed._legacy_links import link_worker, prune
+from consensus_opt.integrations.deepspeed._checkpoints import identical_files, layout, universal
+from consensus_opt.integrations.deepspeed._checkpoints.legacy_links import link_worker, prune
+from consensus_opt.integrations.deepspeed._checkpoints.saved_mean import mean_of_workers
 from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
-from consensus_opt.integrations.deepspeed._saved_mean import mean_of_workers
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import patched
 

@@ -20,8 +20,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt.integrations.autopatch._switch_checkpoints import ask_for_clock
-from consensus_opt.integrations.autopatch._switch_job import Job
+from consensus_opt._prefix.distributed_checkpoint import ask_for_clock
+from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt.integrations.replicas import compute_gradients_first
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.optimizer.connection import Connection
@@ -39,7 +39,7 @@ class HiddenOptimizer(ConsensusOptimizer):
 
     _is_scripts_own = False
 
-    def __init__(self, job: Job, optimizer: Optimizer, **options: Any) -> None:
+    def __init__(self, job: PrefixedJob, optimizer: Optimizer, **options: Any) -> None:
         carried = state_dicts.take_carried(optimizer)
         super().__init__(optimizer, job.options.method, broadcast=False, **options)
         self._load(carried)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed._checkpoints import layout
 
 
 @torch.no_grad()

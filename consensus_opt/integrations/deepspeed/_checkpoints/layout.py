@@ -7,7 +7,7 @@
     DIR/TAG/replica_M/    each other worker
     DIR/TAG/replicas      their number
 
-Release 0.1.0 wrote ``DIR/replica_M/TAG``. Those checkpoints load, and ``_legacy_links`` still
+Release 0.1.0 wrote ``DIR/replica_M/TAG``. Those checkpoints load, and ``legacy_links.py`` still
 provides those paths.
 
 One rank of each node runs the functions that write, so several may run at once on a shared disk.

@@ -16,8 +16,8 @@ import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.notices import explain_long_wait, say_on_rank_0
 from consensus_opt.errors import TIMEOUT
-from consensus_opt.integrations.autopatch._switch_notices import explain_long_wait, say_on_rank_0
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import after_import, wrap
 

@@ -15,18 +15,18 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from consensus_opt._advice import UNDER_PREFIX
-from consensus_opt.backends import launcher, process_groups
-from consensus_opt.backends.replica_size import ReplicaSize
-from consensus_opt.backends.stores import machine
-from consensus_opt.errors import PeerError
-from consensus_opt.integrations.autopatch._switch_notices import (
+from consensus_opt._prefix.last_step import Training
+from consensus_opt._prefix.notices import (
     NOTICE_SECONDS,
     place,
     say,
     say_on_rank_0,
 )
-from consensus_opt.integrations.autopatch._switch_options import Options
-from consensus_opt.integrations.autopatch._switch_training import Training
+from consensus_opt._prefix.options import Options
+from consensus_opt.backends import launcher, process_groups
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.backends.stores import machine
+from consensus_opt.errors import PeerError
 from consensus_opt.integrations.from_json.values import open_sinks
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.quantized._hook import compare_options
@@ -52,7 +52,7 @@ class _Description(NamedTuple):
     local_size: int
 
 
-class Job:
+class PrefixedJob:
     """One process's view of a job that ``consensus-opt run`` has started.
 
     Attributes:

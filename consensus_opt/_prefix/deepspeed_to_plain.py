@@ -17,12 +17,11 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch._switch_notices import say_on_rank_0
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
-from consensus_opt.integrations.deepspeed import _layout as layout
-from consensus_opt.integrations.deepspeed import _universal as universal
 from consensus_opt.integrations.deepspeed import start
+from consensus_opt.integrations.deepspeed._checkpoints import layout, universal
 from consensus_opt.optimizer import KEY
 
 _ENGINE_KEYS = (

@@ -13,12 +13,12 @@ from inspect import getmodule, signature
 from threading import current_thread, main_thread
 from typing import Any
 
+from consensus_opt._prefix.job import LACKS_COMMAND, PrefixedJob
+from consensus_opt._prefix.models import find_model
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
 from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
-from consensus_opt.integrations.autopatch._switch_job import LACKS_COMMAND, Job
-from consensus_opt.integrations.autopatch._switch_models import find_model
 from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.quantized._limits import check_fixed_size
@@ -29,12 +29,12 @@ _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
 
 
-def install(job: Job) -> None:
+def install(job: PrefixedJob) -> None:
     """Patch ``horovod.torch``, now or when it is imported."""
     after_import("horovod.torch", partial(_patch, job))
 
 
-def _patch(job: Job, horovod: Any) -> None:
+def _patch(job: PrefixedJob, horovod: Any) -> None:
     if not hasattr(horovod, "DistributedOptimizer"):  # Horovod's compiled library is missing
         return
     guards = _Guards()
@@ -73,7 +73,7 @@ class _Guards:
 
 
 def _create_optimizer(
-    job: Job, guards: _Guards, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+    job: PrefixedJob, guards: _Guards, original: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
     from consensus_opt.integrations import horovod as hvd
@@ -125,7 +125,7 @@ def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
     return without_entry(state)
 
 
-def _agree_on_replica_size(job: Job) -> ReplicaSize:
+def _agree_on_replica_size(job: PrefixedJob) -> ReplicaSize:
     """Compare the ranks through Horovod, because such a job has no store of torch; collective."""
     from consensus_opt.backends.horovod import HorovodTransport
 

@@ -16,7 +16,7 @@ from zipfile import BadZipFile, ZipFile
 
 import torch
 
-from consensus_opt.integrations.deepspeed import _layout as layout
+from consensus_opt.integrations.deepspeed._checkpoints import layout
 
 _DEVICE = re.compile(r"(cuda|xpu|npu|hpu):\d+")
 
