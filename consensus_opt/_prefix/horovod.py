@@ -7,6 +7,7 @@ imported only when the script creates an optimizer.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from inspect import getmodule, signature
@@ -15,6 +16,7 @@ from typing import Any
 
 from consensus_opt._prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt._prefix.models import find_model
+from consensus_opt.backends import launcher
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
 from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -27,6 +29,7 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
+_DYNAMIC = "HOROVOD_DYNAMIC_PROCESS_SETS"
 
 
 def install(job: PrefixedJob) -> None:
@@ -41,6 +44,36 @@ def _patch(job: PrefixedJob, horovod: Any) -> None:
     _wrap_everywhere(horovod, "DistributedOptimizer", partial(_create_optimizer, job, guards))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
+    if _DYNAMIC not in os.environ and _may_need_process_sets(job):
+        os.environ[_DYNAMIC] = "1"  # Horovod reads it in init(), long before the adapter's import
+        _wrap_everywhere(horovod, "init", partial(_initialize, job, horovod))
+
+
+def _may_need_process_sets(job: PrefixedJob) -> bool:
+    """Tell whether a worker may have several ranks; all ranks of a job get the same answer.
+
+    If gloo cannot connect such workers, their rounds go through new process sets. Allowing these
+    costs an all-gather in each of Horovod's cycles.
+    """
+    if os.environ.get("HOROVOD_ELASTIC") == "1":
+        return False
+    if job.options.replica_size is not None:
+        return job.options.replica_size > 1
+    launch = launcher.place()
+    if launch is None:
+        return True
+    has_one_rank_per_node = os.environ.get("HOROVOD_CROSS_SIZE") == str(launch.size)
+    return not has_one_rank_per_node and launcher.local_size() != launch.size
+
+
+def _initialize(
+    job: PrefixedJob, horovod: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> None:
+    """Compare the ranks at once: beside a rank that lacks the variable, no call of Horovod ends."""
+    was_initialized = horovod.is_initialized()
+    original(*args, **kwargs)
+    if not was_initialized and horovod.size() > 1:
+        _agree_on_replica_size(job)
 
 
 def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> None:

@@ -17,6 +17,7 @@ from tests.switch.applications import (
     loss_of,
     network,
     train,
+    weights,
     with_trainer,
 )
 
@@ -137,6 +138,26 @@ def horovod() -> None:
             train(*each, hvd.rank(), steps=1)
             assert hvd.allreduce(torch.tensor(float(hvd.rank()))) == 0.5
         assert equal_tensors(each[0]) == {True}
+
+
+def behind_firewall() -> None:
+    """Horovod connects the nodes, and our gloo groups connect only inside one."""
+    import horovod.torch as hvd
+
+    from consensus_opt.backends import process_groups
+    from consensus_opt.patching import wrap
+
+    def inside_node(original: Any, place: Any, timeout: float, host: str | None) -> Any:
+        if host is not None:
+            raise RuntimeError("connection refused")
+        return original(place, timeout, host)
+
+    wrap(process_groups, "gloo", inside_node)
+    hvd.init()
+    model = network()
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    train(model, hvd.DistributedOptimizer(inner, model.named_parameters()), hvd.rank())
+    assert len(set(map(tuple, hvd.allgather_object(weights(model))))) == 1
 
 
 if __name__ == "__main__":

@@ -59,6 +59,15 @@ def test_horovodrun_takes_a_call_to_another_node(
     assert_no_warning(output)
 
 
+@pytest.mark.horovod
+def test_nodes_of_several_ranks_fall_back_to_horovod(tmp_path: Path) -> None:
+    flags = "--method=controlled_streaming", "--total-steps=3", "--replica-size=2"
+    launcher = BIN / "horovodrun", "--gloo", "-np", 4, "-H", "localhost:4"
+    output = output_of(*RUN, *flags, *launcher, *PYTHON, "behind_firewall", tmp_path)
+    assert "rounds go through Horovod" in output
+    assert_no_warning(output)
+
+
 @pytest.mark.mpi
 @pytest.mark.horovod
 def test_horovod_streams_under_mpirun(tmp_path: Path) -> None:
