@@ -24,6 +24,7 @@ from consensus_opt._prefix import (
     horovod,
 )
 from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.last_step import Training
 from consensus_opt._prefix.notices import place
 from consensus_opt._prefix.options import Options
 from consensus_opt.optimizer.connection import Connection
@@ -42,9 +43,16 @@ _UNKNOWN = (
 
 
 @cache
-def start(options: str) -> PrefixedJob:
-    """Patch the libraries, once; ``options`` are as in ``"bits=4,replica-size=auto"``."""
-    job = PrefixedJob(Options.parse(options))
+def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
+    """Patch the libraries, once; ``options`` are as in ``"bits=4,replica-size=auto"``.
+
+    ``verify`` goes from quantized gradients to local steps in one process. It passes the job of its
+    ``earlier`` call, whose patches then follow the new options.
+    """
+    job = earlier or PrefixedJob(Options.parse(options))
+    if earlier is not None:
+        job.options = Options.parse(options)
+        job.training = Training(job.options.total_steps)
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
     if job.options.to_plain:
@@ -53,17 +61,24 @@ def start(options: str) -> PrefixedJob:
         deepspeed_to_plain.install()
         deepspeed_env_file.install()
         return job
-    wrappers = ddp.install(job)
-    sharded = fsdp.install(job)
+    adopters = _patch_engines(job)
     if job.options.has_local_steps:
         job.training.ask_frameworks()
         distributed_checkpoint.install()
-        hidden_optimizer.install([partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt])
+        hidden_optimizer.install(adopters)
+    return job
+
+
+@cache
+def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
+    """Install the patches that all methods need."""
+    wrappers = ddp.install(job)
+    sharded = fsdp.install(job)
     horovod.install(job)
     deepspeed.install(job)
     deepspeed_env_file.install()
     register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
-    return job
+    return [partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt]
 
 
 def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
