@@ -11,11 +11,12 @@ import os
 from collections.abc import Callable
 from functools import partial
 from inspect import getmodule, signature
-from threading import current_thread, main_thread
+from threading import Timer, current_thread, main_thread
 from typing import Any
 
 from consensus_opt._prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt._prefix.models import find_model
+from consensus_opt._prefix.notices import place, say
 from consensus_opt.backends import launcher
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
 from consensus_opt.backends.gradients.coordinator import is_unguarded
@@ -30,6 +31,8 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
 _DYNAMIC = "HOROVOD_DYNAMIC_PROCESS_SETS"
+_INIT_SECONDS = 20
+"""Over gloo, Horovod gives up after 30 s, and its error does not name the cause."""
 
 
 def install(job: PrefixedJob) -> None:
@@ -71,9 +74,15 @@ def _initialize(
 ) -> None:
     """Compare the ranks at once: beside a rank that lacks the variable, no call of Horovod ends."""
     was_initialized = horovod.is_initialized()
-    original(*args, **kwargs)
-    if not was_initialized and horovod.size() > 1:
-        _agree_on_replica_size(job)
+    text = f"Rank {place().rank} waits in hvd.init() for a rank that is slow or {LACKS_COMMAND}."
+    notice = Timer(_INIT_SECONDS, say, [text])
+    notice.start()
+    try:
+        original(*args, **kwargs)
+        if not was_initialized and horovod.size() > 1:
+            _agree_on_replica_size(job)
+    finally:
+        notice.cancel()
 
 
 def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> None:
