@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt.backends.gradients._sparse import dense_before_step, make_sparse
+from consensus_opt.backends.gradients import _sparse
 from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
@@ -99,7 +99,7 @@ class GradientAverager:
         self._begin_step()
         self._parameters()
         optimizer.register_step_pre_hook(self._before_step)
-        optimizer.register_step_post_hook(self._begin_step)
+        optimizer.register_step_post_hook(self._after_step)
 
     def use(
         self,
@@ -123,7 +123,11 @@ class GradientAverager:
         if is_first and self._optimizer._is_stepping:  # an unpickled one connects in its first step
             self._wait(Call.STEP)
 
-    def _begin_step(self, *_: Any) -> None:
+    def _after_step(self, *_: Any) -> None:
+        _sparse.allow_dense_reads(self._made_dense)
+        self._begin_step()
+
+    def _begin_step(self) -> None:
         self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
         self._reached = Counter[Tensor]()  # passes per parameter since the last synchronize()
         self._made_dense: dict[Tensor, int] = {}  # with the sparse dimensions that they had
@@ -219,7 +223,7 @@ class GradientAverager:
         if optimizer.mean_model.in_place is None:  # otherwise step() raises
             self._wait(Call.STEP)
             if self._made_dense:
-                make_sparse(optimizer.inner, self._made_dense)
+                _sparse.make_sparse(optimizer.inner, self._made_dense)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _wait(self, call: Call) -> None:
@@ -360,7 +364,7 @@ class GradientAverager:
 
     def _keep_dense(self, sparse_dims: dict[Tensor, int]) -> None:
         """Zero the entries of the gradients that ``sparse_as_dense`` leaves dense for now."""
-        for p in dense_before_step(self._optimizer):
+        for p in _sparse.dense_before_step(self._optimizer):
             if sparse_dims.get(p):
                 self._made_dense[p] = sparse_dims[p]
                 sparse_dims[p] = 0

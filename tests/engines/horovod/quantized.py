@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import tempfile
 import warnings
 from functools import partial
@@ -81,6 +82,31 @@ def test_sparse_as_dense_gives_the_update_a_sparse_gradient_again() -> None:
 
     for kind in partial(torch.optim.SGD, momentum=0.9), torch.optim.Adagrad, torch.optim.SparseAdam:
         assert same(trained(kind, sparse_as_dense=True), trained(kind, sparse_as_dense=False))
+
+
+@on_ranks(FOUR)
+def test_sparse_as_dense_resumes_any_momentum_and_leaves_a_gradient_that_reads_as_dense() -> None:
+    ones = torch.ones_like(embedding()[0].weight)
+    for momentum in None, ones.clone(), ones.to_sparse(1):
+        model = embedding()
+        table = model[0].weight
+        inner = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5, nesterov=True)
+        _, optimizer = quantizing(model, inner, sparse_as_dense=True)
+        if momentum is not None:
+            inner.state[table]["momentum_buffer"] = momentum
+        loss_of(model, hvd.rank(), 0).backward()
+        mean, before = table.grad.clone(), table.detach().clone()
+        optimizer.step()
+        torch.testing.assert_close(before - table, 1.5 * mean + 0.25 * (momentum is not None))
+        assert table.grad.abs().max() == mean.abs().max()
+        assert table.grad.data.view(-1).tolist() == mean.view(-1).tolist()
+        if table.grad.is_sparse:
+            assert b"consensus" not in pickle.dumps(table.grad)
+            with pytest.raises(RuntimeError):
+                table.grad.fill_(0)
+        optimizer.zero_grad(set_to_none=False)
+        assert not table.grad.to_dense().any()
+        checks.step(model, optimizer, hvd.rank(), 1)
 
 
 @on_ranks(FOUR)
