@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.fsdp_frozen import FrozenGroups
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
@@ -55,6 +56,7 @@ class ShardedModels:
         self._modules: Any = WeakIdKeyDictionary()  # its keys have the same order on all ranks
         self._decided: Any = WeakIdKeyDictionary()  # its keys are optimizers
         self._meshes: dict[tuple[Any, ...], DeviceMesh] = {}
+        self._frozen = FrozenGroups()
         self._may_differ: WeakSet[Any] = WeakSet()
         self._gradient_bytes = 0
 
@@ -64,6 +66,8 @@ class ShardedModels:
         if dist.get_world_size() == 1:
             return
         self._modules.update(dict.fromkeys(modules))
+        if self.job.options.replica_size is not None:
+            self._frozen.watch(modules)
         if not self._is_patched:
             self._is_patched = True
             self.job.announce_rank()
@@ -83,19 +87,32 @@ class ShardedModels:
 
     def _construct_group(self, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> None:
         """Construct a group of parameters, on a hybrid mesh in place of one over all ranks."""
-        from torch.distributed.fsdp._fully_shard._fsdp_common import HSDPMeshInfo
-
         given = signature(original).bind(group, *args, **kwargs).arguments
         size = self.job.options.replica_size
-        if size is not None and self._can_divide(given, size):
-            mesh = self._hybrid_mesh(given["mesh_info"].mesh, size)
-            hybrid = HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
-            given["mesh_info"] = hybrid
-            after_forward = given["post_forward_mesh_info"]
-            if after_forward and not _is_proper_divisor(after_forward.shard_mesh_size, size):
-                given["post_forward_mesh_info"] = hybrid
-            self._may_differ.add(group)
-        original(**given)
+        if size is None or not self._can_divide(given, size):
+            original(**given)
+            return
+        with_replicas = partial(self._construct_replicas, original, size)
+        if self._meshes or any(each.requires_grad for each in given["params"]):
+            with_replicas(group, given)
+            self._frozen.replicate()
+        else:
+            original(**given)
+            self._frozen.add(group, with_replicas)
+
+    def _construct_replicas(
+        self, construct: Any, size: int, group: Any, given: dict[str, Any]
+    ) -> None:
+        from torch.distributed.fsdp._fully_shard._fsdp_common import HSDPMeshInfo
+
+        mesh = self._hybrid_mesh(given["mesh_info"].mesh, size)
+        hybrid = HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
+        given["mesh_info"] = hybrid
+        after_forward = given["post_forward_mesh_info"]
+        if after_forward and not _is_proper_divisor(after_forward.shard_mesh_size, size):
+            given["post_forward_mesh_info"] = hybrid
+        self._may_differ.add(group)
+        construct(**given)
 
     def _can_divide(self, given: dict[str, Any], size: int) -> bool:
         ranks = dist.get_world_size()
@@ -163,6 +180,7 @@ class ShardedModels:
         from consensus_opt._prefix import fsdp_optimizer
 
         self._decided[optimizer] = None
+        self._frozen.prepare_step(optimizer)
         return fsdp_optimizer.adopt(self, optimizer)
 
     # ------------------------------------------------------------------ bytes

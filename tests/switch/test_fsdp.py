@@ -222,6 +222,52 @@ def test_replicas_of_one_rank_stay_identical_and_the_scripts_own_method_wins() -
     run_ranks(2, with_habits)
 
 
+def with_frozen_models(rank: int, change: str) -> None:
+    start(1)
+    model = sharded(network().requires_grad_(False))
+    weight, x = model[0].weight, torch.ones(1, network()[0].in_features)
+    own_file = {name: each.clone() for name, each in model.state_dict().items()}
+    optimizer = torch.optim.Adagrad(model.parameters())  # it makes its state at once
+    assert_close(model(x), network()(x))
+    model.reshard()
+    assert 2 * weight.to_local().numel() == weight.numel()
+
+    if change == "unfrozen":
+        train(model.requires_grad_(True), SGD(model.parameters()))
+        assert_quantized(model)
+        train(model, optimizer, steps=range(1))
+    elif change == "adapter":
+        adapted = fully_shard(nn.Sequential(model, nn.LayerNorm(model(x).shape[-1])))
+        assert weight.device_mesh == adapted[1].weight.device_mesh
+    else:
+        trained = sharded()
+        weight.detach().lerp_(trained[0].weight.detach(), 0.5)  # as for a moving average
+    assert model[0].weight is weight
+    assert weight.to_local().numel() == weight.numel()
+    assert change == "unfrozen" or torch.equal(whole(model), flat(network()))
+    weight.detach().zero_()
+    model.load_state_dict(own_file)
+    assert torch.equal(whole(model), flat(network()))
+
+
+@pytest.mark.parametrize("change", ["unfrozen", "adapter", "trained twin"])
+def test_a_frozen_model_gets_replicas_only_once_fsdp_trains_something(change: str) -> None:
+    run_ranks(2, with_frozen_models, change)
+
+
+def with_a_frozen_file_of_replicas(rank: int) -> None:
+    saved = sharded(mesh=mesh_of(2, 1)).state_dict()
+    start(1)
+    model = sharded(network().requires_grad_(False).to("meta"), mesh=init_device_mesh("cpu", (2,)))
+    model.load_state_dict(saved, assign=True)
+    x = torch.ones(1, network()[0].in_features)
+    assert_close(model(x), network()(x))
+
+
+def test_a_frozen_model_opens_a_file_that_was_saved_with_replicas() -> None:
+    run_ranks(2, with_a_frozen_file_of_replicas)
+
+
 def with_local_steps(rank: int, folder: Path) -> None:
     model = sharded()
     optimizer = torch.optim.AdamW(model.parameters())

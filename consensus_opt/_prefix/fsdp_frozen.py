@@ -1,0 +1,144 @@
+"""``--replica-size`` under FSDP2 begins only when the job trains a sharded parameter.
+
+If FSDP holds only a frozen model, such as the teacher of a student in DDP, that model keeps the
+script's mesh. Once FSDP trains anything, frozen parameters need the same replicas: scripts combine
+them with trained ones, and their all-gathers should stay off the slow link. At ``fully_shard`` it
+is open which will happen, so a group of frozen parameters may be sharded a second time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.rounds.engine import Engine
+
+Construct: TypeAlias = Callable[[Any, dict[str, Any]], None]
+"""Gets a group and the arguments of ``FSDPParamGroup.__init__``, which it calls with replicas."""
+_SETTINGS = (
+    "modules",
+    "mesh_info",
+    "post_forward_mesh_info",
+    "device",
+    "mp_policy",
+    "offload_policy",
+)
+"""The arguments that a group keeps as attributes."""
+
+
+class FrozenGroups:
+    """The groups of frozen parameters that have no replicas yet; giving them some is collective."""
+
+    def __init__(self) -> None:
+        self._groups: Any = WeakIdKeyDictionary()  # its keys have the same order on all ranks
+
+    def add(self, group: Any, construct: Construct) -> None:
+        """Remember a group that has the script's mesh, and how to give it another."""
+        self._groups[group] = construct
+
+    def watch(self, modules: Iterable[nn.Module]) -> None:
+        """Follow the passes and loads of these modules, unless all their parameters are trained."""
+        for module in modules:
+            if not all(each.requires_grad for each in module.parameters()):
+                module.register_forward_pre_hook(self._before_forward, prepend=True)
+                module.register_load_state_dict_pre_hook(self._before_load)
+
+    def replicate(self) -> None:
+        """Shard all groups again, with replicas."""
+        for group in list(self._groups):
+            _shard_again(group, self._groups.pop(group))
+
+    def prepare_step(self, optimizer: Optimizer) -> None:
+        """Give an optimizer's parameters replicas, and also any state that it has made before."""
+        parameters = Engine(optimizer).parameters()
+        if set(map(id, parameters)).intersection(map(id, self._parameters())):
+            self.replicate()
+        for parameter in parameters:
+            state = optimizer.state.get(parameter, {})
+            state.update({key: _on_mesh_of(parameter, value) for key, value in state.items()})
+
+    def _parameters(self) -> Iterator[Tensor]:
+        return (each.sharded_param for group in self._groups for each in group.fsdp_params)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_forward(self, module: Any, *_: Any) -> None:
+        """Notice unfrozen parameters before FSDP's own hook, and before they have gradients."""
+        is_outermost = module._get_fsdp_state()._is_root is not False
+        if is_outermost and any(each.requires_grad for each in self._parameters()):
+            self.replicate()
+
+    def _before_load(self, module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        """Accept a rank's own file of shards, whether or not it was saved with replicas."""
+        for name, parameter in module.named_parameters(prefix[:-1], remove_duplicate=False):
+            if _lacks_replicas_of(parameter, state.get(name)):
+                self.replicate()
+            elif name in state:
+                state[name] = _on_mesh_of(parameter, state[name])
+
+
+@torch.inference_mode(False)
+@torch.no_grad()
+def _shard_again(group: Any, construct: Construct) -> None:
+    """Replace a group's shards. The script and its optimizer keep their parameter objects."""
+    group.reshard()
+    earlier = group.fsdp_params
+    wholes = [_unshard(each) for each in earlier]
+    placements = {id(p): each.fsdp_placement for p, each in zip(wholes, earlier, strict=True)}
+    settings = {name: getattr(group, name) for name in _SETTINGS}
+    fresh = object.__new__(type(group))
+    given = {"self": fresh, "params": wholes, "shard_placement_fn": lambda p: placements[id(p)]}
+    construct(group, given | settings)
+    for old, new in zip(earlier, fresh.fsdp_params, strict=True):
+        _take_over(old.sharded_param, new)
+    for name in "fsdp_params", "mesh_info", "post_forward_mesh_info":
+        setattr(group, name, getattr(fresh, name))
+    if group._reset_sharded_params:  # FSDP itself does this only before the first forward pass
+        group.lazy_init()
+
+
+def _unshard(sharded: Any) -> nn.Parameter:
+    """Put the whole parameter back into its modules, as it was before ``fully_shard``."""
+    sharded.reset_sharded_param()
+    sharded._post_load_hook_handle.remove()
+    parameter = sharded.sharded_param
+    if parameter.is_meta:
+        values = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
+    else:
+        values = parameter.to(sharded.device).full_tensor().contiguous()
+    whole = nn.Parameter(values, parameter.requires_grad)
+    sharded._setattr_on_modules(whole)
+    return whole
+
+
+def _take_over(parameter: Any, sharded: Any) -> None:
+    """Make an existing parameter object the one that holds this new shard."""
+    parameter._local_tensor = sharded.sharded_param._local_tensor
+    parameter._spec = sharded.sharded_param._spec
+    parameter.grad = _on_mesh_of(parameter, parameter.grad)
+    sharded.sharded_param = parameter
+    sharded._setattr_on_modules(parameter)
+
+
+def _lacks_replicas_of(tensor: Any, other: Any) -> bool:
+    """Tell whether a tensor is spread over the same ranks as a hybrid one, but without replicas."""
+    if not (hasattr(tensor, "placements") and hasattr(other, "placements")):
+        return False
+    mesh, hybrid = tensor.device_mesh, other.device_mesh
+    return (mesh.ndim, hybrid.ndim, mesh.size()) == (1, 2, hybrid.size())
+
+
+def _on_mesh_of(parameter: Any, value: Any) -> Any:
+    """Give a value the replicas of its parameter, if it lacks them; then it is collective."""
+    if not _lacks_replicas_of(value, parameter):
+        return value
+    from torch.distributed.tensor import DTensor, Replicate
+
+    mesh = parameter.device_mesh
+    whole = value.to(mesh.device_type).full_tensor()
+    everywhere = DTensor.from_local(whole, mesh, [Replicate(), Replicate()])
+    return everywhere.redistribute(mesh, [Replicate(), *value.placements]).to(value.device)
