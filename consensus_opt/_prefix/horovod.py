@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import partial, wraps
 from inspect import getmodule, signature
 from threading import Timer, current_thread, main_thread
 from typing import Any
@@ -18,8 +18,8 @@ from consensus_opt._prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt._prefix.models import find_model
 from consensus_opt._prefix.notices import place, say
 from consensus_opt.backends import launcher
-from consensus_opt.backends._horovod_guards import guarded, needs_guard
-from consensus_opt.backends.gradients.coordinator import is_unguarded
+from consensus_opt.backends._horovod_guards import Handles, guarded, needs_guard
+from consensus_opt.backends.gradients.coordinator import Call, is_unguarded
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
 from consensus_opt.optimizer.state_dicts import without_entry
@@ -43,10 +43,12 @@ def install(job: PrefixedJob) -> None:
 def _patch(job: PrefixedJob, horovod: Any) -> None:
     if not hasattr(horovod, "DistributedOptimizer"):  # Horovod's compiled library is missing
         return
-    guards = _Guards()
+    guards = _Guards(horovod.poll)
     _wrap_everywhere(horovod, "DistributedOptimizer", partial(_create_optimizer, job, guards))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
+    _wrap_everywhere(horovod, "poll", guards.poll)
+    _wrap_everywhere(horovod, "synchronize", guards.synchronize)
     if _DYNAMIC not in os.environ and _may_need_process_sets(job):
         os.environ[_DYNAMIC] = "1"  # Horovod reads it in init(), long before the adapter's import
         _wrap_everywhere(horovod, "init", partial(_initialize, job, horovod))
@@ -95,7 +97,9 @@ def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> Non
 class _Guards:
     """Guards the script's collectives, from our first optimizer until Horovod shuts down."""
 
-    def __init__(self) -> None:
+    def __init__(self, poll: Callable[[int], bool]) -> None:
+        self._poll = poll
+        self._handles = Handles()
         self._is_active: Callable[[], bool] = lambda: False
 
     def activate(self) -> None:
@@ -104,14 +108,34 @@ class _Guards:
         self._is_active = partial(is_running, initialization())
 
     def call(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if is_unguarded():
+            return original(*args, **kwargs)
+        if "_async" in name:  # another rank may start its part later, when the guards are active
+            original = wraps(original)(partial(self._handles.start, original))
         # The guards give blocking calls one name, which Horovod refuses to two threads at once.
         is_beside_training = current_thread() is not main_thread() and name not in _REPLACED
-        if is_beside_training or is_unguarded() or not self._is_active():
+        if is_beside_training or not self._is_active():
             return original(*args, **kwargs)
         from consensus_opt.integrations import horovod as hvd
 
-        ours = getattr(hvd, name) if name in _REPLACED else guarded(name, original)
-        return ours(*args, **kwargs)
+        if name in _REPLACED:
+            return getattr(hvd, name)(*args, **kwargs)
+        return guarded(name, original, has_handles=True)(*args, **kwargs)
+
+    def poll(self, original: Callable[[int], bool], handle: int) -> bool:
+        is_complete = original(handle)
+        if not is_complete and self._may_answer():
+            self._handles.answer(Call.POLL, handle)
+        return is_complete
+
+    def synchronize(self, original: Callable[[int], Any], handle: int) -> Any:
+        if self._may_answer():
+            self._handles.wait(handle, self._poll)
+        self._handles.forget(handle)
+        return original(handle)
+
+    def _may_answer(self) -> bool:
+        return current_thread() is main_thread() and self._is_active()
 
 
 def _create_optimizer(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from contextlib import suppress
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -12,12 +14,16 @@ from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
+from consensus_opt.backends.stores import CONNECT_SECONDS
 from consensus_opt.backends.torch_distributed import TorchTransport, Works
 from consensus_opt.transports import Pending
+from consensus_opt.transports.pipeline import wait_until_awaited
 from consensus_opt.transports.transport import Then
 
 _NO_TIMEOUT = timedelta(days=20)
 """A timeout that no job reaches, and whose milliseconds still fit into 32 bits."""
+_SLOW = timedelta(milliseconds=20)
+"""After this time in a gather, a rank calls the peers that may be waiting elsewhere."""
 
 
 class GlooTransport(TorchTransport):
@@ -34,6 +40,8 @@ class GlooTransport(TorchTransport):
 
     backend = "gloo"
     takes_threads = True
+    calls_peers = False
+    """Whether a rank whose training waits in a gather writes that gather's number to the store."""
 
     def __init__(
         self,
@@ -51,6 +59,9 @@ class GlooTransport(TorchTransport):
         self._place = store, rank, self.size
         self._host = host
         self._duplicates = count()
+        self._gathers = 0
+        self._calls = distributed_c10d.PrefixStore("calls", store)
+        self._call(0)
         self._adopt(process_groups.detached(self._place, timeout, host), store, keeper=0)
 
     def duplicate(self) -> GlooTransport:
@@ -65,13 +76,37 @@ class GlooTransport(TorchTransport):
         host = HostStaging([flat], [flat], self._needs_host)
         return Then(super().start_sum(host[flat]), host.copy_back)
 
+    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
+        self._gathers += 1
+        works = super().start_gather(values, out)
+        return _Gather(self, works, self._gathers) if self.calls_peers else works
+
     def start_patient_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Lift the timeout, which gloo counts from the start; a dead rank is still noticed."""
+        self._gathers += 1
         options = distributed_c10d.AllToAllOptions()
         options.timeout = _NO_TIMEOUT
         copies = values.expand_as(out).contiguous()
         with self.naming():
             return Works(self, [(self._group.alltoall_base(out, copies, [], [], options), None)])
+
+    def _call(self, number: int) -> None:
+        with suppress(RuntimeError):  # the gather reports a dead rank
+            self._calls.set(str(self.rank), str(number))
+
+    def is_called(self) -> bool:
+        """Tell whether another rank waits in a gather that this one has not begun."""
+        numbers: list[bytes] = []
+
+        def read() -> None:
+            with suppress(RuntimeError):  # the call in which this rank waits reports a dead rank
+                numbers.extend(self._calls.multi_get([str(rank) for rank in range(self.size)]))
+
+        # In another thread, because a store's client blocks forever if the server is stopped.
+        thread = threading.Thread(target=read, daemon=True)
+        thread.start()
+        thread.join(CONNECT_SECONDS)
+        return any(int(number) > self._gathers for number in numbers)
 
     def all_gather(self, flat: Tensor) -> None:
         host = HostStaging([flat], [flat], self._needs_host)
@@ -90,3 +125,27 @@ class GlooTransport(TorchTransport):
 
     def _needs_host(self, tensor: Tensor) -> bool:
         return not tensor.is_cpu
+
+
+class _Gather:
+    """Calls the peers once training waits: all then answer the optimizers in one order."""
+
+    def __init__(self, transport: GlooTransport, works: Any, number: int) -> None:
+        self._transport = transport
+        self._works: Works = works
+        self._number = number
+
+    def wait(self) -> None:
+        with self._transport.waiting():
+            while not self._ends_soon():
+                if wait_until_awaited(0):
+                    self._transport._call(self._number)
+                    break
+        self._works.wait()
+
+    def _ends_soon(self) -> bool:
+        for work, _ in list(self._works.works):
+            with suppress(RuntimeError):  # this wait's own timeout leaves the operation running
+                work.wait(_SLOW)
+            return bool(work.is_completed())
+        return True

@@ -10,12 +10,10 @@ import os
 import threading
 import warnings
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
-from datetime import timedelta
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch.distributed as dist
-from torch import Tensor
 
 from consensus_opt._advice import advice
 from consensus_opt.backends import horovod_join, process_groups
@@ -32,14 +30,10 @@ from consensus_opt.backends.horovod import (
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.backends.stores import CONNECT_SECONDS, Meeting, all_problems, meet
-from consensus_opt.backends.torch_distributed import Works
-from consensus_opt.transports import Pending, Transport
-from consensus_opt.transports.pipeline import wait_until_awaited
+from consensus_opt.transports import Transport
 
 TRANSPORTS = (None, "gloo", "horovod")
 _DIST: Any = dist
-_SLOW = timedelta(milliseconds=20)
-"""After this time in a gather, a rank calls those that may be in ``hvd.join()``."""
 _HAS_WARNED = threading.Event()
 
 hvd.join = horovod_join.join  # for scripts that import only an optimizer from this package
@@ -118,71 +112,23 @@ class BesideHorovod(GlooTransport):
     """A gloo group among ranks of a Horovod job; creating one is collective.
 
     A rank in ``hvd.join()`` has to learn that the others wait for it. Every call begins with a
-    gather, so a rank whose training waits in one writes the number of that gather to the store.
+    gather, in which they call their peers.
     """
 
     backend = "gloo beside Horovod"
     peer_error = HorovodPeerError
     local_headers = False  # a rank in hvd.join() answers only gathers
+    calls_peers = True
 
     def __init__(self, meeting: Meeting, rank: int, job_ranks: list[int], timeout: float) -> None:
         super().__init__(meeting.store, rank, job_ranks, timeout, meeting.host, 8 << 20)
         self.port = meeting.port
         self.initialization = initialization()
-        self._gathers = 0
-        self._calls = _DIST.PrefixStore("calls", meeting.store)
-        self._call(0)
 
     def attach(self, optimizer: object) -> None:
         ATTACHED[optimizer] = None
-
-    def start_gather(self, values: Tensor, out: Tensor) -> Pending:
-        self._gathers += 1
-        return _Gather(self, super().start_gather(values, out), self._gathers)
-
-    def _call(self, number: int) -> None:
-        with suppress(RuntimeError):  # the gather reports a dead rank
-            self._calls.set(str(self.rank), str(number))
-
-    def is_called(self) -> bool:
-        """Tell whether another rank waits in a gather that this one has not begun."""
-        numbers: list[bytes] = []
-
-        def read() -> None:
-            with suppress(RuntimeError):  # Horovod's join reports a dead rank
-                numbers.extend(self._calls.multi_get([str(rank) for rank in range(self.size)]))
-
-        # In another thread, because a store's client blocks forever if the server is stopped.
-        thread = threading.Thread(target=read, daemon=True)
-        thread.start()
-        thread.join(CONNECT_SECONDS)
-        return any(int(number) > self._gathers for number in numbers)
 
     def naming(self, peer: int | None = None) -> AbstractContextManager[None]:  # type: ignore[override]
         if self._group is None and not is_running(self.initialization):
             raise RuntimeError(SHUT_DOWN)  # after a PeerError, hvd.elastic would reset for ever
         return super().naming(peer)
-
-
-class _Gather:
-    """Calls the joined ranks once training waits: all then answer the optimizers in one order."""
-
-    def __init__(self, transport: BesideHorovod, works: Any, number: int) -> None:
-        self._transport = transport
-        self._works: Works = works
-        self._number = number
-
-    def wait(self) -> None:
-        with self._transport.waiting():
-            while not self._ends_soon():
-                if wait_until_awaited(0):
-                    self._transport._call(self._number)
-                    break
-        self._works.wait()
-
-    def _ends_soon(self) -> bool:
-        for work, _ in list(self._works.works):
-            with suppress(RuntimeError):  # this wait's own timeout leaves the operation running
-                work.wait(_SLOW)
-            return bool(work.is_completed())
-        return True

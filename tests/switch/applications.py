@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import sys
+import time
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -204,6 +205,12 @@ def uneven_horovod() -> None:
     own = torch.tensor([rank + 1.0])
     model = network()
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+
+    def polled(handle: int) -> float:
+        while not hvd.poll(handle):
+            time.sleep(0.001)
+        return hvd.synchronize(handle).item()
+
     calls = [
         (lambda: hvd.allreduce(own, op=hvd.Sum).item(), 3),
         (lambda: hvd.allreduce(own, op=hvd.Max).item(), 2),
@@ -213,6 +220,7 @@ def uneven_horovod() -> None:
         (lambda: sum(hvd.grouped_allreduce([own, own])).item(), 3),
         (lambda: sum(hvd.grouped_allreduce([own, own, own])).item(), 4.5),
         (lambda: hvd.synchronize(allreduce_async(own)).item(), 1.5),
+        (lambda: polled(allreduce_async(own, name="polled")), 1.5),
         (lambda: hvd.sparse_allreduce_async(own.to_sparse(), "sparse", hvd.Sum)().sum().item(), 3),
         (lambda: allgather(own).tolist(), [1, 2]),
         (lambda: broadcast_object(rank, 1), 1),
@@ -236,7 +244,33 @@ def uneven_horovod() -> None:
         hvd.allreduce(own)
         hvd.allreduce(own.repeat(3))
     assert join() == 1
+    receive_early(model, optimizer)
     shutdown()
+
+
+def receive_early(model: nn.Module, optimizer: Any) -> None:
+    """Rank 1 starts to receive several steps before rank 0 sends, and both clip the mean."""
+    import horovod.torch as hvd
+
+    rank = hvd.rank()
+    own = torch.tensor([rank + 1.0])
+    for send in hvd.broadcast, lambda *args: hvd.synchronize(hvd.broadcast_async(*args)):
+        handle = hvd.broadcast_async(own, 0, "score") if rank == 1 else None
+        for step in range(2):
+            optimizer.zero_grad()
+            loss = hvd.allreduce_async(own, name="loss")
+            if rank == 1:
+                time.sleep(0.1)  # so that rank 0 calls for it
+                assert not hvd.poll(handle)
+                hvd.synchronize(loss)
+            loss_of(model, rank, step).backward()
+            optimizer.synchronize()
+            norm = nn.utils.clip_grad_norm_(model.parameters(), 0.01).item()
+            with optimizer.skip_synchronize():
+                optimizer.step()
+            hvd.synchronize(loss)
+            assert hvd.allgather_object(norm) == [norm, norm]
+        assert (hvd.synchronize(handle) if rank == 1 else send(own, 0, "score")) == 1
 
 
 def deepspeed() -> None:

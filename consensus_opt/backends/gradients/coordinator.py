@@ -10,6 +10,8 @@ them a request, and all ranks derive the same decision from the same requests:
 - A rank leaves ``backward()`` after one negotiation, ``synchronize()`` when no rank is in a
   backward pass, and ``step()`` when all ranks are in it.
 - Under ``quantized_gradients()`` a rank in ``hvd.join()`` asks for nothing, and adds zeros.
+- A rank that waits for one of the script's collectives names it, when the others call for it. Those
+  that have not started that collective leave without an average, and the rest ask again.
 
 Requests have a transport of their own, because ranks start buckets before they negotiate.
 """
@@ -18,6 +20,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 import zlib
 from collections import deque
 from collections.abc import Iterator
@@ -34,6 +37,7 @@ from torch import Tensor
 from consensus_opt._advice import advice
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gloo import GlooTransport
+from consensus_opt.backends.gradients import _tickets
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
@@ -42,13 +46,22 @@ _IS_UNGUARDED = ContextVar("is_unguarded", default=False)
 
 
 class Call(IntEnum):
-    """Where in the script a rank is. The last two are the script's own calls to all ranks."""
+    """Where in the script a rank is.
+
+    ``POLL`` and ``WAIT`` are for a collective that each rank starts at a time of its own. The last
+    two are the script's own calls that all ranks announce.
+    """
 
     BACKWARD = 0
     SYNCHRONIZE = 1
     STEP = 2
-    COLLECTIVE = 3
-    JOIN = 4
+    POLL = 3
+    WAIT = 4
+    COLLECTIVE = 5
+    JOIN = 6
+
+
+_WAITS = frozenset({Call.POLL, Call.WAIT})
 
 
 class Status(NamedTuple):
@@ -125,6 +138,8 @@ class Coordinator:
         """Return the coordinator of these ranks, and keys for new optimizers; on all of them."""
         self = _COORDINATORS.setdefault(tuple(transport.job_ranks), Coordinator())
         self._transport, self._is_open = transport, True
+        if isinstance(transport, GlooTransport):
+            transport.calls_peers = True
         self._spans_workers = spans_workers
         self._largest.clear()
         number = next(self._numbers)
@@ -168,9 +183,8 @@ class Coordinator:
         text = json.dumps(own, sort_keys=True)
         self._is_open = False  # unless the negotiation succeeds
         if self._awaited is not Call.JOIN:
-            rows = self._transport.gather(_header(call, text))
+            rows = self._gather_until_answered(call, text)
             calls = self._calls_in(rows)
-            self._awaited = max(calls) if max(calls) >= Call.COLLECTIVE else None
         if self._awaited is Call.JOIN:
             how = advice(
                 "with replica_size, give the ranks of a worker equally many steps, and write 'with "
@@ -182,11 +196,52 @@ class Coordinator:
                 "a rank waits in hvd.join() while another rank of its worker goes on training, and "
                 f"the two would no longer hold one model; {how}"
             )
-        if self._awaited is None:
+        if self._awaited is None and calls & _WAITS:
+            calls &= _WAITS
+        elif self._awaited is None:
             is_same = bool(rows.eq(rows[0]).all())
             self._serve([text] if is_same else gather_texts(self._transport, text))
         self._is_open = True
         return calls
+
+    def _gather(self, call: Call, value: int) -> Tensor:
+        """Return the headers of all ranks, and note whether some have announced a call."""
+        rows = self._transport.gather(_header(call, value))
+        latest = max(self._calls_in(rows))
+        self._awaited = latest if latest >= Call.COLLECTIVE else None
+        return rows
+
+    def _gather_until_answered(self, call: Call, text: str) -> Tensor:
+        """Gather again while ranks wait for collectives, unless this rank has to go on for them."""
+        deadline = time.monotonic() + self._transport.timeout
+        while True:
+            rows = self._gather(call, zlib.crc32(text.encode()))
+            waits = [(Call(kind), ticket) for kind, ticket in rows.tolist() if kind in _WAITS]
+            missing = {kind for kind, ticket in waits if not _tickets.is_drawn(ticket)}
+            # A rank that only polls may yet bring its gradients, which synchronize() promises.
+            leaves = {Call.BACKWARD: _WAITS, Call.SYNCHRONIZE: {Call.WAIT}}.get(call, set())
+            if self._awaited is not None or not waits or missing & leaves:
+                return rows
+            if time.monotonic() > deadline:
+                self._transport.give_up(
+                    f"a rank has waited {self._transport.timeout:g} s for a collective of Horovod, "
+                    "while others wait for its gradients; start that collective on all ranks "
+                    "before step(), or wait for it after step()"
+                )
+
+    @property
+    def can_be_called(self) -> bool:
+        """Whether a rank that waits elsewhere can learn that the others negotiate."""
+        return isinstance(self._transport, GlooTransport)
+
+    def answer(self, call: Call, ticket: int) -> None:
+        """If the other ranks negotiate, tell them for which collective this one waits."""
+        transport = self._transport
+        is_free = self._is_open and self._awaited is None
+        if is_free and isinstance(transport, GlooTransport) and transport.is_called():
+            self._is_open = False  # unless the gather succeeds
+            self._gather(call, ticket)
+            self._is_open = True
 
     @property
     def _adds_zeros(self) -> bool:
@@ -280,7 +335,7 @@ class Coordinator:
             (pending, rows), self._joined = self._joined, None
             self._is_open = False  # unless the negotiation succeeds
             pending.wait()
-            if (calls := self._calls_in(rows)) and Call.COLLECTIVE not in calls:
+            if (calls := self._calls_in(rows)) and max(calls) <= Call.STEP:
                 with ExitStack() as stack:
                     for averager in list(self.averagers.values()):
                         stack.enter_context(averager.without_gradients())
@@ -289,15 +344,20 @@ class Coordinator:
             self._joined = self._tell(Call.JOIN) if calls else None
 
 
+def coordinators() -> list[Coordinator]:
+    """Return the coordinators of all workers to which this rank belongs."""
+    return list(_COORDINATORS.values())
+
+
 def end_passes() -> None:
     """Tell the coordinators that a backward pass has ended."""
-    for coordinator in list(_COORDINATORS.values()):
+    for coordinator in coordinators():
         coordinator.end_pass()
 
 
 def add_zeros() -> None:
     """Let the coordinators of a rank in ``hvd.join()`` answer the ranks that still train."""
-    for coordinator in list(_COORDINATORS.values()):
+    for coordinator in coordinators():
         coordinator.add_zeros()
 
 
@@ -330,9 +390,9 @@ def is_unguarded() -> bool:
     return _IS_UNGUARDED.get()
 
 
-def _header(call: Call, text: str = "") -> Tensor:
-    """Return the call and a hash of the request; ranks send requests only if the hashes differ."""
-    return torch.tensor([call, zlib.crc32(text.encode())], dtype=torch.int64, device="cpu")
+def _header(call: Call, value: int = 0) -> Tensor:
+    """Return the call with a ticket, or with a hash: requests are sent only if those differ."""
+    return torch.tensor([call, value], dtype=torch.int64, device="cpu")
 
 
 def _parse(text: str) -> Request:
