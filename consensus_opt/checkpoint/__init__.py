@@ -9,7 +9,8 @@
 ``save``, ``load`` and ``save_mean`` are collective. If one rank fails in them, all ranks raise.
 
 Note:
-    Each file is renamed into place, so that a crash leaves no partial file. Frozen tensors that are
+    Each file is renamed into place, so that a crash leaves no partial file. An earlier checkpoint
+    of the same step is replaced only when the new one is complete. Frozen tensors that are
     identical on all workers are stored only in ``mean.pt``, or in a ``frozen.pt`` on a node that
     cannot see that file. So are the weights under ``quantized_gradients()``, where each rank has a
     file for its residuals, and each disk has one ``optimizer.pt``.
@@ -19,17 +20,20 @@ from __future__ import annotations
 
 import copy
 import os
+import re
 import warnings
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from consensus_opt.checkpoint import model_state
+from consensus_opt.checkpoint import _drafts, model_state
+from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks, shared_mark
 from consensus_opt.checkpoint.files import check_readable, read, write
+from consensus_opt.errors import PeerError
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
@@ -41,6 +45,7 @@ _FROZEN = "frozen.pt"
 _COMPLETE = "complete.pt"
 _MEAN = "mean.pt"
 _OPTIMIZER = "optimizer.pt"
+_DRAFTS = _drafts.Drafts(re.compile(r"(worker-\d+-of-\d+|complete|mean|frozen|optimizer)\.pt"))
 
 
 def save(
@@ -79,13 +84,42 @@ def _save(
     if optimizer.workers.is_left_out:
         return
     transport = _handshake(optimizer, Call.SAVE)
-    others = _extra_parameters(model, optimizer)
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
+    with _replacing(state, transport) as target:
+        _write(model, optimizer, extra, evaluate, target)
+
+
+@contextmanager
+def _replacing(state: Path, transport: Transport) -> Iterator[Path]:
+    """Yield the folder to write: a draft if ``state`` holds a checkpoint already; collective."""
+    with raise_on_all_ranks(transport, f"write {state}"):
+        _DRAFTS.clean(state)
+        is_used = (state / _COMPLETE).exists()
+    if not any(of_all_ranks(transport, is_used)):
+        yield state
+        return
+    try:
+        yield _drafts.draft(state)
+    except Exception as error:
+        if not isinstance(error, PeerError):  # the members of an elastic job may still write it
+            _drafts.discard(state)
+        raise
+    with raise_on_all_ranks(transport, f"replace {state}"):
+        _DRAFTS.replace(state)
+
+
+def _write(
+    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, state: Path
+) -> None:
+    transport = optimizer.transport
+    others = _extra_parameters(model, optimizer)
     number, files = _file_index(model, optimizer)
+    mark = shared_mark(transport)
     with optimizer.averaged():
-        frozen = _write_shared(state, optimizer.mean_model.state_dict_of(model), optimizer)
+        mean_model = marked(optimizer.mean_model.state_dict_of(model), mark)
+        frozen = _write_shared(state, mean_model, optimizer)
         mean = copy.deepcopy(others.state_dict())
         if evaluate is not None:
             evaluate()
@@ -104,7 +138,7 @@ def _save(
             "optimizer": own,
             "extra": extra,
         }
-        write(state / worker_name(number, files), worker)
+        write(state / worker_name(number, files), marked(worker, mark))
     with raise_on_all_ranks(transport, f"complete {state}"):
         write(state / _COMPLETE, files)
 
@@ -128,7 +162,7 @@ def load(
 
     Raises:
         FileNotFoundError: On every rank, if one of them sees no complete checkpoint.
-        RuntimeError: On every rank, if one could not read; chained to its own error on that rank.
+        RuntimeError: On every rank, if one could not read, or the files are of different saves.
 
     Note:
         With a different number of workers the clock continues; the cycle of a time-varying topology
@@ -151,13 +185,18 @@ def _load(
             number = next(there, number)
         worker = _read_worker(state, number % saved, saved)
         same = saved == files
+        weights = worker["model"] if same else read(state / _MEAN)
+        _check_one_save(state, {mark_of(worker), mark_of(worker if same else weights)})
+    if not optimizer.workers.is_elastic:  # a node that has left saves by itself
+        _check_one_save(state, of_all_ranks(transport, mark_of(worker)))
+    with raise_on_all_ranks(transport, f"load {state}"):
         if not same and _has_private(model, optimizer):
             warnings.warn(
                 f"{state} has {saved} workers' files, and this job needs {files}: all ranks get "
                 "the experts of rank 0; checkpoint.members() returns those of each",
                 stacklevel=2,
             )
-        model_state.load_into(model, worker["model"] if same else read(state / _MEAN))
+        model_state.load_into(model, weights)
         others = worker["others" if same else "mean of others"]
         _extra_parameters(model, optimizer).load_state_dict(others)
         held = model_state.of_optimizer(own := worker["optimizer"])
@@ -180,10 +219,18 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
 
     Raises:
         FileNotFoundError: If there is no complete checkpoint.
+        RuntimeError: If its files are of different saves.
     """
     state = _find(folder, step, SoloTransport())
     workers = read(state / _COMPLETE)
-    return [_read_worker(state, m, workers)["model"] for m in range(workers)]
+    models = []
+    marks = set()
+    for number in range(workers):
+        worker = _read_worker(state, number, workers)
+        models.append(worker["model"])
+        marks.add(mark_of(worker))
+    _check_one_save(state, marks)
+    return models
 
 
 def save_mean(path: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
@@ -258,6 +305,14 @@ def _read_worker(state: Path, worker: int, workers: int) -> Any:
     return saved
 
 
+def _check_one_save(state: Path, marks: set[int]) -> None:
+    if len(marks) > 1:
+        raise RuntimeError(
+            f"the files in {state} are of {len(marks)} different saves, and a checkpoint loads "
+            "only as a whole; copy its folder with all files to each disk, or pass an earlier step="
+        )
+
+
 def _filled(tensors: dict[str, Any], path: Path) -> dict[str, Any]:
     """Put the omitted tensors back from a file that all workers share."""
     if wrong := model_state.fill(tensors, read(path) if path.exists() else {}):
@@ -301,12 +356,16 @@ def _step_folder(folder: str | Path, step: int) -> Path:
 
 def _states(folder: str | Path) -> dict[int, Path]:
     """Return the complete states in a folder by their steps; the folder itself may be one."""
-    paths = sorted(path.parent for path in Path(folder).glob(f"step-*/{_COMPLETE}"))
-    named = {path.name.removeprefix("step-"): path for path in reversed(paths)}
-    states = {int(step): path for step, path in named.items() if step.isdecimal()}
-    if Path(folder, _COMPLETE).exists():
-        for worker in sorted(Path(folder).glob("worker-*.pt"))[:1]:
-            states.setdefault(read(worker)["optimizer"][KEY]["clock"], Path(folder))
+    folder = _drafts.current(Path(folder))
+    states: dict[int, Path] = {}
+    for entry in sorted(folder.glob("*step-*")):
+        if name := re.fullmatch(r"\.?(step-(\d+))(\.old)?", entry.name):
+            path = _drafts.current(folder / name[1])
+            if os.path.exists(path / _COMPLETE):
+                states.setdefault(int(name[2]), path)
+    if (folder / _COMPLETE).exists():
+        for worker in sorted(folder.glob("worker-*.pt"))[:1]:
+            states.setdefault(read(worker)["optimizer"][KEY]["clock"], folder)
     return states
 
 

@@ -1,0 +1,50 @@
+"""The mark that all files of one save carry, so that a load can tell them from those of another.
+
+It is an attribute of the saved dict, as torch's versions of modules are. So the keys stay those
+that other programs expect, and a program that saves the loaded entries again does not pass it on.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import OrderedDict
+from collections.abc import Mapping
+from typing import Any
+
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.transport import Transport
+
+NO_MARK = 0
+"""Stands for the files of releases up to 0.6.0, and for those of other programs."""
+_ATTRIBUTE = "_consensus_save"
+
+
+def new_mark() -> int:
+    """Return a random number that a float64 holds; the script's generators stay as they are."""
+    return 1 + secrets.randbits(52)
+
+
+def shared_mark(transport: Transport) -> int:
+    """Return a new mark that is the same on all ranks; collective."""
+    return min(of_all_ranks(transport, new_mark()))
+
+
+def of_all_ranks(transport: Transport, number: int) -> set[int]:
+    """Return the distinct numbers of all ranks; collective."""
+    numbers: list[float] = [number]
+    for level in transport.levels():
+        numbers = gather_numbers(level, numbers).flatten().tolist()
+    return set(map(int, numbers))
+
+
+def marked(state: Mapping[str, Any], mark: int) -> dict[str, Any]:
+    """Return a shallow copy of a state dict that carries a mark."""
+    result = OrderedDict(state)
+    vars(result).update(getattr(state, "__dict__", {}))
+    setattr(result, _ATTRIBUTE, mark)
+    return result
+
+
+def mark_of(state: object) -> int:
+    """Return the mark of what a file held."""
+    return int(getattr(state, _ATTRIBUTE, NO_MARK))
