@@ -38,7 +38,7 @@ from torch.distributed.tensor import DTensor, Shard
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, model_state
-from consensus_opt.integrations import worker_checkpoints
+from consensus_opt.integrations import _replica_folders, worker_checkpoints
 from consensus_opt.integrations.fsdp_gradients import ShardAverager
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
@@ -165,7 +165,6 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     """
     optimizer.mean_model.check_absent("fsdp.save()")
     shards, others = optimizer.workers.shards, _begin(Call.SAVE, optimizer)
-    path = worker_checkpoints.folder(folder, optimizer.transport.rank)
     states, optimizer_state = get_state_dict(model, optimizer.inner)
     frozen = _common(states, optimizer, others)
     if optimizer.transport.rank > 0:
@@ -173,17 +172,12 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     blob = io.BytesIO()
     torch.save(optimizer.state_dict()[KEY], blob)
     state = {"model": states, "optimizer": optimizer_state, f"{KEY}_{shards.rank}": blob.getvalue()}
-    with (
-        raise_on_all_ranks(shards, f"write {path}"),
-        raise_on_all_ranks(others, f"write {folder}"),
-    ):
+    with _replica_folders.saving(Path(folder), optimizer, others) as target:
         try:
-            save_state(state, checkpoint_id=path, process_group=shards.group)
+            save_state(state, checkpoint_id=target, process_group=shards.group)
         except CheckpointException as error:  # it derives from BaseException only
             raise RuntimeError(str(error)) from error
-        if (optimizer.transport.rank, shards.rank) == (0, 0):
-            worker_checkpoints.note(folder, optimizer.transport.size)
-    return path
+    return worker_checkpoints.folder(folder, optimizer.transport.rank)
 
 
 @_in_subgroups()
@@ -197,16 +191,11 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
         FileNotFoundError: If the folder holds no checkpoint.
     """
     optimizer.mean_model.check_absent("fsdp.load()")
-    _begin(Call.LOAD, optimizer)
-    saved = worker_checkpoints.saved(folder)
-    if not saved:
-        raise FileNotFoundError(
-            f"{folder} holds no {worker_checkpoints.folder('', 0)}; pass the folder that was "
-            "passed to consensus_opt.integrations.fsdp.save, on a disk that every rank sees"
-        )
-    path = worker_checkpoints.folder(folder, optimizer.transport.rank % saved)
-    metadata, shards = FileSystemReader(path).read_metadata(), optimizer.workers.shards
-    _load_model(model, path, worker_checkpoints.folder(folder, 0), shards.group)
+    shards, others = optimizer.workers.shards, _begin(Call.LOAD, optimizer)
+    path, first = _replica_folders.to_load(Path(folder), optimizer.transport.rank)
+    with raise_on_all_ranks(shards, f"read {path}"), raise_on_all_ranks(others, f"read {folder}"):
+        metadata = FileSystemReader(path).read_metadata()
+    _load_model(model, path, first, shards.group)
     saved_shards = sum(key.startswith(f"{KEY}_") for key in metadata.state_dict_metadata)
     own = f"{KEY}_{shards.rank % saved_shards}"
     inner: Any = get_optimizer_state_dict(model, optimizer.inner)

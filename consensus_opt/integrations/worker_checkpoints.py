@@ -8,8 +8,8 @@ With ``quantized_gradients()`` the framework's checkpoint holds the weights and 
 every worker. Each rank's file then adds only its residuals and buffers. It is written without
 communication, and may be missing: a script may save on rank 0 alone.
 
-Sharded replicas are saved in one folder each, with a file that records their number: folders of an
-older run with more workers may still be there.
+A file of another save counts as missing (``_worker_marks.py``). Sharded replicas are saved in one
+folder each (``_replica_folders.py``).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor, nn
 
 from consensus_opt.checkpoint import model_state, read, worker_name, write
+from consensus_opt.integrations import _worker_marks
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
@@ -117,7 +118,12 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
     }
     own = own_file(transport, optimizers)
     # Identical workers do not tell each other of errors, because rank 0 may be saving alone.
-    writers = SoloTransport() if optimizers and not needing_mean(optimizers) else transport
+    if optimizers and not needing_mean(optimizers):
+        writers: Transport = SoloTransport()
+        state = _worker_marks.with_weights(state, parts.values())
+    else:
+        writers = transport
+        state = _worker_marks.with_mark(state, Path(folder), transport)
     with raise_on_all_ranks(writers, f"write {folder}"):
         _write(folder, own, state)
         for file in Path(folder).glob("worker-*-of-*.pt"):
@@ -143,7 +149,8 @@ def load(
     The framework has already loaded its checkpoint. ``load_mean`` loads the weights that it may
     have skipped, and is called only if the worker's file does not restore them.
     """
-    file = Path(folder, own_file(transport, parts.values()).name)
+    own = own_file(transport, parts.values())
+    file = Path(folder, own.name)
     is_mean = are_identical(parts.values())
     if not file.exists():
         if not is_mean:
@@ -157,6 +164,12 @@ def load(
         load_mean()
         if any(state[key][KEY]["clock"] != each.clock for key, each in optimizers.items()):
             return False  # rank 0 alone has saved over an earlier checkpoint
+        if _worker_marks.is_of_other_weights(state, parts.values()):
+            return False
+    elif _worker_marks.is_of_other_save(state, Path(folder, worker_name(0, own.total))):
+        warn(f"{file} saved with this checkpoint, only one of another save")
+        load_mean()
+        return False
     for key, part in parts.items():
         if isinstance(part, nn.Module) and is_addition:
             load_local_tensors(part, state[key])
@@ -237,16 +250,3 @@ def warn(place: object) -> None:
 def folder(parent: str | Path, worker: int) -> Path:
     """Return the folder of a sharded worker."""
     return Path(parent, f"replica_{worker}")
-
-
-def note(parent: str | Path, workers: int) -> None:
-    """Record the number of saved workers in worker 0's folder."""
-    (folder(parent, 0) / "workers").write_text(f"{workers}\n")
-
-
-def saved(parent: str | Path) -> int:
-    """Return the number of saved workers; 0 if there is no checkpoint."""
-    record = folder(parent, 0) / "workers"
-    if record.is_file():
-        return int(record.read_text())
-    return len(list(Path(parent).glob("replica_*")))
