@@ -28,6 +28,7 @@ from consensus_opt.integrations.worker_checkpoints import needing_mean
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, require
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 
 with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.plugins import MixedPrecision, Precision
@@ -164,9 +165,10 @@ class ConsensusStrategy(DDPStrategy):
                 "precision": self.precision_plugin.state_dict(),
                 _WORKERS: checkpoint[_WORKERS],
             }
-            if worker_checkpoints.own_file(transport, optimizers).is_writer:
-                self.checkpoint_io.save_checkpoint(own, self._worker_file(path), storage_options)
-            self.barrier()  # the checkpoint appears only after all worker files
+            file = self._worker_file(path)
+            with raise_on_all_ranks(transport, f"write {path}.workers"):  # before the checkpoint
+                if worker_checkpoints.own_file(transport, optimizers).is_writer:
+                    self.checkpoint_io.save_checkpoint(own, file, storage_options)
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:

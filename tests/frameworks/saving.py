@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import accelerate
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
@@ -21,8 +24,9 @@ from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from consensus_opt.integrations.lightning import ConsensusStrategy
 from tests.frameworks.loops import BATCH, Module, Net, arguments, data, sgd
+from tests.support.disks import full_disk
 from tests.support.launchers import Checks, attempt
-from tests.support.problems import flat
+from tests.support.problems import flat, loss_of, mlp
 from tests.support.vit import PERIOD, Images, vit
 
 CHECKS = Checks()
@@ -147,3 +151,68 @@ def saving_alone(folder: Path) -> dict[str, str]:
     errors["save_checkpoint"] = apart(save, fitted.strategy.on_validation_start)
     save()
     return errors | {"ckpt_path": apart(partial(fit, file), fit)}
+
+
+class Job:
+    """A loop under Accelerate, whose model has a buffer that counts this rank's steps."""
+
+    def __init__(self, method: Any = None) -> None:
+        ours = partial(Accelerator, method=method) if method else accelerate.Accelerator
+        self.accelerator, self.model = ours(cpu=True), mlp(0)
+        self.model.register_buffer("steps", torch.zeros(()))
+        inner = torch.optim.SGD(self.model.parameters(), lr=0.1)
+        self.optimizer, self.prepared = self.accelerator.prepare(inner, self.model)
+
+    def save_after(self, steps: int, folder: Path) -> list[Any]:
+        for step in range(steps):
+            self.optimizer.zero_grad()
+            self.accelerator.backward(loss_of(self.prepared, dist.get_rank(), step))
+            self.optimizer.step()
+            self.model.steps += 1
+        self.accelerator.save_state(str(folder))
+        dist.barrier()
+        return self.state()
+
+    def load(self, folder: Path) -> list[Any]:
+        self.accelerator.load_state(str(folder))
+        dist.barrier()
+        return self.state()
+
+    def state(self) -> list[Any]:
+        return [flat(self.model), int(self.model.steps)]
+
+
+@CHECKS.add
+def other_saves(folder: Path) -> dict[str, Any]:
+    """Plain Accelerate saves over the workers; then one worker's file is of an earlier save."""
+    found: dict[str, Any] = {}
+    apart = local_sgd(99)
+    for name, method in ("local steps", apart), ("quantized", "quantized_gradients"):
+        Job(method).save_after(2, folder / name)
+        plain = Job()
+        plain.load(folder / name)
+        found[name] = plain.save_after(3, folder / name), Job(method).load(folder / name)
+
+    job, own = Job(apart), folder / f"worker-{dist.get_rank()}-of-2.pt"
+    job.save_after(2, folder)
+    earlier = own.read_bytes()
+    job.model[0].weight.data += 1  # the optimizer's file stays the same
+    found["saved"] = job.save_after(0, folder)
+    with job.accelerator.averaged():
+        found["mean"] = job.state()
+    if dist.get_rank():
+        own.write_bytes(earlier)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        found["mixed"] = Job(apart).load(folder)
+    return found | {"warned": any("another save" in str(each.message) for each in caught)}
+
+
+@CHECKS.add
+def lightning_on_a_full_disk(folder: Path) -> str:
+    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
+    given = {"strategy": ConsensusStrategy(**OURS), "enable_checkpointing": False, **quiet}
+    trainer = pl.Trainer(accelerator="cpu", devices=2, max_steps=1, **given)
+    trainer.fit(Module(Net(), float), DataLoader(data(), BATCH))
+    with full_disk(100) if dist.get_rank() else nullcontext():
+        return str(attempt(partial(trainer.save_checkpoint, folder / "last.ckpt"))[1])

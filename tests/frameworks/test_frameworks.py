@@ -45,6 +45,8 @@ CHECKS = (
     "bin_file",
     "sharded_experts",
     "saving_alone",
+    "other_saves",
+    "lightning_on_a_full_disk",
     "layers_reset_after_ddp",
     "own_tensors_stay",
     "released_residuals",
@@ -433,3 +435,19 @@ def test_hugging_face_needs_no_deepspeed() -> None:
         "import consensus_opt.integrations.accelerate"
     )
     assert error_of(program) == "nothing"
+
+
+@needs("other_saves")
+def test_no_worker_resumes_from_its_file_of_an_earlier_save(two: Results) -> None:
+    first, second = results(two, "other_saves")
+    for rank in first, second:
+        assert same(*rank["local steps"])
+        assert same(*rank["quantized"])
+    assert same([first["mixed"], second["mixed"]], [first["saved"], second["mean"]])
+    assert [first["warned"], second["warned"]] == [False, True]
+
+
+@needs("lightning_on_a_full_disk")
+def test_a_worker_that_cannot_write_its_file_fails_all_ranks_of_lightning(two: Results) -> None:
+    for error in results(two, "lightning_on_a_full_disk"):
+        assert re.search(r"ranks \[1\] could not write .*last.ckpt.workers", error)
