@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from consensus_opt.checkpoint.files import replacing
 from consensus_opt.cli import units
 from consensus_opt.cli.report import files, run, text, traffic
 
@@ -53,7 +54,8 @@ def _save_picture(joined: run.Run, path: Path) -> str:
         return f"None ({error}). To get one: pip install matplotlib"
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        picture.draw(joined).savefig(path, dpi=100)
+        with replacing(path.resolve()) as file:
+            picture.draw(joined).savefig(file, format=path.suffix[1:], dpi=100)
     except OSError as error:
         raise ValueError(
             f"cannot write the picture to {path} ({error}); give --out a path that you can write"

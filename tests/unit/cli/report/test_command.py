@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 import consensus_opt as co
 from consensus_opt.cli import main
 from consensus_opt.cli.report import files, picture, run
+from tests.support.disks import full_disk
 from tests.support.preload import FORKED
 from tests.unit.cli.report.records import SAMPLES, by_formula, lines, simulated, write
 
@@ -124,3 +125,14 @@ def test_a_single_round_in_which_nothing_was_sent_has_a_picture() -> None:
     Path("rounds.jsonl").write_text(lines(only))
     assert main(["report", "rounds.jsonl"]) == 0
     assert Path("report.png").exists()
+
+
+def test_a_full_disk_keeps_the_earlier_picture(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (earlier := tmp_path / "report.png").write_text("earlier")
+    with full_disk(10_000):
+        assert main(["report", str(SAMPLES / "slow_rank")]) != 0
+    assert "File too large" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == [earlier]
+    assert earlier.read_text() == "earlier"
