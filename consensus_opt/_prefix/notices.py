@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import logging
 import threading
 import time
 from functools import cache
@@ -10,6 +10,7 @@ from typing import NamedTuple
 from weakref import ref
 
 from consensus_opt._advice import DIVERGING_RANKS
+from consensus_opt._log import LOG, write
 from consensus_opt.backends import launcher
 from consensus_opt.rounds.guard import Guard
 
@@ -43,8 +44,9 @@ def say_on_rank_0(text: str) -> None:
 
 @cache
 def say(text: str) -> None:
-    """Print a line once, whatever the application has done to ``logging`` and ``warnings``."""
-    print(f"consensus_opt: {text}", file=sys.stderr, flush=True)
+    """Write a line once, and past all handlers, because trainers mute the logs of most ranks."""
+    if LOG.isEnabledFor(logging.WARNING):
+        write(f"consensus_opt: {text}")
 
 
 def explain_long_wait(guard: Guard, timeout: float) -> None:

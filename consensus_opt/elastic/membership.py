@@ -6,19 +6,19 @@ silent when *this* one has seen the same heartbeat for long enough.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+from consensus_opt._log import get_logger
 from consensus_opt.elastic import roster as rules
 from consensus_opt.elastic.roster import Record, Roster, View, Wish
 from consensus_opt.elastic.store import Address, Client, Settings
 from consensus_opt.elastic.waiter import Interrupted, Waiter
 
-LOG = logging.getLogger("consensus_opt.elastic")
+LOG = get_logger("consensus_opt.elastic")
 _BEATS = 10
 """A node sends at least this many heartbeats in the time after which it would count as dead."""
 _LONGEST_PAUSE = 0.5

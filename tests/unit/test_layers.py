@@ -27,6 +27,7 @@ LAYERS = (
     "topology",
     "errors",
     "_advice",
+    "_log",
     "patching",
     "deprecation",
 )

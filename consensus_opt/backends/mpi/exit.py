@@ -25,6 +25,7 @@ from typing import Any
 
 import numpy as np
 
+from consensus_opt._log import write
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.transports.pipeline import finish_rounds
 
@@ -93,7 +94,7 @@ class Exits:
                 text = (
                     f"rank {exited[0]} has exited, and rank {rank} has been blocked for {limit:g} s"
                 )
-                print(f"consensus_opt: {text}, as in an MPI call", file=sys.stderr, flush=True)
+                write(f"consensus_opt: {text}, as in an MPI call")
                 self._mpi.COMM_WORLD.Abort(1)
 
     def _exited(self) -> list[int]:

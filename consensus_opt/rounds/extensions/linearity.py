@@ -57,7 +57,7 @@ class Linearity:
         """Sample the gradients now, because optimizers may overwrite them."""
         self._batch = batch
         self._is_first = is_first
-        groups = ([p for p in each["params"] if _is_dense(p)] for each in optimizer.param_groups)
+        groups = ([p for p in each["params"] if is_dense(p)] for each in optimizer.param_groups)
         self._tensors = [each[:: -(-len(each) // _TENSORS)] for each in groups if each]
         self._now = [
             _Sample(self._sample(each), self._sample([p.grad for p in each]))
@@ -65,12 +65,7 @@ class Linearity:
         ]
 
     def _sample(self, tensors: list[Any]) -> Matrix:
-        """Return evenly spaced values; of stacked workers, the first one's."""
-        rows = []
-        for tensor in tensors:
-            flat = in_memory_order(tensor, self._batch)[(0,) * len(self._batch)].flatten()
-            rows.append(flat[:: len(flat) // _VALUES + 1].to("cpu", torch.float64))
-        return torch.cat(rows).nan_to_num_(0.0, 0.0, 0.0).numpy()
+        return np.concatenate([sample(each, self._batch) for each in tensors])
 
     @torch.no_grad()
     def normalizes(self) -> bool | None:
@@ -84,8 +79,8 @@ class Linearity:
         for i, now in enumerate(self._before):
             if len(now.x) >= _MIN_VALUES:
                 past = [now.x, before[i].gradient, before[i].update] if has_past else [now.x]
-                new += _residual(now.update, past)
-                unexplained += _residual(now.update, [now.gradient, *past])
+                new += residual(now.update, past)
+                unexplained += residual(now.update, [now.gradient, *past])
                 epsilon = max(torch.finfo(p.dtype).eps for p in self._tensors[i])
                 rounding += epsilon**2 * float(np.square(now.x[now.update != 0]).sum())
         self._now = []
@@ -97,14 +92,22 @@ class Linearity:
         return True if is_clear else None
 
 
-def _is_dense(parameter: Tensor) -> bool:
+def sample(tensor: Tensor, batch: tuple[int, ...]) -> Matrix:
+    """Return evenly spaced values; of stacked workers, the first one's."""
+    flat = in_memory_order(tensor, batch)[(0,) * len(batch)].flatten()
+    values = flat[:: len(flat) // _VALUES + 1].to("cpu", torch.float64, copy=True)
+    return values.nan_to_num_(0.0, 0.0, 0.0).numpy()
+
+
+def is_dense(parameter: Tensor) -> bool:
+    """Tell whether a parameter has a gradient that can be sampled at the same places."""
     gradient = parameter.grad
     if gradient is None or gradient.layout != torch.strided:
         return False
     return local(gradient).stride() == local(parameter).stride() and local(gradient).numel() > 0
 
 
-def _residual(values: Any, regressors: list[Any]) -> float:
+def residual(values: Any, regressors: list[Any]) -> float:
     """Return the sum of squares that a least-squares fit leaves."""
     columns = np.stack([each / (np.linalg.norm(each) or 1.0) for each in regressors], 1)
     fit = columns @ np.linalg.lstsq(columns, values, rcond=None)[0]

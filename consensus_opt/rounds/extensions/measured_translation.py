@@ -2,7 +2,7 @@
 
 It measures whether the optimizer is adaptive (``linearity.py``), and the shortfall
 (``methods/motion.py``). In a blocking step an adaptive optimizer may exceed its peak learning rate.
-SGD needs no rescaling.
+SGD needs no rescaling, and LARS must not get any (``_trust_ratio.py``).
 
 In an overlapped step, in the warm-up and under ``torch.compile``, the cap on the learning rate is
 the schedule's peak so far, as in ``translation.py``.
@@ -17,7 +17,7 @@ from typing import Any
 
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import has_setting
+from consensus_opt.rounds.extensions._trust_ratio import TrustRatio, warning
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.extensions.linearity import Linearity
 from consensus_opt.rounds.extensions.translation import (
@@ -36,31 +36,45 @@ class MeasuredTranslation(Translation):
     def __init__(self) -> None:
         super().__init__()
         self._linearity = Linearity()
+        self._trust_ratio: TrustRatio | None = None
 
     def _measures(self, context: Context, state: State) -> bool:
         is_open = state.normalizes is None and not self._linearity.has_given_up
         return is_open and context.transport.size > 1
 
+    @property
+    def _has_trust_ratio(self) -> bool:
+        return self._trust_ratio is not None and bool(self._trust_ratio.is_found)
+
     def before_update(self, context: Context, state: State, step: Step) -> None:
+        if self._trust_ratio is None and context.transport.size > 1:
+            self._trust_ratio = TrustRatio(context.engine.base_optimizer)
         if self._measures(context, state):
             where = context.engine.optimizer, context.transport.batch
-            note = partial(self._linearity.note_gradients, *where, state.clock == 1)
-            note()
-            if not (step.has_gradients or step.is_compiled):
-                step.update = partial(_after_closure, note, step.update)
+            _sample(step, partial(self._linearity.note_gradients, *where, state.clock == 1))
+        if self._trust_ratio is not None and self._trust_ratio.is_found is None:
+            _sample(step, partial(self._trust_ratio.note_gradients, context.transport.batch))
         super().before_update(context, state, step)
 
     def after_update(self, context: Context, state: State, step: Step) -> Changes:
         if self._measures(context, state):
-            found = self._linearity.normalizes()
-            state = state._replace(normalizes=False if _has_trust_ratio(context) else found)
+            state = state._replace(normalizes=self._linearity.normalizes())
+        if (trust_ratio := self._trust_ratio) is not None:
+            if trust_ratio.is_found is None:
+                trust_ratio.judge(self._factors.rate if self._factors else 1.0)
+            if trust_ratio.is_found:
+                state = state._replace(normalizes=False)
+            if trust_ratio.is_found and context.is_rank_0:
+                context.diagnostics.warn_once("trust ratio", warning(trust_ratio.name))
         if not self._measures(context, state):
-            super().after_update(context, state, step)
+            self.log_rule(context, state, step)
+        self.log_changes(context, state)
         return {"normalizes": state.normalizes}
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         agreed = state.steering.normalizes
-        if not (parts.normalizes(context, state) if agreed is None else agreed):
+        is_adaptive = parts.normalizes(context, state) if agreed is None else agreed
+        if self._has_trust_ratio or not is_adaptive:
             return None
         workers = context.transport.size
         peak = state.peak_lr
@@ -73,7 +87,7 @@ class MeasuredTranslation(Translation):
 
     def describe(self, context: Context, state: State) -> str:
         how = "as measured" if state.normalizes is not None else "to judge by its settings"
-        if _has_trust_ratio(context):
+        if self._has_trust_ratio:
             return "is treated as SGD is, and its learning rate is never raised"
         if parts.normalizes(context, state):
             changes = describe_changes(context, is_measured=True)
@@ -97,9 +111,11 @@ def alpha_cap(step: int) -> float:
     return min(tuning.MAX_BETA2, 1 - 1 / step)
 
 
-def _has_trust_ratio(context: Context) -> bool:
-    """Tell LARS, which is treated as SGD: its updates are uneven, and a raised rate diverges."""
-    return has_setting(context.engine.base_optimizer, "trust_coef")
+def _sample(step: Step, note: Callable[[], None]) -> None:
+    """Note the gradients now, and again if a closure computes them."""
+    note()
+    if not (step.has_gradients or step.is_compiled):
+        step.update = partial(_after_closure, note, step.update)
 
 
 def _after_closure(

@@ -27,11 +27,12 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import RMSprop
 
+from consensus_opt._log import LOG
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_second_moment
 from consensus_opt.rounds.extensions.extension import Extension, Step
-from consensus_opt.rounds.monitoring.run_log import LOG
+from consensus_opt.rounds.monitoring._rescaled import listed
 from consensus_opt.rounds.state import Changes, State
 from consensus_opt.rounds.streaming import parts
 
@@ -53,16 +54,25 @@ class Translation(Extension):
 
     def __init__(self) -> None:
         self._has_logged = False
+        self._factors: Factors | None = None  # those of the running step
+        self._noted: Factors | None = None
 
     def before_update(self, context: Context, state: State, step: Step) -> None:
         workers = context.transport.size
-        if workers > 1 and (factors := self.factors(context, state, step.is_compiled)):
-            change = partial(_rescaled, workers, factors)
+        self._factors = self.factors(context, state, step.is_compiled) if workers > 1 else None
+        if self._factors is not None:
+            change = partial(_rescaled, workers, self._factors)
             step.update = partial(
                 _inside, partial(context.engine.around_update, change), step.update
             )
 
     def after_update(self, context: Context, state: State, step: Step) -> Changes | None:
+        self.log_rule(context, state, step)
+        self.log_changes(context, state)
+        return None
+
+    def log_rule(self, context: Context, state: State, step: Step) -> None:
+        """Say once how the optimizer is treated."""
         if context.transport.size > 1 and not self._has_logged:
             self._has_logged = True
             if context.is_rank_0:
@@ -71,7 +81,32 @@ class Translation(Extension):
                 may_end_worse = is_kept and parts.normalizes(context, state)
                 level = logging.INFO if may_end_worse else logging.DEBUG
                 LOG.log(level, "consensus_opt: %s %s", name, self.describe(context, state))
-        return None
+
+    def log_changes(self, context: Context, state: State) -> None:
+        """Note what this step has rescaled, and name each setting when it first changes."""
+        factors = self._factors
+        if factors is None or not context.is_rank_0:
+            return
+        optimizer = context.engine.base_optimizer
+        rescaled = context.diagnostics.rescaled
+        earlier = rescaled.changes()
+        groups = optimizer.param_groups
+        if context.engine.lr():
+            rescaled.rate = max(rescaled.rate, factors.rate)
+        if factors.shortfall > rescaled.decay and any(_has_decay(optimizer, g) for g in groups):
+            rescaled.decay = factors.shortfall
+        if self._noted is None or self._noted.max_alpha != factors.max_alpha:  # it may be a sync
+            rescaled.raised |= _raised_settings(optimizer, context.transport.size, factors)
+        self._noted = factors
+        if new := [text for name, text in rescaled.changes().items() if name not in earlier]:
+            LOG.info(
+                "consensus_opt: In step %d, rescaling %s. Later steps may differ; %s's "
+                "param_groups keep your values, and %s turns this off.",
+                state.clock + (not context.method.mix_first),
+                listed(new),
+                type(optimizer).__name__,
+                context.spell("translate", False),
+            )
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""
@@ -139,6 +174,26 @@ def _settings(
     if _decouples_decay(optimizer, group):
         found["weight_decay"] = group["weight_decay"] / factors.shortfall
     return found
+
+
+def _has_decay(optimizer: Any, group: dict[str, Any]) -> bool:
+    """Tell whether a group has weight decay that is rescaled; a tensor is not read."""
+    decay = group.get("weight_decay")
+    return _decouples_decay(optimizer, group) and (isinstance(decay, Tensor) or bool(decay))
+
+
+def _raised_settings(
+    optimizer: Any, workers: int, factors: Factors
+) -> dict[str, tuple[float, float]]:
+    """Return the given and the used value of ``beta2`` and ``alpha``, where the two differ."""
+    found = []
+    for group in optimizer.param_groups:
+        new = _settings(optimizer, group, workers, factors)
+        if "betas" in new:
+            found.append(("beta2", float(group["betas"][1]), float(new["betas"][1])))
+        if "alpha" in new:
+            found.append(("alpha", float(group["alpha"]), float(new["alpha"])))
+    return {name: (given, used) for name, given, used in found if used != given}
 
 
 def _raised(decay: float | Tensor, workers: int, cap: float) -> float | Tensor:

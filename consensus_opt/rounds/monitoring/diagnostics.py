@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import Any
@@ -11,8 +10,10 @@ import torch
 from torch import Tensor
 
 from consensus_opt._advice import advice
+from consensus_opt._log import warn
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds._agreement.handshake import Header, fingerprint
+from consensus_opt.rounds.monitoring._rescaled import Rescaled
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
@@ -45,6 +46,7 @@ class Diagnostics:
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
+        rescaled: How the optimizer's settings have been changed so far.
     """
 
     def __init__(self) -> None:
@@ -52,6 +54,7 @@ class Diagnostics:
         self.gradients = GradientSample()
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
+        self.rescaled = Rescaled()
         self._warned: set[str] = set()
         self._slow = SlowRanks()
         self._last_lr = 0.0
@@ -80,7 +83,7 @@ class Diagnostics:
             return
         others_wait = timer.given is None and timer.of_workers
         if rank == 0 and others_wait and (text := self._slow.find(timer.of_workers)):
-            warnings.warn(text, stacklevel=2)
+            warn(text, stacklevel=2)
         self._compare_samples(rank, own, peers)
         if any(other.notes != own.notes for other in peers.values()):
             for what, text in self.notes[0].items():
@@ -147,7 +150,7 @@ class Diagnostics:
                 "Write less often, apply a mask in the forward pass, or use streaming()",
                 "Use --method streaming",
             )
-            warnings.warn(
+            warn(
                 f"the script has written parameters between steps {PATIENCE} times, and each such "
                 "write costs one broadcast of the model in fp32. "
                 f"{how}, whose fp16 messages need no reference",
@@ -157,7 +160,7 @@ class Diagnostics:
     def warn_once(self, what: str, text: str) -> None:
         if what not in self._warned:
             self._warned.add(what)
-            warnings.warn(text, stacklevel=3)
+            warn(text, stacklevel=3)
 
 
 class SlowRanks:

@@ -9,9 +9,8 @@ import math
 from collections.abc import Iterator
 
 from consensus_opt._advice import advice, identical_workers
+from consensus_opt._log import LOG
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import has_setting
-from consensus_opt.rounds.monitoring.run_log import LOG
 
 _MANY_WORKERS = 48
 """Between 32 workers, which end at DDP's loss, and 64, which do not."""
@@ -42,13 +41,6 @@ def _found(context: Context) -> Iterator[tuple[str, str]]:
     optimizer = context.engine.base_optimizer
     name = type(optimizer).__name__
     workers = context.transport.size
-    if context.method.translate and has_setting(optimizer, "trust_coef"):
-        yield (
-            "trust ratio",
-            f"{name} scales its updates by a trust ratio, and diverges if its rate is raised. So "
-            "the workers' mean moves less than DDP's model, and may end worse. Use "
-            f"{identical_workers()}, which keeps all workers identical, or SGD with momentum",
-        )
     if context.method.translate and any(g.get("lr") is None for g in optimizer.param_groups):
         yield (
             "no rate",

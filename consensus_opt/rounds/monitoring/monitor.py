@@ -54,6 +54,7 @@ class Monitor:
     def start(self, context: Context, state: State) -> None:
         """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context)
+        self.log.rescaled = context.diagnostics.rescaled
         self._limited = state.steering.limited
         self.start_log(context, state)
         if (steering := context.method.steering) is not None and steering.rule.measures_motion:

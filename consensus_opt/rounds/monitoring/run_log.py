@@ -8,27 +8,27 @@ from __future__ import annotations
 import logging
 import sys
 import time
-import warnings
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import fields, is_dataclass, replace
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
-from quantiphy import Quantity
 from torch import Tensor
 
-from consensus_opt.methods import Method, recipes
+from consensus_opt._log import LOG as LOG
 from consensus_opt.rounds.monitoring import gradient_sample
 from consensus_opt.rounds.monitoring._job import JobDescription
+from consensus_opt.rounds.monitoring._rescaled import Rescaled
+from consensus_opt.rounds.monitoring._wording import Summary, start_line
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 
-LOG = logging.getLogger("consensus_opt")
 ADVICE = (
     "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
     "train() afterwards (under DeepSpeed, that optimizer is consensus_of(engine))"
 )
 _SPARSE_INTERVAL = 16
-_USUAL_ERRORS = {2: "40%", 4: "11%", 8: "0.6%"}
-"""The quantization error of normally distributed gradients, by their bits."""
+_JUDGED_ROUNDS = 100
+"""The summary judges the distance by this many rounds, because that of one round is noisy."""
 _CAUSES = (
     "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "
     "optimizer state that differs between ranks (also after join()), a step that only some ranks "
@@ -43,19 +43,6 @@ class Difference(NamedTuple):
 
     step: int
     text: str
-
-
-class _Stderr(logging.Handler):
-    """Prints the package's lines unless the script has set up a handler that gets them."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        has_other = len(LOG.handlers) > 1 or (LOG.propagate and logging.root.handlers)
-        if not has_other and sys.stderr:
-            print(self.format(record), file=sys.stderr, flush=True)
-
-
-LOG.addHandler(_Stderr())
-LOG.setLevel(LOG.level or logging.INFO)
 
 
 class RunLog:
@@ -92,6 +79,8 @@ class RunLog:
         self._finished_at = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
+        self._over_target: deque[float] = deque(maxlen=_JUDGED_ROUNDS)  # distance / target
+        self.rescaled = Rescaled()
         self.unread_checks: set[Callable[[], Difference | None]] = set()
         self._difference: Difference | None = None  # the first one
         self.missing_mean: Callable[[], str] | None = None
@@ -110,6 +99,7 @@ class RunLog:
         # What only consensus-opt run counts.
         self.final_average_bytes = 0
         self._ddp_gradient_bytes = 0
+        self._ddp_first_step_bytes = 0  # the part of these that was sent before the first update
         self._ddp_broadcast_bytes = 0
         # Times.
         self._started = 0.0  # by the wall clock; the others are by the monotonic one
@@ -155,7 +145,7 @@ class RunLog:
         self._gradient_bits = job.method.gradient_bits
         self._total_steps_example = total_steps_example
         self._trainer = trainer
-        sentences = [_start_line(job, trainer), self.start_note, advice]
+        sentences = [start_line(job), self.start_note, advice]
         self._print(logging.INFO, " ".join(filter(None, sentences)))
 
     def set_rank(self, job: JobDescription) -> None:
@@ -202,6 +192,8 @@ class RunLog:
         """Count what DDP itself has sent between the workers."""
         self._ddp_gradient_bytes += gradient_bytes
         self._ddp_broadcast_bytes += broadcast_bytes
+        if not self._steps:
+            self._ddp_first_step_bytes += gradient_bytes
 
     @property
     def _averaged_bytes(self) -> int:
@@ -253,6 +245,8 @@ class RunLog:
         self._last_step = time.monotonic()
         if record.distance_source == "sketch":
             self._measured = record
+        if record.distance is not None and record.target:
+            self._over_target.append(record.distance / record.target)
         self._awaits_push &= not record.pushed
         record = replace(
             record,
@@ -324,34 +318,23 @@ class RunLog:
                 self._print(logging.WARNING, text)
 
     def _summary(self) -> str:
-        found = self.figures()
-        text = f"Since step {self._first_clock}, this" if self._first_clock else "This"
-        text += f" process sent {_size(found['bytes_sent'])}"
-        if ddp := self._ddp_bytes:
-            text += f" ({found['bytes_sent'] / ddp:.1%} of DDP's {_size(ddp)})"
-        text += f" in {_counted(self._rounds, 'step' if self._are_identical else 'round')}"
-        if self._exchanges != self._rounds:
-            text += f" with {_counted(self._exchanges, 'exchange')}"
-        text += f", and spent {found['wait_share']:.1%} of its time waiting for communication."
-        if averaged := self._averaged_bytes:
-            text += f" Gradients that were still averaged between workers took {_size(averaged)}."
-        if broadcast := self._ddp_broadcast_bytes:
-            text += f" In addition, DDP broadcast {_size(broadcast)} of parameters and buffers."
-        if (measured := self._measured) is not None:
-            when = "" if measured is self._last else f" at step {measured.step}"
-            target = f", and its target was {found['target']:.3g}" if "target" in found else ""
-            text += f" The consensus distance{when} was {found['distance']:.3g}{target}."
-        if "push" in found:
-            text += f" The last push was {found['push']:.3g}."
-        if final := self.final_average_bytes:
-            text += f" The final average took another {_size(final)}, and made the workers equal."
-        if (error := found.get("quantization_error")) is not None:
-            text += f" The quantization error was {error:.1%} of the gradient's norm."
-            if (usual := _USUAL_ERRORS.get(self._gradient_bits or 0)) is not None:
-                text += f" About {usual} is usual with {self._gradient_bits} bits."
-        if self._difference is not None:
-            text += f" {self._difference.text}"
-        return text
+        measured = self._measured
+        return Summary(
+            figures=self.figures(),
+            first_clock=self._first_clock,
+            exchanges=self._exchanges,
+            are_identical=self._are_identical,
+            gradient_bits=self._gradient_bits,
+            ddp_step_bytes=self._ddp_step_bytes,
+            first_step_bytes=self._ddp_first_step_bytes // self._ranks_per_node,
+            broadcast_bytes=self._ddp_broadcast_bytes,
+            final_average_bytes=self.final_average_bytes,
+            measured_at=None if measured is None or measured is self._last else measured.step,
+            over_target=tuple(self._over_target),
+            limit=None if measured is None else measured.limit,
+            rescaled=self.rescaled,
+            difference="" if self._difference is None else self._difference.text,
+        ).text()
 
     def _final_warnings(self) -> list[str]:
         last, texts = self._last, []
@@ -375,49 +358,5 @@ class RunLog:
         return texts
 
     def _print(self, level: int, text: str) -> None:
-        if self._is_rank_0 and LOG.disabled and level == logging.WARNING:  # as by dictConfig()
-            warnings.warn(text, stacklevel=1)
-        elif self._is_rank_0:
+        if self._is_rank_0:
             LOG.log(level, "consensus_opt: %s", text)
-
-
-def _start_line(job: JobDescription, trainer: str) -> str:
-    ranks = _counted(job.ranks_per_worker, "rank")
-    text = (
-        f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "
-        f"(backend {job.backend}) with {_short(job.method)}."
-    )
-    if job.method.gradient_bits and job.workers > 1:
-        text += f" The workers send their gradients in {job.method.gradient_bits} bits."
-    if job.method.translate and job.workers > 1:
-        text += f" It may rescale {trainer}'s settings."
-    return text
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
-def _size(number: float) -> str:
-    return Quantity(number, "B").render(prec=2)
-
-
-def _short(method: Method) -> str:
-    """Return the name of a method, with the settings that differ from its recipe's defaults."""
-    graph = {} if method.topology is None else {"topology": method.topology}
-    try:
-        default = getattr(recipes, method.name)(**graph)
-    except (TypeError, ValueError):  # the recipe needs another argument, or refuses this graph
-        return str(method)
-    named = (f"{name}={value!r}" for name, value in graph.items())
-    changed = ", ".join([*named, *_differences(method, default)])
-    return f"{method.name} [{changed}]" if changed else method.name
-
-
-def _differences(given: object, default: object, name: str = "") -> Iterator[str]:
-    if is_dataclass(given) and type(given) is type(default):
-        for each in (field.name for field in fields(given)):
-            path = f"{name}.{each}".lstrip(".")
-            yield from _differences(getattr(given, each), getattr(default, each), path)
-    elif given != default:
-        yield f"{name}={given!r}"

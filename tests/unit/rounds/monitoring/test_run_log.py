@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import gc
 import logging
+import re
+from functools import partial
+from typing import Any
 
 import pytest
+import torch
 
 from consensus_opt import (
     ConsensusOptimizer,
@@ -20,6 +24,7 @@ from consensus_opt import (
     streaming,
 )
 from consensus_opt.methods import recipes
+from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import random_rows, stacked
 
 
@@ -211,3 +216,70 @@ def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> Non
     for optimizer in first, resumed, stopped_early, critic, generator:
         optimizer.log_summary()
     assert [each.message for each in caplog.records if each.levelno > logging.INFO] == []
+
+
+@pytest.mark.parametrize(
+    ("method", "verdict"),
+    [
+        (controlled_streaming(), "That is healthy"),
+        (controlled_streaming(tolerance=0.02, max_exchanges=1), "too far.*limit max_exchanges=1"),
+        (streaming(), "No target was set"),
+    ],
+    ids=["healthy", "limited", "no target"],
+)
+@pytest.mark.filterwarnings("ignore:the consensus distance")
+def test_the_summary_judges_the_distance(
+    method: Method, verdict: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    trained(method, 30).log_summary()
+    assert re.search(f"The consensus distance was [^A-Z]*[A-Za-z ]*{verdict}", caplog.text)
+
+
+@pytest.mark.parametrize(
+    ("inner", "first", "summary"),
+    [
+        (SGD, [], None),
+        (ADAM, [], None),  # beta2 is above its cap, and the learning rate is at its peak
+        (
+            partial(torch.optim.AdamW, lr=0.01, betas=(0.9, 0.9**4)),
+            ["step 1, rescaling divided the weight decay by 2 and raised beta2 from 0.6561"],
+            "Rescaling divided the weight decay by up to 2 and raised beta2 from 0.6561 to 0.9.",
+        ),
+    ],
+    ids=["SGD", "Adam", "AdamW"],
+)
+def test_the_log_names_only_what_was_rescaled(
+    inner: Any, first: list[str], summary: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    Run(streaming(), 4, inner).train(3).optimizer.log_summary()
+    said = [line for line in caplog.messages if "escal" in line]
+    expected = [*first, summary] if summary else []
+    assert len(said) == len(expected)
+    assert all(part in line for part, line in zip(expected, said, strict=True))
+
+
+def test_the_log_names_the_step_in_which_the_rate_first_rises(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    run = Run(streaming(), 4, ADAM).train(2)
+    for lr in 0.008, 0.001:
+        run.optimizer.param_groups[0]["lr"] = lr
+        run.train(1)
+    run.optimizer.log_summary()
+    assert caplog.text.count("rescaling multiplied") == 1
+    assert "In step 3, rescaling multiplied the learning rate by 1.25." in caplog.text
+    assert "Rescaling multiplied the learning rate by up to 2." in caplog.text
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+def test_the_summary_explains_what_ddp_has_sent_in_the_first_step(
+    passes: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    x, optimizer = stacked(random_rows(4, 1000), local_sgd(4), lr=0.1)
+    optimizer._keeper.monitor.log.count_ddp(passes * 24000, 0)
+    for step in range(4):
+        x.grad = random_rows(4, 1000, seed=step)
+        optimizer.step()
+    optimizer.log_summary()
+    assert f"took {24 * passes} kB, all in the first step." in caplog.text
+    assert ("DDP would have sent 192 kB" in caplog.text) == (passes == 2)

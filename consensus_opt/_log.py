@@ -1,0 +1,93 @@
+"""Gets the package's lines and warnings to the user, whatever a script has set up for its own.
+
+Trainers replace ``print``, disable other loggers and ignore all warnings, without a thought of this
+package. Only a setting that names the package, or one of its messages, silences it.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import warnings
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+_PACKAGE = "consensus_opt"
+
+
+class _Logger(logging.Logger):
+    """Follows its own level, and writes to standard error what no handler of the script takes."""
+
+    def isEnabledFor(self, level: int) -> bool:
+        return level >= self.getEffectiveLevel()
+
+    def handle(self, record: logging.LogRecord) -> None:
+        if self.filter(record) and not _hand_over(self, record):
+            write(record.getMessage())
+
+
+def _hand_over(logger: logging.Logger, record: logging.LogRecord) -> bool:
+    """Give a record to the handlers; tell whether one has taken it, or was meant to decide that."""
+    is_taken = logger is not logging.root and bool(logger.handlers)
+    for handler in logger.handlers:
+        if record.levelno >= handler.level and handler.handle(record):
+            is_taken = True
+    if logger.propagate and logger.parent is not None:
+        return _hand_over(logger.parent, record) or is_taken
+    return is_taken
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return one of the package's loggers, which the script may have created and configured."""
+    logger = logging.getLogger(name)
+    logger.__class__ = _Logger
+    return logger
+
+
+LOG = get_logger(_PACKAGE)
+LOG.setLevel(LOG.level or logging.INFO)
+
+
+def write(line: str) -> None:
+    """Write a line to standard error, in one piece and without ``print``."""
+    with suppress(AttributeError, ValueError):  # there is no stream, or it is closed
+        sys.stderr.write(f"{line}\n")
+        sys.stderr.flush()
+
+
+def warn(text: str, stacklevel: int = 1) -> None:
+    """Issue a ``UserWarning``, or log it if the script hides or logs all warnings."""
+    if _belongs_in_log(text):
+        _log_once(text)
+    else:
+        warnings.warn(text, stacklevel=stacklevel + 1)
+
+
+def _belongs_in_log(text: str) -> bool:
+    matching = [each for each in warnings.filters if _matches(each, text)]
+    if any(action == "ignore" and _is_specific(*rest) for action, *rest in matching):
+        return False
+    action = matching[0][0] if matching else "default"
+    is_captured = getattr(warnings.showwarning, "__module__", None) == "logging"
+    return action == "ignore" or (is_captured and action != "error")
+
+
+def _matches(entry: Any, text: str) -> bool:
+    _, message, category, module, _ = entry
+    is_for_us = not _is_narrow(module) or _PACKAGE in getattr(module, "pattern", module)
+    return issubclass(UserWarning, category) and is_for_us and (not message or message.match(text))
+
+
+def _is_specific(message: Any, _: type, module: Any, __: int) -> bool:
+    return _is_narrow(message) or _is_narrow(module)
+
+
+def _is_narrow(pattern: Any) -> bool:
+    """Tell whether a filter's pattern leaves anything out; Python's own filters hold plain text."""
+    return isinstance(pattern, str) or (pattern is not None and not pattern.match(""))
+
+
+@cache
+def _log_once(text: str) -> None:
+    LOG.warning("consensus_opt: %s", text)
