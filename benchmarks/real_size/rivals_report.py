@@ -173,7 +173,9 @@ def _panel(runs: Sequence[Run], found: Timed, axes: Any) -> None:
             line = "s:" if contender.flags else "o-"
         label = _name(contender).strip("`")
         axes.plot(minutes, values, line, color=_COLOURS[contender.method], label=label)
-    labels = {"xlabel": "minutes", "ylabel": "validation loss after each quarter"}
+    if baseline := run_of(FP32.job(race.task, race.seed), runs):
+        axes.axhline(baseline["val_loss"][-1], color=_COLOURS["fp32"], linewidth=0.6)
+    labels = {"xlabel": "estimated minutes", "ylabel": "validation loss after each quarter"}
     report.style(axes, race.title, xscale="log", **labels)
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter(lambda x, _: f"{x:g}" if f"{x:e}"[0] in "25" else "")

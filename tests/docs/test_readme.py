@@ -62,12 +62,41 @@ def minutes_to_loss(title: str) -> dict[str, str]:
 
 def test_the_headline_has_the_times_of_the_default_method_and_of_its_rivals() -> None:
     times = minutes_to_loss("GPT, torchrun, 45 Mbit/s")
-    shown = (times[name] for name in ("`controlled_streaming()`", "PowerSGD in bf16", "fp16"))
-    assert has_figures(README, "from scratch", "45")
-    assert has_figures(README, "reached DDP's loss", *shown)
-    assert has_figures(README, "local SGD", times["local SGD"])
-    times = minutes_to_loss("ResNet-50, horovodrun, 80 Mbit/s")
-    assert has_figures(README, "ResNet-50", times["local SGD"], times["`controlled_streaming()`"])
+    shown = (
+        times[each] for each in ("fp32", "fp16", "PowerSGD in bf16", "`controlled_streaming()`")
+    )
+    columns = "| DDP | fp16 hook | tuned PowerSGD | `controlled_streaming()` |"
+    assert f"| estimated minutes to DDP's loss {columns}" in README
+    assert has_figures(README, "two CPU nodes", "45", *shown)
+
+
+def test_the_results_give_the_measured_seconds_beside_the_computed_minutes() -> None:
+    runs = store.read(report.KEPT)
+    page = " ".join((ROOT / "docs" / "results.md").read_text().split())
+
+    def seconds(method: str, **job: object) -> int:
+        (run,) = (
+            each
+            for each in store.select(runs, method=method, **job)
+            if "exact" not in each["flags"]
+        )
+        return round(run["seconds"])
+
+    def both(seed: int) -> list[int]:
+        methods = "controlled_streaming", "PowerSGD"
+        return [seconds(each, task="gpt", mbit=45, seed=seed) for each in methods]
+
+    assert "streaming's job took {} seconds and PowerSGD's {}.".format(*both(2)) in page
+    assert "they took {} and {}.".format(*both(0)) in page
+    race = "ResNet-50, horovodrun, 80 Mbit/s"
+    local, streamed = (seconds(each, race=race) for each in ("local_sgd", "controlled_streaming"))
+    assert f"took {local} seconds and streaming's {streamed}," in page
+
+
+def test_the_recipes_give_the_range_of_streamings_bytes() -> None:
+    results = (ROOT / "docs" / "results.md").read_text()
+    shares = [int(each) for each in re.findall(r"\| 1/(\d+); \d+% \|", results)]
+    assert f"1/{min(shares)} to 1/{max(shares)} of" in (ROOT / "docs" / "recipes.md").read_text()
 
 
 def test_the_table_has_the_methods_and_speeds_of_plan() -> None:
