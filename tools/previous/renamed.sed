@@ -13,3 +13,11 @@ s/list\(_runs\(bucket, rank, ranks, owner, owners\)\)/[each.runs(rank)[owner] fo
 # This refusal is gone, as the changelog says: a checkpointed layer may begin to repeat under ZeRO.
 # The check is left out here, because its failure would end a job that fifty tests share.
 /pytest\.raises\(RuntimeError, match=r"second gradient/,+1d
+
+# The files of the prefix have a folder of their own, and so have DeepSpeed's checkpoints.
+s/^(\s*from consensus_opt)\.integrations\.autopatch import _switch\b/\1._prefix import patches as _switch/
+s/(import patches as _switch), _switch_(job|notices)$/\1, \2 as _switch_\2/
+s/\.integrations\.autopatch\._switch_step\b/._prefix.hidden_optimizer/
+s/\.integrations\.autopatch\._switch_(options|deepspeed_memory)\b/._prefix.\1/
+s/(\.integrations\.deepspeed) import _layout as layout$/\1._checkpoints import layout/
+s/(\.integrations\.deepspeed)\._(identical_files|legacy_links)\b/\1._checkpoints.\2/
