@@ -27,7 +27,7 @@ from consensus_opt.transports.tensors import local
 
 _CLASS = re.compile(r"(?<![A-Z])LAR[SC]|Lar[sc](?![a-z])|(?<![A-Za-z])lar[sc](?![a-z])")
 _SETTING = re.compile(r"_?(trust_?(coef|ratio|factor)|lar[sc]_)")
-_USUAL_SETTING = re.compile(r".*(lr|rate|momentum|decay|dampening|eps)")
+_USUAL_SETTINGS = ("lr", "initial_lr", "momentum", "weight_decay", "dampening", "eps")
 _TENSORS, _MIN_VALUES, _ATTEMPTS = 32, 16, 16
 """The tensors that are sampled, the values that each needs, and the updates that are examined."""
 _LINEAR = 1e-3
@@ -116,7 +116,7 @@ class TrustRatio:
             return None
         new = residual(update, others)
         rounding = torch.finfo(seen.tensor.dtype).eps ** 2 * float(np.square(seen.x).sum())
-        if not _LINEAR * new > 100 * rounding:
+        if not _LINEAR * new > rounding:
             return None
         if residual(update, [seen.gradient, *others]) > _LINEAR * new:
             self.is_found = False
@@ -136,7 +136,7 @@ class TrustRatio:
             value
             for each in self._parts
             for name, value in _settings(each)
-            if isinstance(value, float) and not _USUAL_SETTING.match(name)
+            if isinstance(value, float) and name not in _USUAL_SETTINGS
         ]
         small = [value for value in values if 0 < value <= _LARGEST_COEFFICIENT]
         return bool(scaled) and any(all(_has_share(s, value) for s in scaled) for value in small)
