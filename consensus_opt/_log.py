@@ -66,7 +66,7 @@ def warn(text: str, stacklevel: int = 1) -> None:
 
 def _belongs_in_log(text: str) -> bool:
     matching = [each for each in warnings.filters if _matches(each, text)]
-    if any(action == "ignore" and _is_specific(*rest) for action, *rest in matching):
+    if any(map(_ignores_by_name, matching)):
         return False
     action = matching[0][0] if matching else "default"
     is_captured = getattr(warnings.showwarning, "__module__", None) == "logging"
@@ -79,8 +79,9 @@ def _matches(entry: Any, text: str) -> bool:
     return issubclass(UserWarning, category) and is_for_us and (not message or message.match(text))
 
 
-def _is_specific(message: Any, _: type, module: Any, __: int) -> bool:
-    return _is_narrow(message) or _is_narrow(module)
+def _ignores_by_name(entry: Any) -> bool:
+    action, message, _, module, _ = entry
+    return action == "ignore" and (_is_narrow(message) or _is_narrow(module))
 
 
 def _is_narrow(pattern: Any) -> bool:

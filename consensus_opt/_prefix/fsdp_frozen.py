@@ -41,7 +41,7 @@ class FrozenGroups:
         """Remember a group that has the script's mesh, and how to give it another."""
         self._groups[group] = construct
 
-    def watch(self, modules: Iterable[nn.Module]) -> None:
+    def watch(self, modules: Iterable[Any]) -> None:
         """Follow the passes and loads of these modules, unless all their parameters are trained."""
         for module in modules:
             if not all(each.requires_grad for each in module.parameters()):

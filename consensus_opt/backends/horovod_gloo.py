@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import threading
-import warnings
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 import torch.distributed as dist
 
 from consensus_opt._advice import advice
+from consensus_opt._log import warn
 from consensus_opt.backends import horovod_join, process_groups
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.horovod import (
@@ -100,7 +100,7 @@ class _Job(HorovodTransport):
 def _warn_of_fallback(problem: str) -> None:
     if not _HAS_WARNED.is_set():
         _HAS_WARNED.set()
-        warnings.warn(
+        warn(
             f"rounds go through Horovod, and wait for its cycles, because {problem}. Start with "
             "horovodrun --network-interface NAME, and open the TCP ports between the nodes"
             + advice('; or pass transport="horovod" to hvd.DistributedOptimizer'),

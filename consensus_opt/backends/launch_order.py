@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import json
 import os
-import warnings
 from collections import Counter
 from collections.abc import Iterable
 from functools import cache
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
+from consensus_opt._log import warn
 from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
@@ -118,4 +118,4 @@ def warn_of_unordered_nccl(
 
 @cache
 def _warn_once(warning: str) -> None:
-    warnings.warn(warning, stacklevel=2)
+    warn(warning, stacklevel=2)

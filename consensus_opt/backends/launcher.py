@@ -10,13 +10,14 @@ from __future__ import annotations
 import os
 import re
 import sys
-import warnings
 from dataclasses import dataclass
 from multiprocessing import parent_process
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
+
+from consensus_opt._log import warn
 
 
 @dataclass(frozen=True)
@@ -264,13 +265,13 @@ def warn_of_idle_tasks() -> None:
     tasks, launch = os.environ.get("SLURM_NTASKS", "1"), place()
     several = [each for each in _present().values() if each.size > 1]
     if tasks != "1" and (launch is None or _typed_into_slurm_shell()):
-        warnings.warn(
+        warn(
             f"Slurm has reserved {tasks} tasks, and this process trains alone; for {tasks} "
             "workers start it with srun python train.py",
             stacklevel=2,
         )
     elif launch and launch.size == 1 and several:
-        warnings.warn(
+        warn(
             f"{several[0].launcher} started {several[0].size} processes, and this one trains "
             f"alone, because {launch.variable} is 1; if that variable is inherited, unset it",
             stacklevel=2,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import warnings
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -20,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from consensus_opt._log import warn
 from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.patching import patched, require
@@ -102,7 +102,7 @@ def make(
 def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
     """Return :func:`of_worker` for workers of ``size`` consecutive ranks; collective."""
     if (local_size() or 1) % size == 0 and (dist.get_rank() - local_rank()) % size:
-        warnings.warn(
+        warn(
             f"a worker is {size} consecutive ranks, and the launcher has spread these over several "
             "nodes, so gradients cross the network in every step; start the job with mpirun "
             "--map-by slot or srun --distribution=block",

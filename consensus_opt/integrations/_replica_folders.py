@@ -8,11 +8,11 @@ drafts are found by the mark that each folder of a save holds.
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from consensus_opt._log import warn
 from consensus_opt.checkpoint import _drafts
 from consensus_opt.checkpoint._marks import shared_mark
 from consensus_opt.checkpoint.files import replacing
@@ -76,7 +76,7 @@ def to_load(parent: Path, replica: int) -> tuple[Path, Path]:
     found = _of_latest_save(parent, replica % saved)
     own = folder(parent, replica % saved)
     if found is None and own.exists():
-        warnings.warn(
+        warn(
             f"{own} is of another save than {first}, so this replica loads the second; to continue "
             "exactly, save on all replicas together, and copy the folder as a whole",
             stacklevel=4,

@@ -14,13 +14,13 @@ folder each (``_replica_folders.py``).
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor, nn
 
+from consensus_opt import _log
 from consensus_opt.checkpoint import model_state, read, worker_name, write
 from consensus_opt.integrations import _worker_marks
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
@@ -228,7 +228,7 @@ def load_own_state(
         load_mean()
         state.update(saved)
         if changed := model_state.fill(state, model.state_dict()):
-            warnings.warn(
+            _log.warn(
                 f"{len(changed)} frozen tensors, such as {changed[0]!r}, differ from those of the "
                 "run that saved, and the checkpoint does not restore them; to continue that run, "
                 "build the model from the same base, in the same dtype",
@@ -240,7 +240,7 @@ def load_own_state(
 
 def warn(place: object) -> None:
     """Warn that a worker's file is missing, so that it starts from the mean model."""
-    warnings.warn(
+    _log.warn(
         f"there is no {place}: this worker starts from the mean model and the optimizer state of "
         "worker 0; resume with as many workers as saved the checkpoint to continue exactly",
         stacklevel=3,

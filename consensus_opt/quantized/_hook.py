@@ -4,7 +4,6 @@ This module does not postpone its annotations, because DDP rejects a hook whose 
 strings.
 """
 
-import warnings
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import count
@@ -19,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from consensus_opt._advice import advice, as_flag
+from consensus_opt._log import warn
 from consensus_opt.backends.ddp import between_workers
 from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -127,7 +127,7 @@ class QuantizedState:
         warning = one_worker_warning(job, _spell)
         if warning and not self._has_warned:
             self._has_warned = True
-            warnings.warn(warning, stacklevel=1)
+            warn(warning, stacklevel=1)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()

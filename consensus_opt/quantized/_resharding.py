@@ -9,13 +9,13 @@ outcome, so other jobs do not block. Residuals that are loaded later than that s
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt._log import warn
 from consensus_opt.quantized._columns import BLOCK, Run
 from consensus_opt.quantized._layout import Layout, Recut
 from consensus_opt.quantized._residuals import ErrorFeedback
@@ -63,7 +63,7 @@ def _drop_unmoved(layout: Layout, residuals: ErrorFeedback) -> None:
         residuals.means.take(each.other.residual_name)
         dropped = residuals.sent.take(each.other.residual_name)
         if dropped:
-            warnings.warn(
+            warn(
                 "some loaded residuals of quantized gradients now belong to other ranks, and start "
                 "at zero, which costs one step's rounding; to keep them, load the state on all "
                 "ranks before the first backward pass",

@@ -12,7 +12,6 @@ import importlib
 import json
 import os
 import re
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -20,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from consensus_opt._log import warn
 from consensus_opt.errors import integer, seconds
 from consensus_opt.integrations import from_json
 from consensus_opt.integrations.from_json import BLOCK as BLOCK
@@ -180,7 +180,7 @@ def consensus(config: Mapping[str, Any], workers: int | None = None) -> tuple[Me
     if is_auto(block.get("total_steps")) and isinstance(scheduled, int):
         options["total_steps"] = scheduled
     for key in {*OPTIONS, *from_json.keys_of(block)} & config.keys() - block.keys():
-        warnings.warn(f'"{key}" has no effect beside the "{BLOCK}" block; move it in', stacklevel=1)
+        warn(f'"{key}" has no effect beside the "{BLOCK}" block; move it in', stacklevel=1)
     return method, options
 
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import warnings
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeAlias
 
+from consensus_opt._log import warn
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.patching import after_import
 
@@ -80,7 +80,7 @@ def _warn_of_unread_blocks(engine_class: Any) -> None:
     def checked(engine: Any, *args: Any, **kwargs: Any) -> None:
         config = getattr(kwargs.get("config_class"), "_param_dict", kwargs.get("config"))
         for path in block.similar_keys(config):
-            warnings.warn(
+            warn(
                 f"{path!r} in the DeepSpeed configuration was not read, and has no effect; write "
                 'the block at the top level as "consensus": {"method": ...}, and create the engine '
                 "with deepspeed.initialize(...) after 'import consensus_opt'; under Lightning use "

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import functools
 import sys
-import warnings
 from typing import Any
 
+from consensus_opt._log import warn
 from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
 from consensus_opt.patching import after_import, require
 
@@ -49,7 +49,7 @@ def _check_plugins(accelerator_class: Any) -> None:
             if "transformers.trainer" in sys.modules:
                 require("transformers", sys.modules["transformers.trainer"], "deepspeed_init")
         elif BLOCK in given and not deepspeed_config(accelerator):
-            warnings.warn(
+            warn(
                 f"Accelerate runs without DeepSpeed ({accelerator.distributed_type.value}), so the "
                 f"{BLOCK!r} block is not read; remove cpu=True, and start with a launcher",
                 stacklevel=2,

@@ -12,13 +12,13 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 from __future__ import annotations
 
 import importlib
-import warnings
 from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
+from consensus_opt._log import warn
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import _config as configuration
@@ -86,7 +86,7 @@ def start(
         return _plain_engine(arguments, config)
     if arguments.get("optimizer") is None and block.at(config, "optimizer.type") is None:
         if block.BLOCK in config:
-            warnings.warn(
+            warn(
                 "there is no optimizer, so this engine can only evaluate, and the 'consensus' "
                 'block is not used; to train, pass optimizer= or write "optimizer": {"type": ...}',
                 stacklevel=3,

@@ -9,7 +9,6 @@ import math
 import os
 import re
 import sys
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,6 +16,7 @@ import torch
 from torch import nn
 
 from consensus_opt._advice import advice
+from consensus_opt._log import warn
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch.block import BLOCK, at
 from consensus_opt.integrations.from_json.values import SWITCHES
@@ -160,7 +160,7 @@ def _check_experts(experts: int, size: int, world: int) -> None:
             f"to be in one worker; write {setting} or a multiple of it"
         )
     if experts == world > 1:
-        warnings.warn(
+        warn(
             f"the model's experts span all {world} ranks (ep_size), so the job is one worker and "
             "trains as without consensus; for several workers pass a smaller ep_size",
             stacklevel=6,

@@ -7,7 +7,6 @@ model is computed from the master weights, so these take the new values while it
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt._log import warn
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.loads import Loads, checksums
 
@@ -70,7 +70,7 @@ class LoadedWeights(Loads):
 
     def _before_save(self, optimizer: Any) -> None:
         if optimizer.method.keeps and self._changed() and not self._has_state:
-            warnings.warn(
+            warn(
                 "a checkpoint of weights that were just loaded resets the outer optimizer or the "
                 "centre; to save other weights in between, call engine.save_16bit_model()",
                 stacklevel=1,

@@ -11,11 +11,11 @@ import dataclasses
 import inspect
 import json
 import re
-import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeGuard, TypeVar
 
+from consensus_opt._log import warn
 from consensus_opt.integrations.from_json.values import (
     EXPECTED,
     guess,
@@ -112,7 +112,7 @@ def _warn_of_empty_strings(key: str, value: object) -> None:
         for inner_key, each in value.items():
             _warn_of_empty_strings(inner_key, each)
     elif isinstance(value, str) and not value.strip():
-        warnings.warn(
+        warn(
             f"the {BLOCK} block has {spell(key, value)}, which is empty and counts as null; "
             f"write a value, or {spell(key, None)} if that is what you mean",
             stacklevel=1,

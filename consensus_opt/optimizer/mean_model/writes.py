@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import sys
-import warnings
 from collections.abc import Iterator
 
 import torch
 from torch import Tensor, nn
 
+from consensus_opt._log import warn
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.rounds.parameters import Inventory
@@ -34,7 +34,7 @@ class MeanModelWatch:
         with self._modes.training():
             changed, merged = self._changed(), self._merged_adapters()
         if changed:
-            warnings.warn(
+            warn(
                 f"{len(changed)} tensors of the mean model were changed after optimizer.eval() or "
                 f"inside averaged() ({', '.join(changed[:3])}), and this worker's own values now "
                 "replace them. To keep a change, such as loaded weights, make it after "
@@ -42,7 +42,7 @@ class MeanModelWatch:
                 stacklevel=1,
             )
         if any(self._merged.get(key, flag) != flag for key, flag in merged.items()):
-            warnings.warn(
+            warn(
                 "adapters are merged with one of the mean model and this worker's own, and "
                 "unmerged with the other, which changes frozen weights; call both merge_adapter() "
                 "and unmerge_adapter() between optimizer.eval() and optimizer.train()",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import product
@@ -12,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt._log import warn
 from consensus_opt.transports._cpu import SWITCH, is_built
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors._cpu_signs import SOURCE, CpuOperations
@@ -80,7 +80,7 @@ def check_kernels(
     except Exception as error:  # of Triton's import, its compiler, a C compiler or the driver
         fault = f"{type(error).__name__}: {str(error).strip()[-300:]}"
     if fault:
-        warnings.warn(
+        warn(
             f"the fused kernels for {purpose} do not work on {device} ({fault}). The run "
             "goes on with plain operations, which take longer. On a GPU the kernels need a C "
             f"compiler, and the Triton that comes with torch; {SWITCH}=0 does not try them",
