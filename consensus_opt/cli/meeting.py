@@ -26,9 +26,9 @@ from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.launcher import LaunchInfo, local_rank
 from consensus_opt.backends.node import LOOPBACK_ADVICE, inside_workers
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
-from consensus_opt.backends.stores import INTERFACE_VARIABLES, own_address_toward
+from consensus_opt.backends.stores import INTERFACE_VARIABLES, meet, own_address_toward
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _TORCH: Any = dist
 _GRACE = 3.0
@@ -60,6 +60,7 @@ class Rendezvous:
         self._engine = engine
         self._uses_torch = engine not in ("horovod", "mpi")
         self._timeout = timeout
+        self._store: Any = None
         self.advice = interface_advice(engine)
 
     def connect(self) -> BackendTransport:
@@ -94,6 +95,16 @@ class Rendezvous:
             values.cpu()  # waits for the GPU
             gather_numbers(world, [0])  # no rank closes its group while another uses it
         return "nccl" if node.waits_on_device and device == "cuda" else "gloo"
+
+    def spare_store(self, world: BackendTransport) -> Any:
+        """Return an empty store that no backend waits on, or None if there is none; collective."""
+        store = self._store
+        if store is None:
+            with suppress(ImportError):  # several nodes need psutil to choose its address
+                meeting = meet(world, range(world.size))
+                store = None if meeting.problem else meeting.store
+        name, *_ = gather_texts(world, f"spare/{time.time()}")  # torchrun's outlives a restart
+        return store and _TORCH.PrefixStore(name, store)
 
     @contextmanager
     def stage(self, task: str, advice: str, busy: float = 0.0) -> Iterator[None]:

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, QuantizedState, quantized_hook
-from consensus_opt._prefix import patches
 from consensus_opt.backends.ddp import WorkersOfDDP, local_gradients
 from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.cli._verify.job import VerifyJob
-from consensus_opt.cli._verify.model import PASSES, Model, Task
-from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import patched
+from consensus_opt.cli._verify.model import LOSS_SCALE, PASSES, Model, Task
+from consensus_opt.cli._verify.prefix import as_under_run
 from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
@@ -42,11 +41,13 @@ class Trained(NamedTuple):
         history: For each layer, its flattened weights after 0, 1, ... steps.
         shards: This rank's shard of each layer, if the engine shards the gradients.
         has_master_weights: Whether the optimizer has updated a copy of the weights in fp32.
+        fault: What a comparison of the ranks has found.
     """
 
     history: list[Tensor]
     shards: list[Shard] | None = None
     has_master_weights: bool = False
+    fault: str = ""
 
 
 Trainer: TypeAlias = Callable[[VerifyJob, Task], Trained]
@@ -55,22 +56,22 @@ Trainer: TypeAlias = Callable[[VerifyJob, Task], Trained]
 def ddp(job: VerifyJob, task: Task) -> Trained:
     """Train with DistributedDataParallel and a ``ConsensusOptimizer``."""
     transport = _shared(job, "torch", lambda: find_transport(job.timeout, None, job.replica_size))
-    model = Model(task, job.rank, job.device)
-    wrapper = _in_ddp(model)
+    model = Model(task, job)
+    wrapper = in_ddp(model)
     if not task.method.keeps_workers_identical:
         local_gradients(wrapper, transport.group if isinstance(transport, WorkersOfDDP) else None)
     inner = task.inner(model.parameters())
     optimizer = ConsensusOptimizer(inner, task.method, model=wrapper, transport=transport)
-    _fit(wrapper, optimizer, task)
+    _fit(job, wrapper, optimizer, task)
     return Trained(model.history())
 
 
 def hook(job: VerifyJob, task: Task) -> Trained:
     """Train with ``quantized_hook``, and with gradients that are views of DDP's buckets."""
-    model = Model(task, job.rank, job.device)
-    wrapper = _in_ddp(model, gradient_as_bucket_view=True)
+    model = Model(task, job)
+    wrapper = in_ddp(model, gradient_as_bucket_view=True)
     wrapper.register_comm_hook(QuantizedState(replica_size=job.replica_size), quantized_hook)
-    _fit(wrapper, task.inner(model.parameters()), task)
+    _fit(job, wrapper, task.inner(model.parameters()), task)
     return Trained(model.history())
 
 
@@ -86,11 +87,11 @@ def fsdp2(job: VerifyJob, task: Task) -> Trained:
             job.device.type, (job.workers, job.replica_size), mesh_dim_names=("replica", "shard")
         )
     mesh = job.connections["mesh"]
-    model = Model(task, job.rank, job.device)
+    model = Model(task, job)
     for module in *model.layers, model:
         fully_shard(module, mesh=mesh["shard"])
     optimizer = fsdp.consensus(model, task.inner(model.parameters()), task.method, mesh)
-    _fit(model, optimizer, task)
+    _fit(job, model, optimizer, task)
     history = model.history()
     close(job, optimizer)
     return Trained(history, [_rows_of_rank(job, shape) for shape in task.shapes])
@@ -113,11 +114,11 @@ def mpi(job: VerifyJob, task: Task) -> Trained:
         return group_into_workers(MPITransport(timeout=job.timeout), job.replica_size, local_rank())
 
     transport = _shared(job, "mpi", connect)
-    model = Model(task, job.rank, job.device)
+    model = Model(task, job)
     inner = task.inner(model.parameters())
     optimizer = ConsensusOptimizer(inner, task.method, model=model, transport=transport)
     optimizer.backward_passes_per_step = PASSES
-    _fit(model, optimizer, task)
+    _fit(job, model, optimizer, task)
     return Trained(model.history())
 
 
@@ -130,7 +131,7 @@ def horovod(job: VerifyJob, task: Task) -> Trained:
     transport = _shared(
         job, f"horovod {name}", lambda: connect(None, job.timeout, job.replica_size, name)
     )
-    model = Model(task, job.rank, job.device)
+    model = Model(task, job)
     optimizer = hvd.DistributedOptimizer(
         task.inner(model.parameters()),
         model.named_parameters(),
@@ -138,24 +139,16 @@ def horovod(job: VerifyJob, task: Task) -> Trained:
         method=task.method,
         transport=transport,
     )
-    _fit(model, optimizer, task)
+    _fit(job, model, optimizer, task)
     return Trained(model.history())
-
-
-@contextmanager
-def as_under_run(job: VerifyJob) -> Iterator[None]:
-    """Patch the libraries as ``consensus-opt run`` does, for the rest of this process."""
-    patches.start(f"bits=4,replica-size={job.replica_size}")
-    with patched(Connection, is_in_use=False):  # the patches would yield to the earlier rows
-        yield
 
 
 def unedited_ddp(job: VerifyJob, task: Task) -> Trained:
     """Train with plain DistributedDataParallel under ``consensus-opt run``."""
-    model = Model(task, job.rank, job.device)
+    model = Model(task, job)
     with as_under_run(job):
-        wrapper = _in_ddp(model)
-        _fit(wrapper, task.inner(model.parameters()), task)
+        wrapper = in_ddp(model)
+        _fit(job, wrapper, task.inner(model.parameters()), task)
     return Trained(model.history())
 
 
@@ -163,13 +156,13 @@ def unedited_horovod(job: VerifyJob, task: Task) -> Trained:
     """Train with plain Horovod under ``consensus-opt run``."""
     from consensus_opt.backends.horovod import hvd
 
-    model = Model(task, job.rank, job.device)
+    model = Model(task, job)
     inner = task.inner(model.parameters())
     with as_under_run(job):
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
         named = model.named_parameters()
         optimizer = hvd.DistributedOptimizer(inner, named, backward_passes_per_step=PASSES)
-        _fit(model, optimizer, task)
+        _fit(job, model, optimizer, task)
     return Trained(model.history())
 
 
@@ -191,21 +184,34 @@ def _shared(job: VerifyJob, name: str, connect: Callable[[], Transport]) -> Tran
     return transport
 
 
-def _in_ddp(model: Model, **options: Any) -> DDP:
+def in_ddp(model: Model, **options: Any) -> DDP:
+    """Wrap the model, with small buckets."""
     megabytes: Any = _BUCKET_BYTES / 2**20  # DDP takes a fraction, although it declares an int
     return DDP(model, bucket_cap_mb=megabytes, **options)
 
 
-def _fit(model: nn.Module, optimizer: Any, task: Task) -> None:
+def scaler_for(job: VerifyJob, task: Task) -> GradScaler:
+    """Return a scaler, which does nothing unless the task has overflows."""
+    return GradScaler(job.device.type, LOSS_SCALE, enabled=bool(task.overflows))
+
+
+def accumulate(model: nn.Module, optimizer: Any, scaler: GradScaler, step: int) -> None:
+    """Compute the gradients of a step, which the last of its passes averages."""
+    optimizer.zero_grad()
+    for number in range(PASSES):
+        is_last = number == PASSES - 1
+        getattr(model, "set_requires_gradient_sync", lambda _: None)(is_last)  # FSDP2
+        with model.no_sync() if isinstance(model, DDP) and not is_last else nullcontext():
+            scaler.scale(model(step, number)).backward()
+
+
+def _fit(job: VerifyJob, model: nn.Module, optimizer: Any, task: Task) -> None:
     """Take the task's steps, and a last forward pass that sees the final weights."""
+    scaler = scaler_for(job, task)
     for step in range(task.steps):
-        optimizer.zero_grad()
-        for number in range(PASSES):
-            is_last = number == PASSES - 1
-            getattr(model, "set_requires_gradient_sync", lambda _: None)(is_last)  # FSDP2
-            with model.no_sync() if isinstance(model, DDP) and not is_last else nullcontext():
-                model(step, number).backward()
-        optimizer.step()
+        accumulate(model, optimizer, scaler, step)
+        scaler.step(optimizer)
+        scaler.update()
     with torch.no_grad():
         model(task.steps, 0)
     if not task.method.keeps_workers_identical:

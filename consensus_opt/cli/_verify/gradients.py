@@ -6,8 +6,6 @@ of only some layers, and the cost of that hardly grows with the size of the job.
 
 from __future__ import annotations
 
-import zlib
-
 import torch
 from torch import Tensor
 
@@ -15,11 +13,10 @@ from consensus_opt import quantized_gradients
 from consensus_opt.cli._verify.engines import Shard, Trained, Trainer
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
-from consensus_opt.cli._verify.table import ranks_with
+from consensus_opt.cli._verify.ranks import compare_histories
 from consensus_opt.quantized._columns import has_column_scales
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._reference import Reference
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _SHAPES = (
     (300, 200),
@@ -47,7 +44,7 @@ def check(job: VerifyJob, train: Trainer, dtype: torch.dtype, bits: int = 4) -> 
     """Train, and return the first fault that this rank finds; collective."""
     task = Task(quantized_gradients(bits), dtype, _SHAPES, _STEPS, job.replica_size)
     trained = train(job, task)
-    between_ranks = _compare_ranks(job, trained.history)
+    between_ranks = compare_histories(job, trained.history, job.world.size)
     with_all_reduce = _compare_with_all_reduce(job, task, trained.history, _MOST_ERROR[bits])
     return between_ranks or _compare_with_reference(job, task, trained) or with_all_reduce
 
@@ -59,19 +56,6 @@ def check_simulation(job: VerifyJob, workers: int, dtype: torch.dtype, bits: int
         expected = _reference(task, layer, _whole(task, layer), workers, dtype)
         if fault := difference(found, expected.unsqueeze(1)):
             return f"layer {layer} differs from the reference {fault}"
-    return ""
-
-
-def _compare_ranks(job: VerifyJob, history: list[Tensor]) -> str:
-    """Name the ranks whose weights differ from those of most ranks; collective."""
-    places = [(step, layer) for step in range(_STEPS + 1) for layer in range(len(history))]
-    own = [zlib.crc32(history[layer][step].float().numpy().tobytes()) for step, layer in places]
-    texts = gather_texts(job.world, " ".join(map(str, own)))
-    for (step, layer), *checksums in zip(places, *map(str.split, texts), strict=True):
-        if len(set(checksums)) > 1:
-            rarest = min(reversed(checksums), key=checksums.count)
-            odd = ranks_with(rarest, checksums)
-            return f"layer {layer} differs between {odd} and the others after step {step}"
     return ""
 
 

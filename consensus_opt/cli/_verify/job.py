@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import platform
+import socket
 import sys
 import warnings
 from collections.abc import Iterator
@@ -23,6 +24,7 @@ from consensus_opt.backends.failure_detection import brief
 from consensus_opt.backends.launch_order import installed_versions
 from consensus_opt.backends.launcher import disagreement, local_rank, place
 from consensus_opt.backends.stores import machine
+from consensus_opt.cli._verify.roll_call import RollCall
 from consensus_opt.cli.meeting import Rendezvous, engine_of_launcher
 from consensus_opt.deprecation import moved
 from consensus_opt.rounds.monitoring.run_log import LOG
@@ -33,6 +35,10 @@ COMPILE_SECONDS = 240.0
 """The time beside the timeout that Triton and DeepSpeed may take to compile at their first use."""
 _REPLICA_SIZES = 16, 12, 8, 6, 5, 4, 3, 2, 1
 """For these, the mean of a worker's gradients is exact even if a GPU multiplies by ``1 / size``."""
+_TRY_MPI = (
+    "If no table follows, try MPI alone with the same launcher: "
+    "python -c 'from mpi4py import MPI; print(MPI.COMM_WORLD.allreduce(1))'"
+)
 _MODULES = {
     "torch": "torch.distributed",
     "deepspeed": "deepspeed",
@@ -54,6 +60,8 @@ class VerifyJob:
         replica_size: The number of consecutive ranks in a worker.
         connections: The transports and meshes that trainings share, because each communicator of
             NCCL costs time and memory.
+        hosts: The name of each rank's host.
+        roll_call: Finds the ranks that have died or hang.
     """
 
     device: torch.device
@@ -63,6 +71,8 @@ class VerifyJob:
     control: Transport = field(default_factory=SoloTransport)
     replica_size: int = 1
     connections: dict[Any, Any] = field(default_factory=dict)
+    hosts: list[str] = field(default_factory=lambda: [socket.gethostname()])
+    roll_call: RollCall = field(default_factory=RollCall)
 
     @property
     def rank(self) -> int:
@@ -115,18 +125,27 @@ def connect(engine: str | None, timeout: float) -> Iterator[VerifyJob]:
         return
 
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # as consensus-opt run does
-    os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")  # as the adapter's import does
+    chosen = engine or engine_of_launcher()
+    if chosen == "horovod":
+        with suppress(ImportError):  # connecting reports it
+            import_module(_MODULES[chosen])  # a script imports the adapter before hvd.init()
     # DeepSpeed calls deprecated collectives, about which torch warns in each step.
     warnings.filterwarnings("ignore", category=FutureWarning, module="torch.distributed")
     torch.set_num_threads(1)  # all ranks of a node compute their references at the same time
     _allow_more_sockets()
-    rendezvous = Rendezvous(launch, engine or engine_of_launcher(), timeout)
+    if launch.mpi and launch.rank == 0:  # if MPI crashes or keeps the GIL, this is all that shows
+        print(f"starting {launch.size} ranks of {launch.launcher}. {_TRY_MPI}", file=sys.stderr)
+    rendezvous = Rendezvous(launch, chosen, timeout)
     world = rendezvous.connect()
     with rendezvous.stage("exchange tensors", rendezvous.advice):
         world.timeout += COMPILE_SECONDS  # the duplicate waits for ranks that still compile
         control = world.duplicate()
         nodes = gather_texts(control, json.dumps([machine(), world.rank - local_rank()]))
-    yield VerifyJob(_device(), timeout, engine, world, control, replica_size_for(nodes))
+        hosts = gather_texts(control, socket.gethostname())
+        roll_call = RollCall(rendezvous.spare_store(world), world.rank, world.size)
+    size = replica_size_for(nodes)
+    yield VerifyJob(_device(), timeout, engine, world, control, size, {}, hosts, roll_call)
+    roll_call.close()
     with rendezvous.stage("shut down", "The rows above are complete."):
         gather_numbers(control, [0])  # a rank that exits would have the launcher end rank 0
         rendezvous.close()

@@ -5,7 +5,8 @@ The simulation shares its formulas with a real job, so only the reference finds 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -14,9 +15,10 @@ import torch
 from torch import Tensor
 
 from consensus_opt import Method, controlled_streaming, dppf, gossip_sgd, streaming
-from consensus_opt.cli._verify.engines import Trainer
+from consensus_opt.cli._verify.engines import Trained, Trainer
 from consensus_opt.cli._verify.job import VerifyJob
-from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
+from consensus_opt.cli._verify.model import CPU, Data, Task, difference, peaks, rounding, simulate
+from consensus_opt.cli._verify.ranks import compare_histories
 from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import reference
 
@@ -32,11 +34,29 @@ _PUSH = 0.5
 _SKETCH_ERROR = 0.1
 """DPPF divides its push by a distance that a sketch estimates, with an error of about 3 %."""
 _FLIPPED = 0.03
-"""The share of the weights that may differ on a GPU after one-bit messages.
+"""The share of a layer's weights that may differ on a GPU after one-bit messages.
 
 Its kernels may add in another order than the simulation. In rare cases that rounds a block's scale
-the other way, and the signs of that block differ from then on.
+the other way, and the signs of that block differ from then on. One block may always differ.
 """
+_LARGEST_FLIP = 2.0
+"""In units of the layer's spread, the farthest that any of its weights is from the workers' mean.
+
+With either sign, a weight stays within the spread.
+"""
+_TYPICAL_FLIP = 0.2
+"""The root mean square in those units: most weights of such a block keep their signs."""
+
+
+def comparing_nodes(train: Trainer) -> Trainer:
+    """Return a trainer that also requires the ranks of each worker to be bitwise identical."""
+
+    def compared(job: VerifyJob, task: Task) -> Trained:
+        trained = train(job, task)
+        fault = compare_histories(job, trained.history, job.replica_size)
+        return trained._replace(fault=fault)
+
+    return compared
 
 
 def check(
@@ -47,6 +67,7 @@ def check(
     *,
     is_sharded: bool = False,
     uses_adam: bool = False,
+    overflows: Sequence[int] = (),
 ) -> str:
     """Train, and compare this rank's weights with those of its simulated worker; collective."""
     rows = max(16, _BLOCKS // job.workers)
@@ -54,31 +75,48 @@ def check(
         shapes = [(rows - rows % job.replica_size, reference.BLOCK)] * _LAYERS
     else:
         shapes = [(rows, reference.BLOCK + layer) for layer in range(_LAYERS - 1)] + [(1, 7)]
-    task = Task(method, dtype, shapes, _steps(method), job.replica_size)
+    task = Task(method, dtype, shapes, _steps(method), job.replica_size, overflows=overflows)
     if uses_adam:
         task = replace(task, inner=partial(torch.optim.AdamW, lr=0.5, betas=(0.9, 0.95)))
     trained = train(job, task)
+    if trained.fault:
+        return trained.fault
     simulated = simulate(task, job.workers, job.device)
-    expected = torch.cat([layer[:, job.worker] for layer in simulated], -1)
-    found = torch.cat(trained.history, -1)
-    if method.pushes and is_sharded:  # shards have other sketches than the simulation
-        fault = _beyond_sketch(found, expected, 2 * _SKETCH_ERROR)
-    else:
-        fault = _difference(job, task, found, expected)
-    return fault and f"the weights differ from the simulation {fault}"
+    for layer, (found, workers) in enumerate(zip(trained.history, simulated, strict=True)):
+        if method.pushes and is_sharded:  # shards have other sketches than the simulation
+            error = 2 * _SKETCH_ERROR / math.sqrt(_LAYERS)  # the layers share a push equally
+            fault = _beyond_sketch(found, workers[:, job.worker], error)
+        else:
+            fault = _difference(job, task, found, workers, job.worker)
+        if fault:
+            return f"the weights differ from the simulation {fault}, in layer {layer}"
+    return ""
 
 
 def _steps(method: Method) -> int:
     return _CONTROLLED_STEPS if method == CONTROLLED.method else _STEPS
 
 
-def _difference(job: VerifyJob, task: Task, found: Tensor, expected: Tensor) -> str:
-    """Allow for the last bits, because a backend adds the workers in an order of its own."""
+def _difference(job: VerifyJob, task: Task, found: Tensor, workers: Tensor, worker: int) -> str:
+    """Compare one layer of a worker; ``workers`` has the shape ``(steps + 1, workers, size)``."""
+    workers = workers.float()
+    expected = workers[:, worker]
     precision = torch.float16 if task.method.compress == "fp16" else task.dtype
-    last_bits = 32 if precision == torch.float32 else 4
-    tolerance = last_bits * torch.finfo(precision).eps * float(expected.abs().max())
-    may_flip = task.method.compress == "1bit" and job.device.type == "cuda"
-    return difference(found, expected, tolerance, _FLIPPED * may_flip)
+    tolerance = rounding(precision) * peaks(workers)
+    if task.method.compress == "1bit" and job.device.type == "cuda":
+        spread = peaks(workers - workers.mean(1, keepdim=True))
+        are_flips = _are_flips((found - expected).abs(), tolerance, spread)
+        tolerance = tolerance + are_flips * _LARGEST_FLIP * spread
+    return difference(found, expected, tolerance)
+
+
+def _are_flips(gaps: Tensor, tolerance: Tensor, spread: Tensor) -> Tensor:
+    """Tell for each step whether a layer's gaps are as few and as small as flipped signs make."""
+    most = max(reference.BLOCK, _FLIPPED * gaps.shape[1])
+    excess = (gaps - tolerance.unsqueeze(1)).clamp(min=0)
+    are_few = excess.count_nonzero(1) <= most
+    are_small = excess.norm(dim=1) <= _TYPICAL_FLIP * math.sqrt(most) * spread
+    return torch.logical_and(are_few, are_small)
 
 
 def _beyond_sketch(found: Tensor, expected: Tensor, error: float) -> str:
@@ -111,7 +149,8 @@ def check_simulation(job: VerifyJob, formula: Formula, workers: int) -> str:
     if formula.method.pushes:
         fault = _beyond_sketch(found, expected, _SKETCH_ERROR)
     else:
-        fault = _difference(job, task, found, expected)
+        faults = (_difference(job, task, found[:, m], expected, m) for m in range(workers))
+        fault = next(filter(None, faults), "")
     return fault and f"the weights differ from the reference {fault}"
 
 

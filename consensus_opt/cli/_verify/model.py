@@ -22,9 +22,12 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, Method, StackedTransport
+from consensus_opt.cli._verify.job import VerifyJob
 
 PASSES = 2
 """The backward passes that a step accumulates."""
+LOSS_SCALE = 256
+"""The loss scale with which a training starts, if it has one."""
 CPU = torch.device("cpu")
 _POOL = 1 << 19
 """The number of random values, of which each gradient is a window of at most a half."""
@@ -43,6 +46,9 @@ class Task:
         steps: The number of optimizer steps.
         replica_size: The number of ranks in a worker.
         inner: Creates the inner optimizer. By default it subtracts the gradient.
+        overflows: The steps, counted from 0, in which the last rank's gradients are not finite.
+            If there are any, the training scales its loss.
+        has_unequal_data: Whether each worker has a drift of its own, which only rounds can undo.
     """
 
     method: Method
@@ -51,6 +57,8 @@ class Task:
     steps: int
     replica_size: int
     inner: Callable[[Any], torch.optim.Optimizer] = partial(torch.optim.SGD, lr=1.0)  # noqa: RUF009
+    overflows: Sequence[int] = ()
+    has_unequal_data: bool = False
 
     @property
     def sizes(self) -> list[int]:
@@ -71,10 +79,11 @@ class Data:
         self._shape = task.shapes[layer]
         # The integers are multiples of the odd factor of the replica size, so a mean is exact too.
         odd = self._ranks // math.gcd(self._ranks, 16)
-        limit = 2**8 if task.dtype == torch.bfloat16 else 2**16  # for a worker's sum
+        limit = 2**16 if task.dtype == torch.float32 else 2**8  # for a worker's sum
         most = limit // (PASSES * self._ranks * odd)
         unit = odd / 2 ** (odd * most).bit_length()
-        self._drift: Tensor | float = 0.0
+        self._has_unequal_data = task.has_unequal_data
+        self._drift = 0
         scales = torch.full(self._shape, unit)
         if task.method.keeps_workers_identical and len(self._shape) == 2:
             scales /= 2 ** (torch.arange(self._shape[1]) % 5)
@@ -84,7 +93,7 @@ class Data:
         else:
             noise = max(1, most // 8)
             self._pool = _integers(noise, device)
-            self._drift = self._window("drift").sign() * (most - noise)
+            self._drift = most - noise
         self._scales = scales.to(device)
 
     def _window(self, key: str) -> Tensor:
@@ -93,7 +102,11 @@ class Data:
 
     def of_pass(self, rank: int, step: int, number: int) -> Tensor:
         """Return a rank's gradient in one backward pass."""
-        return (self._window(f"{rank} {step} {number}") + self._drift).mul_(self._scales)
+        values = self._window(f"{rank} {step} {number}")
+        if self._drift:
+            drift = f"drift {rank // self._ranks}" if self._has_unequal_data else "drift"
+            values = values.add(self._window(drift).sign(), alpha=self._drift)
+        return values * self._scales
 
     def of_rank(self, rank: int, step: int) -> Tensor:
         """Return the gradient that a rank accumulates in a step."""
@@ -119,18 +132,19 @@ class Model(nn.Module):
     Worker 0 starts from zeros. The others start elsewhere, so they depend on the first broadcast.
     """
 
-    def __init__(self, task: Task, rank: int, device: torch.device) -> None:
+    def __init__(self, task: Task, job: VerifyJob) -> None:
         super().__init__()
-        self._layers = [_Layer(task, layer, rank, device) for layer in range(len(task.shapes))]
+        self._layers = [_Layer(task, layer, job) for layer in range(len(task.shapes))]
         self.layers = nn.ModuleList(self._layers)
-        self._zero = torch.zeros((), dtype=task.dtype, device=device)
+        self._zero = torch.zeros((), dtype=task.dtype, device=job.device)
+        self._overflows = task.overflows if job.rank == job.world.size - 1 else ()
 
     def forward(self, step: int, number: int) -> Tensor:
         """Return the loss of a step's pass with this number."""
         loss = self._zero.clone().requires_grad_()
         for layer in self.layers:
             loss = layer(loss, step, number)
-        return loss
+        return loss * math.inf if step in self._overflows else loss
 
     def history(self) -> list[Tensor]:
         """Return for each layer the weights that its forward pass saw after 0, 1, ... steps."""
@@ -138,17 +152,19 @@ class Model(nn.Module):
 
 
 class _Layer(nn.Module):
-    def __init__(self, task: Task, layer: int, rank: int, device: torch.device) -> None:
+    def __init__(self, task: Task, layer: int, job: VerifyJob) -> None:
         super().__init__()
         shape = task.shapes[layer]
-        start = torch.full(shape, rank // task.replica_size, dtype=task.dtype, device=device)
+        start = torch.full(shape, job.worker, dtype=task.dtype, device=job.device)
         self.weight = nn.Parameter(start)
         self.seen = start.new_full((task.steps + 1, *shape), torch.nan)
-        self._data = Data(task, layer, device)
-        self._rank = rank
+        self._data = Data(task, layer, job.device)
+        self._rank = job.rank
+        self._roll_call = job.roll_call
         self._recent_bytes = [size * task.dtype.itemsize for size in task.sizes[layer : layer + 3]]
 
     def forward(self, loss: Tensor, step: int, number: int) -> Tensor:
+        self._roll_call.progress += 1
         if number == 0:
             self.seen[step].copy_(self.weight.detach())
         data = self._data.of_pass(self._rank, step, number).to(self.seen.dtype)
@@ -163,6 +179,7 @@ class _Layer(nn.Module):
         The messages of the other ranks then stay in flight while their backward passes go on. The
         late rank's GPU falls behind its host, so a stream that fails to wait reads too early.
         """
+        self._roll_call.progress += 1
         device = self.seen.device
         sizes = [size // part for size in self._recent_bytes for part in (1, 4, 8)]
         # These bytes are NaN in each floating-point type. All tensors are freed at once.
@@ -185,6 +202,8 @@ def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
     for step in range(task.steps):
         for weight, of_layer in zip(weights, data, strict=True):
             weight.grad = of_layer.of_workers(workers, step).to(weight)
+            if step in task.overflows:  # without momentum, this is the same as a skipped step
+                weight.grad[-1] = 0
         optimizer.step()
         for weight, seen in zip(weights, history, strict=True):
             seen[step + 1] = weight.detach()
@@ -192,18 +211,29 @@ def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
     return [seen.cpu().flatten(2) for seen in history]
 
 
-def difference(found: Tensor, expected: Tensor, tolerance: float = 0.0, share: float = 0.0) -> str:
-    """Describe the first step whose weights differ, if any; the steps are the first axis.
+def rounding(dtype: torch.dtype) -> float:
+    """Return the relative error that is allowed, because a backend adds in an order of its own."""
+    last_bits = 32 if dtype == torch.float32 else 4
+    return last_bits * torch.finfo(dtype).eps
 
-    A ``share`` of the values may differ by more than ``tolerance``, as long as all are finite.
-    """
+
+def peaks(history: Tensor) -> Tensor:
+    """Return the largest magnitude up to each step; the steps are the first axis."""
+    return history.flatten(1).float().abs().amax(1).cummax(0).values
+
+
+def difference(
+    found: Tensor,
+    expected: Tensor,
+    tolerance: Tensor | float = 0.0,
+    first_step: int = 0,
+) -> str:
+    """Describe the first step whose weights differ by more than its tolerance, if any."""
     gaps = (found.float() - expected.float()).abs_()
-    for step, gap in enumerate(gaps):
-        largest = float(gap.max())
-        if largest <= tolerance:
-            continue
-        count = gap.numel() - int((gap <= tolerance).sum())
-        if count > share * gap.numel() or not math.isfinite(largest):
+    tolerances = torch.as_tensor(tolerance).expand(len(gaps))
+    for step, (gap, allowed) in enumerate(zip(gaps, tolerances, strict=True), first_step):
+        if count := gap.numel() - int((gap <= allowed).sum()):
+            largest = float(gap.max())
             return (
                 f"after step {step} in {count:,} of {gap.numel():,} values, by up to {largest:.3g}"
             )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shutil
+import sysconfig
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -13,7 +15,15 @@ from pathlib import Path
 import torch
 
 from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
-from consensus_opt.cli._verify import engines, gradients, local_steps, zero
+from consensus_opt.cli._verify import (
+    engines,
+    gradients,
+    local_steps,
+    prefix,
+    scripts,
+    unedited,
+    zero,
+)
 from consensus_opt.cli._verify.engines import Trainer
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
@@ -91,13 +101,28 @@ def _between_ranks() -> Iterator[Row]:
     yield from _of_backend("Horovod", engines.horovod, needs_horovod)
 
     # These come last, because their patches stay.
-    for name, unedited, needs in (
+    for name, plain, needs in (
         ("DDP", engines.unedited_ddp, needs_torch),
         ("DeepSpeed", partial(zero.train, stage=2, is_unedited=True), needs_deepspeed),
         ("Horovod", engines.unedited_horovod, needs_horovod),
     ):
-        check = partial(gradients.check, train=unedited, dtype=_FP32)
+        check = partial(gradients.check, train=plain, dtype=_FP32)
         yield Row(f"consensus-opt run: {name}", {"fp32": check}, [*needs, _is_under_run])
+    for name, script, needs in (
+        ("DDP", scripts.Script, needs_torch),
+        ("FSDP2", scripts.FullyShardedScript, needs_torch),
+        ("DeepSpeed", scripts.DeepSpeedScript, needs_deepspeed),
+        ("Horovod", scripts.HorovodScript, needs_horovod),
+    ):
+        yield Row(f"consensus-opt run --method: {name}", _unedited(script), [*needs, _is_under_run])
+
+
+def _unedited(script: type[scripts.Script]) -> dict[str, Check]:
+    checks: dict[str, Check] = {"the command": prefix.check_command}
+    for name, inner in unedited.OPTIMIZERS.items():
+        check = partial(unedited.check, kind=script, inner=inner)
+        checks[f"controlled_streaming with {name}"] = check
+    return checks
 
 
 def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
@@ -108,12 +133,13 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
     yield Row(f"{name}: quantized gradients", by_rank, needs)
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
 
-    check = partial(local_steps.check, train=train)
+    check = partial(local_steps.check, train=local_steps.comparing_nodes(train))
     controlled = partial(check, method=CONTROLLED.method)
     with_adam = partial(controlled, uses_adam=True)
     streamed = {
         "SGD": partial(_with_simulated_parts, controlled),
         "AdamW": partial(_with_simulated_parts, with_adam),
+        "GradScaler": partial(_with_simulated_parts, partial(controlled, overflows=[5])),
         "blocking": partial(check, method=controlled_streaming(share=2)),
         "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
         "uncompressed": partial(check, method=STREAMING.method),
@@ -141,6 +167,7 @@ def _quantized(train: Trainer) -> dict[str, Check]:
 
 def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
     check = partial(local_steps.check, is_sharded=True)
+    streamed, periodic = map(local_steps.comparing_nodes, (streamed, periodic))
     return {
         "streaming": partial(check, train=streamed, method=_WHOLE_MODEL),
         "DPPF": partial(check, train=periodic, method=DPPF.method),
@@ -169,8 +196,18 @@ def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
         return "CONSENSUS_OPT_KERNELS is 0"
     if job.device.type == "cuda":
-        return "" if find_spec("triton") else "Triton is not installed"
+        return _lacks_compiler() if find_spec("triton") else "Triton is not installed"
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
+
+
+def _lacks_compiler() -> str:
+    """Look for what Triton needs to build the extension module that launches a kernel."""
+    names = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
+    if not any(map(shutil.which, names)):
+        return f"Triton finds no C compiler ({' or '.join(names)}); install one, or name it in CC"
+    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
+        return "Triton needs Python's C headers; install them, as with apt install python3-dev"
+    return ""
 
 
 def _lacks_nodes(job: VerifyJob) -> str:

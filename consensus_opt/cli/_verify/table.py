@@ -4,28 +4,33 @@ from __future__ import annotations
 
 import faulthandler
 import os
-import socket
+import re
+import signal
 import sys
 import threading
 import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import NamedTuple, NoReturn, TypeAlias
 
 from consensus_opt.backends.failure_detection import brief
 from consensus_opt.cli._verify.job import COMPILE_SECONDS, VerifyJob, versions
+from consensus_opt.cli._verify.ranks import name_hosts, ranks_with
+from consensus_opt.cli._verify.roll_call import on_sigterm
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 Check: TypeAlias = Callable[[VerifyJob], str]
 """Returns what is wrong on this rank, or an empty string."""
 _RAISED = "raised "
 _GRACE = 3.0
-"""Seconds for which the other ranks let rank 0 report first."""
+"""Seconds for which the other ranks let the first one that is left report."""
 _AFTER_ERROR = 10.0
 """Seconds for which a rank that has raised waits for the others, which may be waiting for it."""
 _STDERR = 2
+_NAMED_RANKS = re.compile(r"\branks? \[?(\d+(?:, \d+)*)")
 
 
 class Row(NamedTuple):
@@ -74,23 +79,23 @@ def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
     return not counts["failed"]
 
 
-def ranks_with(text: str, texts: Sequence[str]) -> str:
-    """Name the ranks that have sent this text."""
-    ranks = [str(rank) for rank, each in enumerate(texts) if each == text]
-    if len(ranks) == len(texts) > 1:
-        return "all ranks"
-    more = f" and {len(ranks) - 8} more" if len(ranks) > 8 else ""
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(ranks[:8])}{more}"
-
-
 def _line(row: Row, outcome: _Outcome) -> str:
-    return f"{outcome.state:<8} {row.name:<36} {outcome.details}"
+    return f"{outcome.state:<8} {row.name:<38} {outcome.details}"
 
 
 def _first_fault(texts: list[str]) -> str:
     """Return one rank's fault. A ``PeerError`` comes last, since it follows from another error."""
     fault = min(filter(None, texts), key=lambda text: "PeerError" in text)
     return f"{fault} (seen on {ranks_with(fault, texts)})"
+
+
+def _suspects(texts: list[str]) -> set[int]:
+    """Return the ranks that the faults name, or else those that have found them."""
+    faults = {rank: text for rank, text in enumerate(texts) if text}
+    causes = {rank: text for rank, text in faults.items() if "PeerError" not in text} or faults
+    lists = _NAMED_RANKS.findall(" ".join(causes.values()))
+    named = {int(rank) for each in lists for rank in each.split(", ")}
+    return named.intersection(range(len(texts))) or set(causes)
 
 
 def _has_raised(texts: list[str]) -> bool:
@@ -110,67 +115,97 @@ class _Attempt:
         """Run the checks up to the first that fails on any rank; collective."""
         job = self._job
         row = self._row
+        if job.rank == 0 and (job.world.size > 1 or not row.needs):
+            # This names the row even if native code crashes, or keeps the GIL as MPI's start does.
+            print(f"running  {row.name}", file=sys.stderr, flush=True)
         for need in row.needs:
             reasons = self._on_all_ranks("setup", need, job.timeout + COMPILE_SECONDS)
             if _has_raised(reasons):
-                return _Outcome("failed", f"setup: {_first_fault(reasons)}")
+                return self._failure("setup", reasons)
             if any(reasons):
                 return _Outcome("not run", reasons[0] if all(reasons) else _first_fault(reasons))
 
-        if job.rank == 0:  # this names the row even if native code crashes, or keeps the GIL
-            print(f"running  {row.name}", file=sys.stderr, flush=True)
         compiles = row.compiles and job.device.type == "cuda"
         for name, check in row.checks.items():
             faults = self._on_all_ranks(name, check, job.timeout + COMPILE_SECONDS * compiles)
             if _has_raised(faults):
                 job.connections.clear()  # they may be closed, or hold stray messages
             if any(faults):
-                return _Outcome("failed", f"{name}: {_first_fault(faults)}")
+                return self._failure(name, faults)
         return _Outcome("passed", ", ".join(row.checks))
+
+    def _failure(self, name: str, faults: list[str]) -> _Outcome:
+        hosts = name_hosts(self._job, _suspects(faults))
+        return _Outcome("failed", f"{name}: {_first_fault(faults)}. Look at {hosts}.")
 
     def _on_all_ranks(self, name: str, check: Check, seconds: float) -> list[str]:
         """Return what a check has returned or raised on each rank; collective."""
         job = self._job
-        hangs = f"{name}: it hangs, with no result after {seconds:g} s (--timeout)"
-        with self._limit(seconds + _GRACE * (job.rank > 0), hangs):
+        hangs = f"it hangs, with no result after {seconds:g} s (--timeout)"
+        job.roll_call.progress = 0
+        with self._limit(name, seconds, hangs):
             try:
                 own = check(job)
             except Exception as error:
                 traceback.print_exc()
                 own = f"{_RAISED}{type(error).__name__}: {brief(error)}"
             else:
+                job.roll_call.progress = sys.maxsize
                 return self._gather(name, own)
-        with self._limit(min(_AFTER_ERROR, seconds / 2), f"{name}: {own}"):
+        job.roll_call.progress = sys.maxsize if "PeerError" in own else -1
+        with self._limit(name, min(_AFTER_ERROR, seconds / 2), own):
             return self._gather(name, own)
 
     def _gather(self, name: str, own: str) -> list[str]:
         try:
             return gather_texts(self._job.control, own)
         except Exception as error:  # another rank has died, or has ended the job
-            time.sleep(_GRACE * (self._job.rank > 0))
-            self._end_job(f"{name}: {own or brief(error)}")
+            self._end_job(name, own or brief(error))
 
     @contextmanager
-    def _limit(self, seconds: float, fault: str) -> Iterator[None]:
+    def _limit(self, name: str, seconds: float, fault: str) -> Iterator[None]:
         """End the job from another thread, because Python cannot interrupt a backend's wait."""
-        timer = threading.Timer(seconds, self._end_job, [fault])
+        timer = threading.Timer(seconds, self._end_job, [name, fault])
         timer.start()
         # The timer cannot run while a backend holds the GIL.
-        faulthandler.dump_traceback_later(seconds + 3 * _GRACE, file=_STDERR, exit=True)
+        faulthandler.dump_traceback_later(seconds + 4 * _GRACE, file=_STDERR, exit=True)
+        has_peers = self._job.world.size > 1
         try:
-            yield
+            with on_sigterm(partial(self._when_terminated, name)) if has_peers else nullcontext():
+                yield
         finally:
             timer.cancel()
             faulthandler.cancel_dump_traceback_later()
 
-    def _end_job(self, fault: str) -> NoReturn:
+    def _when_terminated(self, name: str) -> NoReturn:
+        """Name a rank that has died, for which the launcher now ends the others."""
+        self._job.roll_call.call()
+        if self._job.roll_call.absent:
+            self._end_job(name, "the launcher has ended the job")
+        self._ending.acquire()  # a report that has begun comes first
+        os._exit(128 + signal.SIGTERM)
+
+    def _end_job(self, name: str, fault: str) -> NoReturn:
         """Report the row as failed, with the stacks of this rank's threads, and exit."""
-        self._ending.acquire()  # the timer and the main thread may both get here
-        where = f"seen on rank {self._job.rank}, host {socket.gethostname()}"
-        lines = [_line(self._row, _Outcome("failed", f"{fault} ({where})"))]
+        self._ending.acquire()  # several threads may get here
+        job = self._job
+        job.roll_call.call()
+        where = f"seen on rank {job.rank}, host {job.hosts[job.rank]}"
+        details = f"{name}: {fault} ({where}). {self._name_suspects()}"
+        lines = [_line(self._row, _Outcome("failed", details))]
         if self._later:
             names = "; ".join(row.name for row in self._later)
             lines.append(f"not run  because that ends the job: {names}")
+        if set(range(job.rank)) - set(job.roll_call.absent):
+            time.sleep(_GRACE)
         faulthandler.dump_traceback(_STDERR)
         print("\n".join(lines), flush=True)
         os._exit(1)
+
+    def _name_suspects(self) -> str:
+        job = self._job
+        if absent := job.roll_call.absent:
+            return f"Dead or stopped: {name_hosts(job, absent)}."
+        if behind := job.roll_call.behind:
+            return f"The others wait for {name_hosts(job, behind)}."
+        return f"Look at {name_hosts(job, range(job.world.size))}."

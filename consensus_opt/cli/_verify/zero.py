@@ -9,9 +9,10 @@ from typing import Any
 import torch
 
 from consensus_opt.backends.launcher import local_rank
-from consensus_opt.cli._verify.engines import Shard, Trained, as_under_run, close
+from consensus_opt.cli._verify.engines import Shard, Trained, close
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import PASSES, Model, Task
+from consensus_opt.cli._verify.prefix import as_under_run
 from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import consensus_of
 
@@ -37,9 +38,9 @@ def start(job: VerifyJob) -> str:
 
 def train(job: VerifyJob, task: Task, stage: int, is_unedited: bool = False) -> Trained:
     """Train at a stage of ZeRO, with a ``"consensus"`` block or under ``consensus-opt run``."""
-    model = Model(task, job.rank, job.device)
+    model = Model(task, job)
     inner = task.inner(model.parameters())
-    config = _config(task, stage)
+    config = config_for(task, stage)
     if not is_unedited:
         config["consensus"] = {"method": task.method, "replica_size": job.replica_size}
     with as_under_run(job) if is_unedited else nullcontext():
@@ -62,7 +63,8 @@ def train(job: VerifyJob, task: Task, stage: int, is_unedited: bool = False) -> 
     return Trained(history, shards, has_master_weights=True)
 
 
-def _config(task: Task, stage: int) -> dict[str, Any]:
+def config_for(task: Task, stage: int) -> dict[str, Any]:
+    """Return DeepSpeed's configuration, without a ``"consensus"`` block."""
     is_bf16 = task.dtype == torch.bfloat16
     return {
         "train_micro_batch_size_per_gpu": 1,

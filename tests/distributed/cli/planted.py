@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import signal
+import socket
 import sys
 import threading
 from collections.abc import Callable
@@ -10,8 +12,11 @@ from typing import Any
 
 import torch
 
+from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import main
+from consensus_opt.optimizer.grad_scaler import ScaledStep
+from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.patching import wrap
 from consensus_opt.quantized._cpu_codec import CpuCodec
 from consensus_opt.quantized._ddp import BucketHook
@@ -84,6 +89,23 @@ def wrong_formulas() -> None:
     wrap(Operations, "keep", lambda *_: None)
 
 
+def no_rounds() -> None:
+    wrap(HiddenOptimizer, "step_scaled", lambda _, hidden, *__: hidden.inner.step())
+
+
+def no_mean_model() -> None:
+    wrap(MeanModel, "_replace", lambda *_: None)
+
+
+def kept_loss_scale() -> None:
+    wrap(ScaledStep, "_unscale", lambda *_: None)
+
+
+def death() -> None:
+    if IS_RANK_1:
+        wrap(BucketHook, "average", lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+
+
 def hang() -> None:
     if IS_RANK_1:
         wrap(BucketHook, "average", lambda *_: threading.Event().wait())
@@ -100,5 +122,6 @@ def common_error() -> None:
 
 if __name__ == "__main__":
     fault, *options = sys.argv[1:]
+    socket.gethostname = lambda: f"node{os.environ['RANK']}"
     globals()[fault]()
     sys.exit(main(["verify", *options]))

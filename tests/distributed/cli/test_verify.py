@@ -18,6 +18,9 @@ from consensus_opt.cli._verify.model import CPU, PASSES, Data, Task
 PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
 HOOK = "DDP: quantized_hook"
 GOSSIP = "DDP: gossip"
+METHOD = "consensus-opt run --method: DDP"
+NOTICES = "Step 16 averages the workers|With --replica-size|FSDP's replicas have different weights"
+"""What the prefix tells every script that trains as those of the last rows do."""
 
 
 def rows_that(state: str, output: str) -> dict[str, str]:
@@ -38,10 +41,10 @@ def with_fault(fault: str, *options: str) -> str:
 @pytest.mark.parametrize(
     ("launcher", "ranks", "names", "passed", "not_run"),
     [
-        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 9, 5),
-        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 6, 0, marks=pytest.mark.deepspeed),
-        pytest.param("mpirun", 3, ["MPI", HOOK], 5, 1, marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 5, 2, marks=pytest.mark.horovod),
+        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 11, 5),
+        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 7, 0, marks=pytest.mark.deepspeed),
+        pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 6, 1, marks=pytest.mark.mpi),
+        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 6, 2, marks=pytest.mark.horovod),
     ],
     ids=["torchrun", "deepspeed", "mpirun", "horovodrun"],
 )
@@ -53,7 +56,7 @@ def test_it_passes_under_each_launcher(
     assert f"{passed} passed, 0 failed, {not_run} not run" in output
     assert f"ranks in each: {ranks // 2}," in output
     assert re.search(f"Versions on all ranks: .* torch {re.escape(torch.__version__)}", output)
-    assert not re.search("consensus_opt: |consensus_opt.*Warning", output), output
+    assert not re.search(f"consensus_opt: (?!{NOTICES})|consensus_opt.*Warning", output), output
 
 
 def test_a_single_process_runs_what_it_can() -> None:
@@ -67,9 +70,11 @@ def test_a_single_process_runs_what_it_can() -> None:
 
 
 FINDINGS = {
-    "wrong_kernel": {"kernels: quantized gradients": r"they give another .*seen on rank 1\)"},
+    "wrong_kernel": {
+        "kernels: quantized gradients": r"they give another .*seen on rank 1\).* host node1 "
+    },
     "overwritten_buffer": {HOOK: "differs from the reference"},
-    "other_decoding": {HOOK: "differs between rank 1 and the others after step 1"},
+    "other_decoding": {HOOK: "differs between rank 1 and the others after step 1.* host node1 "},
     "lost_residuals": {
         "FSDP2: quantized gradients": "differs from the reference after step 2",
         "consensus-opt run: DDP": "differs from the reference after step 2",
@@ -79,6 +84,9 @@ FINDINGS = {
         "simulation: controlled streaming": "4 workers: the weights differ from the reference",
         "simulation: DPPF": "differ from the reference after step 2",
     },
+    "kept_loss_scale": {"DDP: streaming": "GradScaler: the weights differ from the simulation"},
+    "no_rounds": {METHOD: "SGD: the workers' mean of layer 0 differs from plain training"},
+    "no_mean_model": {METHOD: "SGD: the last step has not averaged the workers"},
     "common_error": {GOSSIP: "raised ZeroDivisionError.*seen on all ranks"},
 }
 
@@ -97,7 +105,13 @@ def test_a_row_that_hangs_is_named_and_ends_the_job() -> None:
     output = with_fault("hang", "--timeout=20", *only("kernels: one", HOOK, "FSDP2: local"))
     assert "kernels: one-bit messages" in rows_that("passed", output), output
     assert "fp32: it hangs" in rows_that("failed", output)[HOOK]
+    assert "The others wait for host node1 (rank 1)" in rows_that("failed", output)[HOOK]
     assert "not run  because that ends the job: FSDP2: local steps" in output
+
+
+def test_the_host_of_a_rank_that_dies_is_named() -> None:
+    output = with_fault("death", PATIENT, *only(HOOK))
+    assert "Dead or stopped: host node1 (rank 1)" in rows_that("failed", output)[HOOK]
 
 
 def test_an_error_on_one_rank_is_reported_while_the_others_wait_for_it() -> None:
