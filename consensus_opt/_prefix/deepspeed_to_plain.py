@@ -1,8 +1,9 @@
 """``consensus-opt run --to-plain``: rewrites the checkpoint that a job loads for plain DeepSpeed.
 
 Only an engine can write ZeRO's shards. So the script creates a plain engine, which loads the
-checkpoint through a universal one and saves it again. The job ends before its first update, by
-which time all of its engines have loaded.
+checkpoint through a universal one and saves it again. The new files replace the old ones only if
+they hold the same values. The job ends before its first update, by which time all of its engines
+have loaded.
 """
 
 from __future__ import annotations
@@ -18,10 +19,13 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from consensus_opt._prefix.notices import say_on_rank_0
+from consensus_opt.checkpoint._drafts import discarding
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.integrations.deepspeed import start
-from consensus_opt.integrations.deepspeed._checkpoints import layout, universal
+from consensus_opt.integrations.deepspeed._checkpoints import checksums, layout, saves, universal
+from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks, writing
+from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.optimizer import KEY
 
 _ENGINE_KEYS = (
@@ -71,12 +75,15 @@ class _Rewriter:
         root = Path(options.pop("load_dir"))
         tag = options.pop("tag", None)
         tag = layout.latest(root) if tag is None else tag
+        if tag is not None and engine.use_node_local_storage():
+            saves.compare_disks(layout.worker_folders(root, str(tag)))
         saved = universal.find_other_sharding(engine, root, tag, options)
         if saved is None:
             path, client_state = plain_load(*args, **kwargs)
         else:
-            path, client_state = universal.load(engine, plain_load, saved, options)
-            _rewrite(engine, (root / str(tag)).resolve(), saved, client_state)
+            loaded = universal.load(engine, plain_load, saved, options)
+            _rewrite(engine, (root / str(tag)).resolve(), saved, loaded)
+            path, client_state, _ = loaded
         self._has_loaded |= path is not None
         return path, client_state
 
@@ -88,29 +95,53 @@ class _Rewriter:
         sys.exit(0)
 
 
-def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: dict[str, Any]) -> None:
+def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: universal.Loaded) -> None:
     """Save the engine in place of the checkpoint that it has loaded, and keep that; collective."""
     leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
-    if leads_node:
-        layout.clean(folder)
-    dist.barrier()
-    frozen = {name for name, each in engine.module.named_parameters() if not each.requires_grad}
     draft = layout.draft(folder)
-    draft.mkdir(exist_ok=True)
-    engine.save_checkpoint(
-        str(draft.parent),
-        draft.name,
-        client_state={key: value for key, value in loaded.items() if key not in _ENGINE_KEYS},
-        save_latest=False,
-        exclude_frozen_parameters=bool(frozen - saved.names),
-    )
-    if engine.checkpoint_engine.is_decoupled():
-        engine._commit_decoupled_checkpoint()
+    with universal.refusing(saved):
+        if leads_node:
+            layout.clean(folder)
+    with discarding(folder):
+        with universal.refusing(saved):
+            draft.mkdir(exist_ok=True)
+        with universal.refusing(saved):
+            _save(engine, draft, saved, loaded.client_state)
+        with universal.refusing(saved):
+            own = _read_back(draft)
+        with universal.refusing(saved):
+            checksums.compare(loaded.contents, checksums.joined(all_gather(own)))
     original = layout.draft(folder, "original")
-    if leads_node:
-        layout.replace_by_draft(folder, keep_as=original)
-    dist.barrier()
+    with on_all_ranks(f"replace {folder}"):
+        if leads_node:
+            layout.replace_by_draft(folder, keep_as=original)
     say_on_rank_0(
         f"{folder} is now a checkpoint of plain DeepSpeed on {dist.get_world_size()} ranks. Its "
         f"earlier files are in {original}, which you can delete."
     )
+
+
+def _save(engine: Any, draft: Path, saved: universal.Saved, loaded: dict[str, Any]) -> None:
+    frozen = {name for name, each in engine.module.named_parameters() if not each.requires_grad}
+    with writing(engine, draft):
+        engine.save_checkpoint(
+            str(draft.parent),
+            draft.name,
+            client_state={key: value for key, value in loaded.items() if key not in _ENGINE_KEYS},
+            save_latest=False,
+            exclude_frozen_parameters=bool(frozen - saved.names),
+        )
+        if engine.checkpoint_engine.is_decoupled():
+            engine._commit_decoupled_checkpoint()
+
+
+def _read_back(draft: Path) -> checksums.Contents:
+    """Return the contents of the files that this rank has written."""
+    rank = dist.get_rank()
+    (shard,) = draft.glob(f"*zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
+    sharded_model = draft / f"zero_pp_rank_{rank}_mp_rank_00_model_states.pt"
+    has_own_model = sharded_model.exists()
+    model = saves.read_lazily(sharded_model) if has_own_model else saves.first_model([draft])
+    zero = saves.read_lazily(shard)["optimizer_state_dict"]
+    contents = checksums.of_optimizer(zero, model["param_shapes"], rank, model["dp_world_size"])
+    return contents | (checksums.of_model(model, rank) if has_own_model or rank == 0 else {})

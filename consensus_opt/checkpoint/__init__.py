@@ -33,7 +33,6 @@ from torch import nn
 from consensus_opt.checkpoint import _drafts, model_state
 from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks, shared_mark
 from consensus_opt.checkpoint.files import check_readable, read, write
-from consensus_opt.errors import PeerError
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
@@ -100,12 +99,8 @@ def _replacing(state: Path, transport: Transport) -> Iterator[Path]:
     if not any(of_all_ranks(transport, is_used)):
         yield state
         return
-    try:
+    with _drafts.discarding(state):
         yield _drafts.draft(state)
-    except Exception as error:
-        if not isinstance(error, PeerError):  # the members of an elastic job may still write it
-            _drafts.discard(state)
-        raise
     with raise_on_all_ranks(transport, f"replace {state}"):
         _DRAFTS.replace(state)
 

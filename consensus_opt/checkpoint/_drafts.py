@@ -14,9 +14,11 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from consensus_opt.errors import PeerError
 
 
 def draft(folder: Path, kind: str = "draft") -> Path:
@@ -39,9 +41,16 @@ def recover(folder: Path) -> None:
             found.rename(folder.resolve())
 
 
-def discard(folder: Path) -> None:
-    """Remove the draft of a save that has failed, which may have filled the disk."""
-    shutil.rmtree(draft(folder), ignore_errors=True)
+@contextmanager
+def discarding(folder: Path) -> Iterator[None]:
+    """Remove the folder's draft if the block fails on all ranks: it may have filled the disk."""
+    try:
+        yield
+    except PeerError:  # the ranks that this one has lost may go on with the draft
+        raise
+    except Exception:
+        shutil.rmtree(draft(folder), ignore_errors=True)
+        raise
 
 
 def entries(folder: Path) -> list[Path]:

@@ -46,7 +46,7 @@ def saving(parent: Path, optimizer: ConsensusOptimizer, others: Transport) -> It
     is_used = gather_numbers(shards, [leads and (own / _METADATA).exists()]).any()
     is_used = gather_numbers(others, [bool(is_used)]).any()
     target = _drafts.draft(own) if is_used else own
-    try:
+    with _drafts.discarding(own):
         with _together(shards, others, parent):
             if leads:
                 _write(target / _MARK, f"step {optimizer.clock}" if is_alone else mark)
@@ -54,9 +54,6 @@ def saving(parent: Path, optimizer: ConsensusOptimizer, others: Transport) -> It
                 _write(target / _COUNT, optimizer.transport.size)
         with _together(shards, others, parent):
             yield target
-    except Exception:
-        _drafts.discard(own)
-        raise
     for is_turn in replica == 0, replica > 0:
         with _together(shards, others, parent):
             if leads and is_turn:

@@ -24,6 +24,7 @@ CHECKS = [
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
     *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
     *("replaced", "one_bit", "dropped_names", "both_ways"),
+    *("tiny_groups", "refused_conversions", "other_saves"),
 ]
 RUNS = [(script, *case) for script, cases in SCRIPTS.items() for case in cases]
 
@@ -239,3 +240,24 @@ def test_one_bit_holds_replicas_together_and_resumes_bitwise(four: Reports) -> N
         assert torch.equal(whole, resumed)
         assert distance < 0.7 * alone
         assert summary["target"] > 0
+
+
+@needs("tiny_groups")
+def test_a_conversion_there_and_back_trains_as_without_also_with_empty_shards(
+    four: Reports,
+) -> None:
+    for report in four:
+        for whole, converted in report["tiny_groups"].values():
+            assert_close(converted, whole, rtol=0, atol=1e-6)
+
+
+@needs("refused_conversions")
+def test_a_conversion_that_is_not_understood_or_not_equal_changes_no_file(four: Reports) -> None:
+    assert all("refused_conversions" in report for report in four)
+
+
+@needs("other_saves")
+def test_no_worker_loads_a_file_of_another_save_and_a_full_disk_keeps_the_tag(
+    four: Reports,
+) -> None:
+    assert all("other_saves" in report for report in four)

@@ -10,6 +10,7 @@ import sys
 from tests.engines.deepspeed import (
     arguments,
     checkpoints,
+    damage,
     files,
     loads,
     overlap,
@@ -21,5 +22,6 @@ from tests.engines.deepspeed import (
 from tests.engines.deepspeed.rank import run
 
 if __name__ == "__main__":
-    modules = (arguments, checkpoints, files, loads, overlap, quantized, scripts, shards, training)
+    modules = [arguments, checkpoints, damage, files, loads]
+    modules += [overlap, quantized, scripts, shards, training]
     run({name: check for each in modules for name, check in each.CHECKS.items()}, *sys.argv[1:])

@@ -1,6 +1,7 @@
 """The checkpoints of DeepSpeed engines that are workers: saving, loading, and their mean model.
 
-Workers differ between rounds, so each engine saves its own files; ``layout.py`` says where.
+Workers differ between rounds, so each engine saves its own files. ``layout.py`` says where, and
+``saves.py`` tells them from those of another save.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ import functools
 import inspect
 import os
 import warnings
+from collections.abc import Collection
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +19,19 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt._advice import advice
+from consensus_opt.checkpoint._drafts import discarding
+from consensus_opt.checkpoint._marks import marked, new_mark
 from consensus_opt.checkpoint.files import read, write
-from consensus_opt.integrations.deepspeed._checkpoints import identical_files, layout, universal
+from consensus_opt.integrations.deepspeed._checkpoints import (
+    identical_files,
+    layout,
+    saves,
+    universal,
+)
+from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks, writing
 from consensus_opt.integrations.deepspeed._checkpoints.legacy_links import link_worker, prune
 from consensus_opt.integrations.deepspeed._checkpoints.saved_mean import mean_of_workers
+from consensus_opt.integrations.deepspeed._checkpoints.saves import WorkerFiles
 from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.optimizer import KEY
@@ -65,29 +77,44 @@ class _Checkpoints:
         root = Path(save_dir)
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         engine._checkpoint_tag_validation(tag)
-        tag = all_gather(tag)[0]
-        if self._links:  # before the new files need the space
-            prune(root, self._worker, tag)
+        tag, mark = all_gather((tag, new_mark()))[0]
         in_background = engine.checkpoint_engine.is_decoupled()  # it writes "latest" itself, later
         folder = root / tag
+        with on_all_ranks(f"write {folder}"):
+            if self._links:  # before the new files need the space
+                prune(root, self._worker, tag)
         target = folder if in_background or folder == root else self._unused(folder)
+        own = layout.worker_folder(target, self._worker)
+        own_tag = os.path.relpath(own, root if target == folder else root.resolve())
+        options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
+        with discarding(folder):
+            with on_all_ranks(f"write {folder}"):
+                self._write_own_files(target, mark)
+            unchecked = patched(engine, _checkpoint_tag_validation=lambda tag: None)
+            with writing(engine, folder, mark), unchecked:
+                self._save(str(root), own_tag, *options)
+        with on_all_ranks(f"complete {folder}"):
+            if self._leads_node and not in_background:
+                self._complete(folder, target)
+        with on_all_ranks(f"link {folder}, or name it in 'latest'"):
+            self._publish(root, tag, save_latest and not in_background, not in_background)
+        return True
+
+    def _complete(self, folder: Path, target: Path) -> None:
+        if self._engine.zero_optimization_stage() in (1, 2):
+            layout.add_prefixes(target)
+        if target != folder:
+            layout.replace_by_draft(folder)
+
+    def _write_own_files(self, target: Path, mark: int) -> None:
+        """Write the state of consensus and the number of workers."""
         own = layout.worker_folder(target, self._worker)
         own.mkdir(parents=True, exist_ok=True)
         if self._leads_other_worker:
             identical_files.unlink_from_worker_0(target, self._worker)
-        write(layout.state_file(own, self._rank), self._consensus.state_dict())
+        write(layout.state_file(own, self._rank), marked(self._consensus.state_dict(), mark))
         if self._leads_node:
             layout.write_text(target / layout.COUNT, f"{self._consensus.transport.size}\n")
-        own_tag = os.path.relpath(own, root if target == folder else root.resolve())
-        options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
-        with patched(engine, _checkpoint_tag_validation=lambda tag: None):
-            self._save(str(root), own_tag, *options)  # ends with a barrier of all ranks
-        if engine.zero_optimization_stage() in (1, 2) and self._leads_node and not in_background:
-            layout.add_prefixes(target)
-        if target != folder and self._leads_node:
-            layout.replace_by_draft(folder)
-        self._publish(root, tag, save_latest and not in_background, not in_background)
-        return True
 
     def _check(self, save_dir: str | Path, client_state: dict[str, Any]) -> None:
         self._consensus.mean_model.check_absent("engine.save_checkpoint()")
@@ -101,13 +128,13 @@ class _Checkpoints:
 
     def _unused(self, folder: Path) -> Path:
         """Return the folder, or its draft if it holds a checkpoint that a kill must not destroy."""
-        if self._leads_node:
-            layout.clean(folder)
+        with on_all_ranks(f"write {folder}"):
+            if self._leads_node:
+                layout.clean(folder)
         used = any(all_gather(self._leads_node and layout.holds_checkpoint(folder)))
         return layout.draft(folder) if used else folder
 
     def _publish(self, root: Path, tag: str, is_latest: bool, is_complete: bool) -> None:
-        dist.barrier()
         if is_latest and self._leads_node:
             layout.write_text(root / "latest", tag)
         are_identical = self._consensus.method.keeps_workers_identical
@@ -117,13 +144,12 @@ class _Checkpoints:
             link_worker(root, tag, self._worker, self._consensus.transport.size, is_complete)
             if is_latest:
                 layout.write_text(root / f"replica_{self._worker}" / "latest", tag)
-        dist.barrier()
 
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Load this worker; where fewer workers saved, worker m loads number m modulo them.
 
         A checkpoint of DeepSpeed alone is loaded by all workers. So is one with another number of
-        shards, after a conversion.
+        shards, after a conversion. A worker whose files are of another save loads worker 0.
         """
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
         loaded = self._load_worker(self._worker, load_dir, tag, *args, **kwargs)
@@ -144,12 +170,15 @@ class _Checkpoints:
         del given["load_dir"], given["tag"]
         root = Path(load_dir)
         tag = self._latest(worker, root) if tag is None else tag
+        if tag is not None and self._engine.use_node_local_storage():
+            saves.compare_disks(layout.worker_folders(root, str(tag)))
         to_convert = universal.find_other_sharding(self._engine, root, tag, given)
+        files = None
         if to_convert is None:
-            tag = self._tag_of(worker, root, tag)
-            path, client_state = self._load_files(load_dir, tag, *args, **kwargs)
+            files = self._files_of(worker, root, tag, given)
+            path, client_state = self._load_files(files, load_dir, tag, *args, **kwargs)
         else:
-            path, client_state = universal.load(self._engine, self._load, to_convert, given)
+            path, client_state, _ = universal.load(self._engine, self._load, to_convert, given)
         if path is None:
             return path, client_state
         embedded = client_state.pop(KEY, None)
@@ -159,7 +188,7 @@ class _Checkpoints:
             elif self._engine.load_universal_checkpoint():
                 self._start_from_universal()
             elif embedded is None:
-                self._load_state(Path(path).parent)
+                self._load_state(Path(path).parent, files.unused if files else ())
             else:
                 self._load_first_release(embedded)
         if given.get("load_module_only") or not given.get("load_optimizer_states", True):
@@ -170,11 +199,16 @@ class _Checkpoints:
         self._consensus.workers.engine.optimizer.written.note_rebuilt()
         return path, client_state
 
-    def _load_files(self, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any) -> Any:
+    def _load_files(
+        self, files: WorkerFiles | None, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         from deepspeed.runtime import engine as module
 
+        if files is not None:
+            is_inside = files.folder.is_relative_to(load_dir)
+            tag = str(files.folder.relative_to(load_dir) if is_inside else files.folder)
         folder = Path(load_dir, str(tag))
-        with layout.without_prefixes(folder) as plain:
+        with layout.without_prefixes(folder, files.unused if files else ()) as plain:
             tag = tag if plain == folder else str(plain)
             # For the weights alone, stage 3 of DeepSpeed 0.19 would read the tag in "latest".
             export = getattr(module, "get_fp32_state_dict_from_zero_checkpoint", None)
@@ -193,19 +227,25 @@ class _Checkpoints:
             return next((each for each in tags if each is not None), None)
         return tag
 
-    def _tag_of(self, worker: int, root: Path, tag: Any) -> Any:
-        """Return the tag that leads DeepSpeed to a worker's files."""
-        if tag is None or self._engine.load_universal_checkpoint():
-            return tag
+    def _files_of(
+        self, worker: int, root: Path, tag: Any, options: dict[str, Any]
+    ) -> WorkerFiles | None:
+        """Return the files that a worker loads; None leaves the search to DeepSpeed."""
+        engine = self._engine
+        if tag is None or engine.load_universal_checkpoint():
+            return None
         folders = layout.worker_folders(root, str(tag))
-        own = folders[worker % len(folders)]
-        if len(folders) > 1:
-            layout.check_present(own)
-        return str(own.relative_to(root) if own.is_relative_to(root) else own)
+        reads_shards = universal.loads_optimizer(options) or engine.zero_optimization_stage() == 3
+        # On a shared disk the ranks see the same marks, and a single rank may load.
+        is_local = engine.use_node_local_storage()
+        with on_all_ranks(f"load {root / str(tag)}") if is_local else nullcontext():
+            return saves.of_worker(folders, worker, reads_shards)
 
-    def _load_state(self, folder: Path) -> None:
+    def _load_state(self, folder: Path, unused: Collection[Path]) -> None:
         """Load the state of consensus; without ZeRO a smaller replica may have saved it."""
-        files = (layout.state_file(folder, rank) for rank in (self._rank, 0))
+        names = {each.name for each in unused}
+        candidates = (layout.state_file(folder, rank) for rank in (self._rank, 0))
+        files = (each for each in candidates if each.name not in names)
         state: dict[str, Any] = next((read(each) for each in files if each.is_file()), {})
         consensus = self._consensus
         if state or consensus._is_scripts_own or consensus.method.keeps_workers_identical:
@@ -263,4 +303,4 @@ def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[
         raise FileNotFoundError(
             f"there is no {root / 'latest'}; pass the folder that save_checkpoint() got, and tag="
         )
-    return mean_of_workers(layout.worker_folders(root, tag))
+    return mean_of_workers(saves.of_all_workers(layout.worker_folders(root, tag)))

@@ -16,13 +16,14 @@ One rank of each node runs the functions that write, so several may run at once 
 from __future__ import annotations
 
 import re
-import shutil
 import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from consensus_opt.checkpoint._drafts import Drafts, entries, recover
+from consensus_opt.checkpoint._drafts import draft as draft
 from consensus_opt.checkpoint.files import replacing
 
 COUNT = "replicas"
@@ -30,6 +31,9 @@ PREFIX = "replica."
 _SAVED = re.compile(
     r".*mp_rank_\d+_(model|optim)_states\.pt|consensus_rank_\d+\.pt|replica(s|_\d+)|workers"
 )
+_DRAFTS = Drafts(_SAVED)
+replace_by_draft = _DRAFTS.replace
+clean = _DRAFTS.clean
 
 
 def worker_folder(folder: Path, worker: int) -> Path:
@@ -98,14 +102,14 @@ def add_prefixes(folder: Path) -> None:
 
 
 @contextmanager
-def without_prefixes(folder: Path) -> Iterator[Path]:
-    """Yield a folder in which a worker's files have DeepSpeed's names."""
-    if not any(folder.glob(f"{PREFIX}*")):
+def without_prefixes(folder: Path, hidden: Collection[Path] = ()) -> Iterator[Path]:
+    """Yield a folder in which a worker's files have DeepSpeed's names, and ``hidden`` is absent."""
+    if not hidden and not any(folder.glob(f"{PREFIX}*")):
         yield folder
         return
     with tempfile.TemporaryDirectory() as links:
-        for file in folder.resolve().iterdir():
-            Path(links, file.name.removeprefix(PREFIX)).symlink_to(file)
+        for file in set(folder.iterdir()).difference(hidden):
+            Path(links, file.name.removeprefix(PREFIX)).symlink_to(folder.resolve() / file.name)
         yield Path(links)
 
 
@@ -129,57 +133,6 @@ def holds_checkpoint(folder: Path) -> bool:
     return any(_SAVED.fullmatch(each.name) for each in folder.glob("*"))
 
 
-def draft(folder: Path, kind: str = "draft") -> Path:
-    """Return the hidden folder that takes a checkpoint before it replaces the one in ``folder``."""
-    folder = folder.resolve()
-    return folder.with_name(f".{folder.name}.{kind}")
-
-
-def replace_by_draft(folder: Path, keep_as: Path | None = None) -> None:
-    """Replace the folder by its complete draft, and keep the user's own files in it.
-
-    The earlier checkpoint is deleted, or moved to ``keep_as``.
-    """
-    folder, ready, old = folder.resolve(), draft(folder, "ready"), draft(folder, "old")
-    try:
-        draft(folder).rename(ready)
-    except FileNotFoundError:  # another node with the same disk does it
-        return
-    folder.mkdir(exist_ok=True)
-    folder.rename(old)
-    ready.rename(folder)
-    if keep_as is not None:
-        _restore_users_files(folder)
-        shutil.rmtree(keep_as, ignore_errors=True)
-        old.rename(keep_as)
-    clean(folder)
-
-
-def recover(folder: Path) -> None:
-    """Restore the earlier checkpoint if a job was killed between the two renames above."""
-    if not folder.exists() and draft(folder, "ready").exists():
-        with suppress(FileNotFoundError):
-            draft(folder, "old").rename(folder.resolve())
-
-
-def clean(folder: Path) -> None:
-    """Remove the hidden folders of a save, also of one that was interrupted."""
-    recover(folder)
-    _restore_users_files(folder)
-    for kind in ("draft", "ready", "old"):
-        shutil.rmtree(draft(folder, kind), ignore_errors=True)
-
-
-def _restore_users_files(folder: Path) -> None:
-    old = draft(folder, "old")
-    for each in [*_entries(old), *_of_other_workers(old)]:
-        kept = folder / each.relative_to(old)
-        if not _SAVED.fullmatch(each.name) and not kept.exists():
-            with suppress(FileNotFoundError):
-                kept.parent.mkdir(exist_ok=True)
-                each.rename(kept)
-
-
 def write_text(file: Path, text: str) -> None:
     """Write a small file atomically."""
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -187,17 +140,9 @@ def write_text(file: Path, text: str) -> None:
         stream.write(text.encode())
 
 
-def _entries(folder: Path) -> list[Path]:
-    """Return what a folder holds. ``glob`` would raise if another node moves it meanwhile."""
-    try:
-        return list(folder.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
-        return []
-
-
 def _of_other_workers(folder: Path) -> list[Path]:
-    others = (each for each in _entries(folder) if each.match("replica_*"))
-    return [file for each in others for file in _entries(each)]
+    others = (each for each in entries(folder) if each.match("replica_*"))
+    return [file for each in others for file in entries(each)]
 
 
 def _read(file: Path) -> str | None:

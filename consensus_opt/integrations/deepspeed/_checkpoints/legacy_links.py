@@ -16,6 +16,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from consensus_opt.checkpoint.files import replacing
 from consensus_opt.integrations.deepspeed._checkpoints import layout
 
 _Pair = dict[str, dict[str, list[int]]]
@@ -91,7 +92,8 @@ def _link_files(source: Path, folder: Path) -> None:
         try:
             os.link(file, link)
         except OSError:  # the file system has no hard links
-            shutil.copyfile(file, link)
+            with file.open("rb") as original, replacing(link) as copy:
+                shutil.copyfileobj(original, copy)
 
 
 def _stamps(folder: Path) -> dict[str, list[int]]:

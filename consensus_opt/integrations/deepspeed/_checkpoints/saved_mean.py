@@ -9,18 +9,19 @@ import torch
 from torch import Tensor
 
 from consensus_opt.integrations.deepspeed._checkpoints import layout
+from consensus_opt.integrations.deepspeed._checkpoints.saves import WorkerFiles
 
 
 @torch.no_grad()
-def mean_of_workers(folders: list[Path]) -> dict[str, Tensor]:
+def mean_of_workers(workers: list[WorkerFiles]) -> dict[str, Tensor]:
     """Return the mean of the workers' state dicts, in fp32."""
-    first, *others = folders
+    first, *others = workers
     mean = {
         name: value.to(torch.float32, copy=True) if _has_mean(value) else value
         for name, value in _weights(first).items()
     }
-    for count, folder in enumerate(others, 2):
-        for name, value in _weights(folder).items():
+    for count, worker in enumerate(others, 2):
+        for name, value in _weights(worker).items():
             if _has_mean(value) and not torch.equal(mean[name], value):  # masks hold infinities
                 mean[name].lerp_(value.float(), 1 / count)
     return mean
@@ -30,15 +31,15 @@ def _has_mean(value: object) -> bool:
     return isinstance(value, Tensor) and value.is_floating_point()
 
 
-def _weights(folder: Path) -> Any:
+def _weights(worker: WorkerFiles) -> Any:
     """Return the state dict of one worker's model."""
-    layout.check_present(folder)
+    folder = worker.folder
     if any(folder.glob("*expert_*_model_states.pt")):
         raise ValueError(
             f"{folder} holds a model with experts, whose files only an engine can load; for the "
             "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
         )
-    with layout.without_prefixes(folder) as plain:
+    with layout.without_prefixes(folder, worker.unused) as plain:
         return _consolidated(plain)
 
 

@@ -1,0 +1,188 @@
+"""What each of four ranks runs in the tests that no conversion, save or resume damages a tag."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from consensus_opt._prefix import deepspeed_to_plain
+from consensus_opt.integrations.deepspeed import consensus_of, initialize, mean_state_dict
+from consensus_opt.integrations.deepspeed._checkpoints import conversion
+from tests.engines.deepspeed.rank import config, loss_of, make, rank, train, weights
+from tests.engines.deepspeed.scripts import flat
+from tests.support.disks import contents_of, full_disk
+from tests.support.engines import freeing
+from tests.support.launchers import Checks
+
+CHECKS = Checks()
+PLAIN = {"enabled": False}
+PAIRS = {"method": "local_sgd", "period": 99, "replica_size": 2}
+EXACT_PAIRS = PAIRS | {"period": 1}
+
+
+def arguments(stage: int, block: Any, kind: Any = torch.optim.NAdam, **zero: Any) -> Any:
+    """One group is a single weight, and NAdam's scalar state differs between the groups."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(6, 9), nn.PReLU(), nn.Linear(9, 3))
+    model.register_buffer("table", torch.randn(3))
+    groups = [{"params": [*model[::2].parameters()]}, {"params": [model[1].weight]}]
+    groups[1]["betas"] = 0.5, 0.9
+    made = config(stage, "fp32", block, zero=zero, zero_allow_untested_optimizer=True)
+    return {"model": model, "optimizer": kind(groups, lr=0.01), "config": made}
+
+
+def engine_of(*args: Any, **kwargs: Any) -> Any:
+    return initialize(**arguments(*args, **kwargs))[0]
+
+
+def to_plain(place: Path, stage: int, kind: Any = torch.optim.NAdam, **zero: Any) -> None:
+    given = arguments(stage, PLAIN, kind, **zero)
+    deepspeed_to_plain._Rewriter().initialize(given, list)[0].load_checkpoint(place)
+
+
+def alike(engine: Any, steps: range) -> Any:
+    """Train all ranks on one batch, so that the result does not depend on the workers."""
+    with patch("tests.engines.deepspeed.rank.rank", lambda: 0):
+        for step in steps:
+            engine.backward(loss_of(engine, step))
+            engine.step()
+    return engine
+
+
+def refused(place: Path, call: Callable[[], object], reason: str) -> None:
+    """Assert that all ranks raise, and that the folder holds afterwards what it held before."""
+    before = contents_of(place)
+    dist.barrier()
+    with pytest.raises((RuntimeError, OSError), match=reason):
+        call()
+    dist.barrier()
+    assert contents_of(place) == before
+    dist.barrier()
+
+
+def full_on(full: int, size: int) -> AbstractContextManager[object]:
+    return full_disk(size) if rank() == full else nullcontext()
+
+
+@CHECKS.add
+def tiny_groups(folder: Path) -> dict[int, list[Tensor]]:
+    """Four shards become two and four again; the weights after six steps, with and without."""
+    found = {}
+    for stage, zero in freeing([(2, {"round_robin_gradients": True}), (3, {"sub_group_size": 20})]):
+        place = folder / f"tiny {stage}"
+        whole = alike(engine_of(stage, PLAIN, **zero), range(2))
+        whole.save_checkpoint(place, "last")
+        pairs = engine_of(stage, EXACT_PAIRS, **zero)
+        pairs.load_checkpoint(place)
+        alike(pairs, range(2, 4)).save_checkpoint(place, "last")
+        to_plain(place, stage, **zero)
+        plain = engine_of(stage, PLAIN, **zero)
+        plain.load_checkpoint(place)
+        found[stage] = [weights(alike(whole, range(2, 6))), weights(alike(plain, range(4, 6)))]
+    return found
+
+
+def keeping(key: str, value: Callable[[Tensor], Any]) -> type[torch.optim.Optimizer]:
+    """Return an Adam that keeps one more entry in the state of each slice."""
+
+    class Keeping(torch.optim.Adam):
+        def step(self, closure: Any = None) -> None:
+            super().step()
+            for master, state in self.state.items():
+                state[key] = value(master.detach())
+
+    return Keeping
+
+
+UNKNOWN_STATES = {
+    "nested": lambda master: {"moment": master.clone()},
+    "quantized": lambda master: master.to(torch.uint8),
+    "factored": lambda master: torch.ones(3),
+    "norm": lambda master: master.norm(),
+}
+
+
+@CHECKS.add
+def refused_conversions(folder: Path) -> None:
+    for key, value in freeing(UNKNOWN_STATES.items()):
+        place, kind = folder / f"unknown {key}", keeping(key, value)
+        alike(engine_of(2, PAIRS, kind), range(1)).save_checkpoint(place)
+        refused(place, partial(to_plain, place, 2, kind), f"be converted.*'{key}'.*replica.size")
+
+    place = folder / "faults"
+    alike(engine_of(2, PAIRS), range(2)).save_checkpoint(place)
+    convert, save = conversion.convert, deepspeed_to_plain._save
+
+    def swapping_two_values(source: Path, target: Path, mean: Any) -> None:
+        convert(source, target, mean)
+        saved = torch.load(file := target / "zero/2.bias/exp_avg.pt", weights_only=False)
+        saved["param"][:2] = saved["param"][:2].flip(0)
+        torch.save(saved, file)
+
+    def changing_a_buffer(engine: Any, *more: Any) -> None:
+        engine.module.table += 1
+        save(engine, *more)
+
+    def on_a_full_disk(*given: Any) -> None:
+        with full_on(2, 1000):
+            save(*given)
+
+    rewrite = partial(to_plain, place, 2)
+    with patch.object(conversion, "convert", swapping_two_values):
+        refused(place, rewrite, r"differ from it in 'exp_avg' of 2\.bias\)")
+    with patch.object(deepspeed_to_plain, "_save", changing_a_buffer):
+        refused(place, rewrite, "differ from it in the values of table")
+    with patch.object(deepspeed_to_plain, "_save", on_a_full_disk):
+        refused(place, rewrite, "could not be converted")
+
+
+@CHECKS.add
+def other_saves(folder: Path) -> None:
+    """Plain DeepSpeed saves over two workers, at the same step; at stage 2 with more shards."""
+    for stage in freeing((0, 2)):
+        place = folder / f"overwritten {stage}"
+        train(make(stage, consensus=PAIRS), range(2)).save_checkpoint(place, "last")
+        plain = train(
+            make(stage, seed=1, consensus=PLAIN, zero_allow_untested_optimizer=True), range(2)
+        )
+        plain.save_checkpoint(place, "last")
+        engine = make(stage, seed=2, consensus=PAIRS)
+        with (
+            pytest.warns(match="another save|no 'consensus' entry") if not stage else nullcontext()
+        ):
+            engine.load_checkpoint(place)
+        assert torch.equal(weights(engine), weights(plain))
+        assert consensus_of(engine).clock == stage  # a conversion takes the engine's step
+        with pytest.warns(match="replica_1 are of another save"):
+            assert torch.equal(flat(mean_state_dict(place)), weights(plain))
+
+    place, shard = folder / "mixed", "zero_pp_rank_1_mp_rank_00_optim_states.pt"
+    for tag in "old", "new":
+        train(engine, [2]).save_checkpoint(place, tag)
+    saved = weights(engine)
+    for size in 1000, 6000:  # the state of consensus does not fit, or DeepSpeed's file
+        with full_on(2, size):
+            state = {"large": torch.zeros(9000)}
+            save = partial(train(engine, [3]).save_checkpoint, place, "new", state)
+            refused(place, save, "." if rank() == 2 else "rank 2 could not write")
+    engine.load_checkpoint(place)
+    assert torch.equal(weights(engine), saved)
+    dist.barrier()
+    if rank() == 0:
+        shutil.copy(place / "old" / shard, place / "new")
+    dist.barrier()
+    for load in (
+        engine.load_checkpoint,
+        make(2, consensus=PAIRS | {"replica_size": 1}).load_checkpoint,
+    ):
+        refused(place, partial(load, place), f"{shard} is of another save")
