@@ -90,7 +90,13 @@ def wrong_formulas() -> None:
 
 
 def no_rounds() -> None:
-    wrap(HiddenOptimizer, "step_scaled", lambda _, hidden, *__: hidden.inner.step())
+    """Each worker takes its steps, and skips those that overflow, as if it were alone."""
+
+    def step(_: Any, hidden: HiddenOptimizer, scaling: dict[str, Any]) -> None:
+        if not scaling.get("found_inf"):
+            hidden.inner.step()
+
+    wrap(HiddenOptimizer, "step_scaled", step)
 
 
 def no_mean_model() -> None:

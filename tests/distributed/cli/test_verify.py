@@ -85,7 +85,7 @@ FINDINGS = {
         "simulation: DPPF": "differ from the reference after step 2",
     },
     "kept_loss_scale": {"DDP: streaming": "GradScaler: the weights differ from the simulation"},
-    "no_rounds": {METHOD: "SGD: the workers' mean of layer 0 differs from plain training"},
+    "no_rounds": {METHOD: "SGD: the rounds do not hold layer 0 together"},
     "no_mean_model": {METHOD: "SGD: the last step has not averaged the workers"},
     "common_error": {GOSSIP: "raised ZeroDivisionError.*seen on all ranks"},
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,7 +16,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.cli._verify import local_steps, rows, table
+from consensus_opt.cli import _run
+from consensus_opt.cli._verify import local_steps, prefix, rows, table
 from consensus_opt.cli._verify.engines import Trained
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU, Data, Task, simulate
@@ -97,6 +99,13 @@ def with_last_bit_of_rank_3(rank: int) -> str:
 def test_the_ranks_of_a_node_may_not_differ_in_the_last_bit() -> None:
     fault = "layer 0 differs between rank 3 and the rest of their worker after step 2"
     assert run_ranks(4, with_last_bit_of_rank_3) == [fault] * 4
+
+
+def test_a_command_that_lacks_its_sitecustomize_fails(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(_run, "__file__", shutil.copy(_run.__file__, tmp_path))
+    assert "it has no effect on a script" in prefix.check_command(VerifyJob(CPU, 60))
 
 
 @pytest.mark.parametrize("compiler", [None, "/no/such/cc"])
