@@ -118,6 +118,7 @@ MOVED = {
     "integrations.autopatch._switch_options": "_prefix.options",
     "integrations.autopatch._switch_step": "_prefix.hidden_optimizer",
     "integrations.autopatch._switch_training": "_prefix.last_step",
+    "integrations.deepspeed._averagers": "integrations.deepspeed._route",
     "integrations.deepspeed._conversion": "integrations.deepspeed._checkpoints.conversion",
     "integrations.deepspeed._identical_files": (
         "integrations.deepspeed._checkpoints.identical_files"

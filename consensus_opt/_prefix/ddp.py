@@ -1,8 +1,8 @@
-"""``consensus-opt run`` under DistributedDataParallel: each DDP gets a communication hook of ours.
+"""``consensus-opt run`` under DistributedDataParallel: each DDP gets our communication hook.
 
-A reducer accepts only one communication hook, and the script may register its own after it has
-constructed the DDP. So each new DDP gets a placeholder, to which later registrations are
-redirected. When the first bucket arrives, the placeholder chooses the hook that runs.
+A reducer accepts only one hook, and the script may register its own after it has constructed the
+DDP. So each new DDP gets ours at once, and later registrations are redirected to it. When the first
+bucket arrives, our hook chooses how to average over all ranks.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from inspect import signature
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, ref
 
 import torch.distributed as dist
 from torch import Tensor
@@ -20,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt._prefix.job import PrefixedJob
-from consensus_opt.backends.ddp import hook_for_worker, restrict, unrestrict
+from consensus_opt.backends._ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
 from consensus_opt.quantized._hook import connected_state, quantized_hook
@@ -51,31 +50,40 @@ class _CommHook(NamedTuple):
     function: Any
 
 
-class Placeholder:
-    """Stands in for the communication hook of one DDP.
+class PrefixedHook(DDPHook):
+    """Our hook of a DDP, which stands in for the one that the script may register.
 
     Attributes:
-        ddp: A weak reference to that DDP.
-        have_met: Whether its construction has synchronized the ranks.
-        has_request: Whether the script has registered a hook.
-        scripts_settings: While the DDP is limited to a worker, the attributes that it had before.
+        have_met: Whether the construction of the DDP has synchronized the ranks.
+        is_adopted: Whether its setting is that of a hidden optimizer.
     """
 
     def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
-        self.ddp: Any = ref(ddp)
+        super().__init__(ddp)
         self.have_met = have_met
-        self.has_request = False
-        self.scripts_settings: dict[str, bool] = {}
+        self.is_adopted = False
+        self._has_request = False
         self._wrappers = wrappers
         self._requested = _CommHook(None, _ALL_REDUCE)
         self._chosen: _CommHook | None = None
         self._ruled_out = ""
 
-    def request(self, hook: _CommHook) -> None:
-        """Record the hook that the script registers, and choose again at the next bucket."""
-        self._requested = hook
-        if self._own_hook() or not self.scripts_settings:
-            self._end_limit()
+    @property
+    def is_taken(self) -> bool:
+        """Whether the script has registered a hook, or has given the DDP to a method of its own."""
+        is_set = self.worker_ranks is not None or self._across is not None
+        return self._has_request or (is_set and not self.is_adopted)
+
+    def request(self, hook: _CommHook | None) -> None:
+        """Record the hook that the script registers, and choose again at the next bucket.
+
+        None stands for a built-in hook, which is always replaced.
+        """
+        self._has_request = True
+        self._requested = hook or self._requested
+        self._chosen = None
+        if self._own_hook():
+            self.across_ranks()
 
     def _own_hook(self) -> str:
         """Describe the script's hook if it does more than compute the mean of all ranks."""
@@ -91,30 +99,12 @@ class Placeholder:
             return "in DDP's join(), where a rank without data would miss the rounds"
         return self._ruled_out or self._own_hook()
 
-    def limit_to(self, group: dist.ProcessGroup | None) -> None:
-        """Average only over this worker's ranks from now on; None stands for a single rank."""
-        ddp = self.ddp()
-        if not self.scripts_settings:
-            buffers = ddp.broadcast_buffers
-            self.scripts_settings = {
-                "broadcast_buffers": buffers,
-                "require_backward_grad_sync": True,
-            }
-            self._chosen = _CommHook(*hook_for_worker(ddp, group))
-            restrict(ddp, None, group)
-
     def rule_out_local_steps(self, reason: str) -> None:
         """Average over all ranks for good, because one of the DDP's optimizers relies on that."""
         self._ruled_out = reason
-        self._end_limit()
+        self.across_ranks()
 
-    def _end_limit(self) -> None:
-        if self.scripts_settings:
-            unrestrict(self.ddp(), self.scripts_settings)
-        self.scripts_settings = {}
-        self._chosen = None
-
-    def average(self, bucket: Any) -> Any:
+    def all_reduce(self, bucket: Any) -> Any:
         """Pass a bucket on to the chosen hook, and return its future."""
         if self._chosen is None:
             self._chosen = self._choose()
@@ -135,7 +125,7 @@ class Placeholder:
         if self._own_hook():
             job.step_aside(self._own_hook())
             return self._requested
-        if job.options.has_local_steps:  # until a hidden optimizer calls limit_to()
+        if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.await_optimizer()
             return self._requested
         job.is_handled = True
@@ -156,24 +146,23 @@ class Wrappers:
         self.job = job
         self.constructions = 0
         self.parameters: Any = WeakIdKeyDictionary()
-        self._register_with_reducer = dist._register_comm_hook  # type: ignore[attr-defined]
-        self._placeholders: WeakKeyDictionary[Any, Placeholder] = WeakKeyDictionary()  # by reducer
         self._gradient_bytes = 0
         self._broadcast_bytes = 0
 
-    def holding(self, parameters: Sequence[Tensor]) -> list[Placeholder]:
-        """Return the placeholders of the DDPs that average some of these parameters' gradients."""
+    def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
+        """Return the hooks of the DDPs that average some of these parameters' gradients."""
         wanted = set(map(id, parameters))
         return [
             each
-            for each in list(self._placeholders.values())
-            if wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
+            for each in list(HOOKS.values())
+            if isinstance(each, PrefixedHook)
+            and wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
         ]
 
     def construct(
         self, original: Callable[..., None], ddp: Any, /, *args: Any, **kwargs: Any
     ) -> None:
-        """Construct or unpickle a DDP, and give it a placeholder if it spans the whole job."""
+        """Construct or unpickle a DDP, and give it our hook if it spans the whole job."""
         if dist.is_initialized():
             self.job.announce_rank()
         original(ddp, *args, **kwargs)
@@ -183,34 +172,30 @@ class Wrappers:
         elif ranks > 1 and hasattr(ddp, "reducer") and not ddp._use_python_reducer:
             arguments = signature(original).bind(ddp, *args, **kwargs).arguments
             is_new = "module" in arguments  # __setstate__ has no such argument
-            self._add_placeholder(ddp, have_met=is_new and arguments.get("init_sync", True))
+            self._add_hook(ddp, have_met=is_new and arguments.get("init_sync", True))
 
-    def _add_placeholder(self, ddp: Any, have_met: bool) -> None:
-        """Register it with the reducer alone, so that the DDP's attributes and pickle lack it."""
-        placeholder = Placeholder(self, ddp, have_met)
+    def _add_hook(self, ddp: Any, have_met: bool) -> None:
         with suppress(RuntimeError):  # DDP's mixed_precision has registered a hook already
-            self._register_with_reducer(ddp.reducer, placeholder, Placeholder.average)
-            self._placeholders[ddp.reducer] = placeholder
+            PrefixedHook(self, ddp, have_met)
             self.constructions += 1
             if self.job.options.has_local_steps:
                 self.parameters.update(dict.fromkeys(ddp._module_parameters))
 
     def pickle(self, original: Callable[..., Any], ddp: Any) -> Any:
         """Return a DDP's state with the script's settings, so that a copy averages gradients."""
-        placeholder = self._placeholders.get(getattr(ddp, "reducer", ddp))
-        with patched(ddp, **(placeholder.scripts_settings if placeholder else {})):
+        hook = find_hook(ddp)
+        is_adopted = isinstance(hook, PrefixedHook) and hook.is_adopted
+        with patched(ddp, **(hook.scripts_settings if hook and is_adopted else {})):
             return original(ddp)
 
     def register(self, original: Callable[..., None], reducer: Any, *arguments: Any) -> None:
-        """Hand the script's first hook to the placeholder. A second one gets torch's own error."""
-        placeholder = self._placeholders.get(reducer)
-        if placeholder is None or placeholder.has_request:
+        """Hand the script's first hook to ours. A second one gets torch's own error."""
+        hook = HOOKS.get(reducer)
+        if not isinstance(hook, PrefixedHook) or hook.is_taken:
             original(reducer, *arguments)
             return
-        placeholder.has_request = True
-        is_builtin = len(arguments) != 2  # such a hook has no state, and is always replaced
-        if not is_builtin:
-            placeholder.request(_CommHook(*arguments))
+        is_builtin = len(arguments) != 2  # such a hook has no state
+        hook.request(None if is_builtin else _CommHook(*arguments))
 
     def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
         """Count the parameters and buffers that DDP broadcasts to all ranks."""

@@ -6,18 +6,21 @@ one all-reduce, but a script whose updates we cannot take over never trains with
 
 from __future__ import annotations
 
-from typing import Any
-from weakref import WeakSet
+from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from consensus_opt._prefix.ddp import Placeholder, Wrappers
+from consensus_opt._prefix.ddp import PrefixedHook, Wrappers
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.models import find_model
 from consensus_opt.backends import ddp
+from consensus_opt.backends._route import Route
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.quantized._ddp import BucketHook
+from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import HierarchicalTransport, Transport
 
@@ -39,19 +42,66 @@ def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenO
     return _OptimizerOfDDP(job, wrappers, optimizer, found)
 
 
-def _modules(found: list[Placeholder]) -> list[nn.Module]:
+def _modules(found: list[PrefixedHook]) -> list[nn.Module]:
     """Return what these DDPs wrap. An optimizer must not keep a replaced DDP itself alive."""
     modules = dict.fromkeys(each.ddp().module for each in found)
     # replicate() gives its DDP only a list of parameters.
     return [find_model(each) if isinstance(each, nn.ParameterList) else each for each in modules]
 
 
+class _Route(Route):
+    """Sets the hooks that the prefix has given to the DDPs around an optimizer's parameters."""
+
+    def __init__(self, engine: Engine, transport: Transport, group: Any) -> None:
+        super().__init__(transport)
+        self.hooks: WeakKeyDictionary[PrefixedHook, None] = WeakKeyDictionary()  # in their order
+        self._engine = engine
+        self._group = group
+        self._exchange: Exchange | None = None
+
+    def add(self, found: list[PrefixedHook]) -> None:
+        """Give these hooks the present setting too."""
+        for hook in found:
+            self.hooks[hook] = None
+            self._set(hook)
+
+    def within_worker(self) -> None:
+        self._exchange = None
+        self.add(list(self.hooks))
+
+    def across_workers(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self.add(list(self.hooks))
+
+    def _set(self, hook: PrefixedHook) -> None:
+        parameters = set(map(id, self._engine.parameters()))
+        hook.release(parameters)
+        if hook.obstacle:
+            return
+        hook.is_adopted = True
+        if self._exchange is not None:
+            buckets = BucketHook()
+            buckets.serve(hook.ddp(), self._exchange, list(self.hooks).index(hook))
+            hook.across_workers(parameters, buckets.average, self._exchange.ranks)
+        elif hook.worker_ranks is None:
+            hook.within_worker(self._group)
+
+    def end_first_step(self) -> bool:
+        for hook in filter(lambda each: not each.obstacle, self.hooks):
+            hook.end_first_step()
+        return True  # where our setting was not in time, DDP itself has averaged the gradients
+
+
 class _Engine(Engine):
     """Leaves the parameters outside of DDP rank-local, as they are without the prefix."""
 
-    def __init__(self, optimizer: Optimizer, wrappers: Wrappers) -> None:
+    def __init__(self, optimizer: Optimizer, wrappers: Wrappers, group: Any) -> None:
         super().__init__(optimizer)
         self._wrappers = wrappers
+        self._group = group
+
+    def route(self, transport: Transport) -> Route:
+        return _Route(self, transport, self._group)
 
     def is_private(self, tensor: Tensor) -> bool:
         is_trained = tensor.requires_grad or isinstance(tensor, nn.Parameter)
@@ -61,10 +111,10 @@ class _Engine(Engine):
 
 
 class _OptimizerOfDDP(HiddenOptimizer):
-    """Limits each DDP around its parameters to one worker, also those that are built later."""
+    """Routes each DDP around its parameters, also those that are built later."""
 
     def __init__(
-        self, job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer, found: list[Placeholder]
+        self, job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer, found: list[PrefixedHook]
     ) -> None:
         replica_size = job.agree_on_replica_size(any(each.have_met for each in found))
         timeout = ddp.job_timeout(nn.ModuleList(each.ddp() for each in found))
@@ -74,29 +124,24 @@ class _OptimizerOfDDP(HiddenOptimizer):
         )
         modules = _modules(found)
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
-        engine = _Engine(optimizer, wrappers)
+        engine = _Engine(optimizer, wrappers, workers.group if workers else None)
         super().__init__(job, optimizer, model=model, transport=transport, engine=engine)
         self._wrappers = wrappers
-        self._group = workers.group if workers else None
-        self._known: WeakSet[Placeholder] = WeakSet()
-        self._limit(found)
+        self._constructions = wrappers.constructions
+        self._route = cast(_Route, self.workers.route)
+        self._route.add(found)
         self.register_step_pre_hook(self._before_step)
 
-    def _limit(self, found: list[Placeholder]) -> None:
-        self._constructions = self._wrappers.constructions
-        for each in found:
-            self._known.add(each)
-            if not each.obstacle:
-                each.limit_to(self._group)
-
     def _before_step(self, *_: Any) -> None:
+        workers = self.workers
         if self._constructions != self._wrappers.constructions:
-            found = self._wrappers.holding(self.workers.engine.parameters())
-            rebuilt = [each for each in found if each not in self._known]
-            self._limit(rebuilt)
+            self._constructions = self._wrappers.constructions
+            found = self._wrappers.holding(workers.engine.parameters())
+            rebuilt = [each for each in found if each not in self._route.hooks]
+            self._route.add(rebuilt)
             if rebuilt:  # its constructor has given all workers the weights of rank 0
                 self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
-                self._keeper.context.inventory.keep_local([])  # it may hold more parameters now
+                workers.inventory.keep_local([])  # it may hold more parameters now
                 self.reset_memory()
-                self._keeper.expect_averaged_gradients()
-        self._wrappers.report_traffic(self._keeper.monitor.log)
+                workers.expect_averaged_gradients()
+        self._wrappers.report_traffic(workers.monitor.log)

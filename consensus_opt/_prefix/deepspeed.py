@@ -71,7 +71,7 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     with block.only_config(arguments):
         result = start(arguments | {"config": config}, _is_scripts_own=False)
     optimizer = consensus_of(result[0])
-    optimizer._keeper.monitor.log.start_note = workers.note
+    optimizer.workers.monitor.log.start_note = workers.note
     job.follow(optimizer)
     return result
 
@@ -110,7 +110,7 @@ def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> An
     optimizer = consensus_of(result[0])
     is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
     has_line = is_trainer or job.options.total_steps is None
-    if has_line and not optimizer.method.keeps_workers_identical:
+    if has_line and optimizer.workers.has_rounds:
         steps = optimizer.total_steps or "N"
         say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN.format(steps))
     job.follow_block(optimizer, names_saved_model=not has_line)

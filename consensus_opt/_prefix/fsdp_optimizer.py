@@ -67,10 +67,10 @@ def adopt(models: Models, optimizer: Optimizer) -> HiddenOptimizer | None:
         return kind(models, model, engine)
     groups = list(parameter_groups(model))
     if has_local_steps:  # quantized gradients serve all optimizers of a model, so they can go on
-        for group in filter(_is_limited, groups):
+        for group in filter(_is_routed, groups):
             _set_mesh_info(group, group.mesh_info.hybrid)
             copy_first_replica(group)
-    if not all(map(_is_limited, groups)):
+    if not all(map(_is_routed, groups)):
         for each in (optimizer, *roots):
             models.obstacles[each] = obstacle
     return None
@@ -84,7 +84,7 @@ def _sharded(model: nn.Module) -> list[Any]:
 def _as_one_module(roots: list[nn.Module]) -> nn.Module:
     """Prefer the module of an earlier optimizer, so that no gradient is averaged twice."""
     group = next(parameter_groups(roots[0]))
-    if _is_limited(group) and set(roots) <= set(group.mesh_info.model.modules()):
+    if _is_routed(group) and set(roots) <= set(group.mesh_info.model.modules()):
         earlier: nn.Module = group.mesh_info.model
         return earlier
     return roots[0] if len(roots) == 1 else nn.ModuleList(roots)
@@ -104,7 +104,7 @@ def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> s
         return f"under FSDP with {name}, which needs identical replicas; leave --method out"
     groups = list(parameter_groups(model))
     for group in groups:
-        if not _is_limited(group) and (found := _obstacle_in_group(models, group)):
+        if not _is_routed(group) and (found := _obstacle_in_group(models, group)):
             return found
     engine.refresh()
     mesh = groups[0].mesh_info.mesh
@@ -160,7 +160,7 @@ class _InsideReplica(FSDPMeshInfo):
         self.model = model
 
 
-def _is_limited(group: Any) -> bool:
+def _is_routed(group: Any) -> bool:
     return isinstance(group.mesh_info, _InsideReplica)
 
 
@@ -198,7 +198,7 @@ class _OptimizerOfFSDP(HiddenOptimizer):
         groups = list(parameter_groups(model))
         for group in groups:
             group.lazy_init()  # with a closure, the first forward pass is still to come
-            hybrid = group.mesh_info.hybrid if _is_limited(group) else group.mesh_info
+            hybrid = group.mesh_info.hybrid if _is_routed(group) else group.mesh_info
             _set_mesh_info(group, _InsideReplica(hybrid, model))
             keep_divide_factor(group, group.mesh_info)
         mesh = groups[0].mesh_info.mesh
@@ -214,7 +214,7 @@ class _OptimizerOfFSDP(HiddenOptimizer):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _report_traffic(self, *_: Any) -> None:
-        self._sharded_models.report_traffic(self._keeper.monitor.log)
+        self._sharded_models.report_traffic(self.workers.monitor.log)
 
 
 class _QuantizingOptimizer(_OptimizerOfFSDP):
@@ -237,11 +237,11 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     def _before_update(self, optimizer: Optimizer, *_: Any) -> None:
         if self.workers.engine.begin_step():
             self._open_step = Step(optimizer.step)
-            self._keeper.before_update(self._open_step)
+            self.workers.before_update(self._open_step)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_update(self, *_: Any) -> None:
         if self._open_step is not None:
             self._report_traffic()
-            self._keeper.after_update(self._open_step)
+            self.workers.after_update(self._open_step)
             self._open_step = None

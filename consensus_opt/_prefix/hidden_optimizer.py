@@ -43,8 +43,8 @@ class HiddenOptimizer(ConsensusOptimizer):
         carried = state_dicts.take_carried(optimizer)
         super().__init__(optimizer, job.options.method, broadcast=False, **options)
         self._load(carried)
-        self._keeper.expect_averaged_gradients()
-        if job.options.has_local_steps:
+        self.workers.expect_averaged_gradients()
+        if self.workers.needs_own_state:
             for each in {optimizer, *_sharing_groups(optimizer)}:
                 each.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)
@@ -52,7 +52,7 @@ class HiddenOptimizer(ConsensusOptimizer):
         job.follow(self)
 
     def _add_clock(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
-        return state_dicts.without_entry(state_dicts.with_rounds(state, self._keeper))
+        return state_dicts.without_entry(self.workers.with_state(state))
 
     def _after_load(self, optimizer: Optimizer) -> None:
         self._load(state_dicts.take_carried(optimizer))

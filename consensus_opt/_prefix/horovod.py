@@ -185,8 +185,11 @@ def _create_optimizer(
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
-    """Return the same state as without the command. Local steps add their clock, as text."""
-    if optimizer.method.keeps_workers_identical:
+    """Return the same state as without the command. Local steps add their clock, as text.
+
+    So does a job that has changed its method, which that text names.
+    """
+    if not optimizer.workers.needs_own_state:
         return optimizer.inner.state_dict()
     return without_entry(state)
 

@@ -113,23 +113,23 @@ class PrefixedJob:
     def follow(self, optimizer: ConsensusOptimizer) -> None:
         """Apply ``--records`` and ``--total-steps`` to an optimizer that a patch has created."""
         self.is_handled = True
-        optimizer._keeper.monitor.sinks = self.sinks(self._optimizers)
+        optimizer.workers.monitor.sinks = self.sinks(self._optimizers)
         self._optimizers += 1
-        if self.options.has_local_steps and optimizer.transport.size > 1:
+        if optimizer.workers.has_rounds:
             self.training.follow(optimizer)
         elif self.options.total_steps is not None:
             optimizer.total_steps = self.options.total_steps
 
     def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:
         """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
-        monitor = optimizer._keeper.monitor
+        monitor = optimizer.workers.monitor
         monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
         if self.options.total_steps is None:  # the block's own "total_steps" averages nothing
             monitor.log.mean_advice = f"add --total-steps to consensus-opt run, or {ADVICE}"
             return
         optimizer.total_steps = self.options.total_steps
-        if not optimizer.method.keeps_workers_identical and optimizer.transport.size > 1:
+        if optimizer.workers.has_rounds:
             self.training.follow(optimizer, names_saved_model)
 
     def sinks(self, number: int = 0) -> list[Sink]:

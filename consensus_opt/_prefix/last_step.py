@@ -141,16 +141,16 @@ class Training:
     def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> None:
         """Give an optimizer the length of training, and average the workers in its last step."""
         progress = _Progress(names_saved_model=names_saved_model)
-        monitor = optimizer._keeper.monitor
+        monitor = optimizer.workers.monitor
         monitor.saves.stop()
-        optimizer._keeper.context.diagnostics.watch(None)  # the first step may be the same on all
+        optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
         monitor.log.missing_mean = progress.final_warning
         hook = optimizer.register_step_pre_hook(partial(self._before_step, progress))
         # An adapter's own hook may need total_steps already.
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
         optimizer.register_step_post_hook(partial(self._after_step, progress))
         timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
-        explain_long_wait(optimizer._keeper.context.guard, timeout)
+        explain_long_wait(optimizer.workers.guard, timeout)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
@@ -163,9 +163,7 @@ class Training:
         self._running = [each for each in self._running if not each.has_ended]
         steps = self._steps_taken(optimizer)
         if optimizer.clock < steps < (last_step or math.inf):
-            optimizer._keeper.drop_flight()
-            optimizer._keeper.assign(clock=steps)
-            optimizer._keeper.begin_period(steps)
+            optimizer.workers.skip_to(steps)
         progress.loop = self._loop
         progress.last_step = last_step
         progress.clock = optimizer.clock
@@ -183,9 +181,10 @@ class Training:
         if self._length is not None:
             in_earlier_loops = max(0, optimizer.clock - self._length.done)
             return in_earlier_loops + self._length.total
-        scheduled = optimizer._keeper.monitor.expected_steps  # by DeepSpeed's scheduler
+        scheduled = optimizer.workers.monitor.expected_steps  # by DeepSpeed's scheduler
         method = optimizer.method
-        if scheduled is None and (method.pushes or not method.adds_differences):
+        needs_average = method.pushes or not method.adds_differences
+        if scheduled is None and needs_average and optimizer.workers.has_rounds:
             raise ValueError(
                 f"--method is {method.name}, whose workers have to be averaged in the last step, "
                 "and this script does not tell which step that is. Add --total-steps N to "
@@ -227,7 +226,7 @@ class Training:
             each.of_others = 0 if each is progress else max(each.of_others, progress.clock)
         interval = step - progress.training_step
         progress.training_step = step
-        progress.needs_average = True
+        progress.needs_average = not optimizer.workers.are_identical
         last_step = progress.last_step
         if last_step is None:
             return
@@ -246,17 +245,17 @@ def _average(optimizer: ConsensusOptimizer) -> None:
     The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
     that BatchNorm's statistics have changed, although it does not use them.
     """
-    keeper = optimizer._keeper
-    keeper.drain()
-    sent_before, _ = keeper.context.traffic()
+    workers = optimizer.workers
+    workers.drain()
+    sent_before, _ = workers.traffic()
     with ExitStack() as stack:
         for buffer in (each for model in optimizer.models for each in model.buffers()):
             if not buffer.is_inference():
                 stack.enter_context(_unsafe_preserve_version_counter(buffer))
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
-    sent, _ = keeper.context.traffic()
-    keeper.monitor.log.final_average_bytes += sent - sent_before
+    sent, _ = workers.traffic()
+    workers.monitor.log.final_average_bytes += sent - sent_before
     # timm's Lookahead would pull each worker back toward its own slow weights.
-    for parameter, state in keeper.context.engine.state.items():
+    for parameter, state in workers.engine.state.items():
         if isinstance(state, dict) and "lookahead_slow_buff" in state:
             state["lookahead_slow_buff"].copy_(parameter.detach())

@@ -111,6 +111,15 @@ def find_transport(
     return _over_all_ranks(running, launch, timeout)
 
 
+def timeout_of_job(model: nn.Module | None) -> float | None:
+    """Return the longest timeout of torch.distributed and of the model's DDPs, if that runs."""
+    if not (dist.is_available() and dist.is_initialized()):
+        return None
+    from consensus_opt.backends import ddp
+
+    return ddp.job_timeout(model)
+
+
 def refuse_to_train_alone() -> None:
     """Raise if torch.distributed has one rank because ``WORLD_SIZE=1`` may be inherited.
 

@@ -63,7 +63,7 @@ def _adopt_largest_clocks(optimizers: dict[int, Any], answered: set[int]) -> Non
     ranks = hvd.allgather_object(own, "consensus_opt clocks")
     for port, optimizer in optimizers.items():
         found = {ranks[rank].get(port) for rank in _across(optimizer).job_ranks}
-        if len(found) > 1 and None not in found and not optimizer.method.keeps_workers_identical:
+        if len(found) > 1 and None not in found and optimizer.workers.has_rounds:
             _answer(optimizer)
 
 

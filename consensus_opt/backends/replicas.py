@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.node import NodeTransport, inside_workers
 from consensus_opt.backends.replica_size import ReplicaSize, divide
@@ -29,11 +28,12 @@ def group_into_workers(world: Transport, replica_size: ReplicaSize, local_rank: 
 
 
 class ReplicaTransport(HierarchicalTransport):
-    """A hierarchical transport that also averages the gradients of the optimizers that use it.
+    """A hierarchical transport with the means to average gradients inside a worker, without DDP.
 
     Attributes:
         gradients: A transport of their own, because a background round may be using ``inside``.
         requests: Over the same ranks; on it they negotiate which gradients to average.
+        coordinator: Runs that negotiation, in which each optimizer takes one of the ``keys``.
         world: Over all ranks of the job, if this transport was split from it.
     """
 
@@ -45,19 +45,17 @@ class ReplicaTransport(HierarchicalTransport):
         super().__init__(inside, across)
         self.gradients = gradients
         self.requests = requests
-        self._coordinator, self._keys = Coordinator.connect(requests)
+        self.coordinator, self.keys = Coordinator.connect(requests)
 
     def attach(self, optimizer: Any) -> None:
-        if not optimizer.method.keeps_workers_identical:  # then the whole job averages them
-            averager_of(optimizer).use(self.gradients, self._coordinator, self._keys)
         self.across.attach(optimizer)
 
     def give_up(self, reason: str) -> NoReturn:
         self.gradients.abandon()
-        self._coordinator.abandon()
+        self.coordinator.abandon()
         super().give_up(reason)
 
     def abandon(self) -> None:
         self.gradients.abandon()
-        self._coordinator.abandon()
+        self.coordinator.abandon()
         super().abandon()

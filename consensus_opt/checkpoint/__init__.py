@@ -21,7 +21,6 @@ from __future__ import annotations
 import copy
 import os
 import re
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -30,6 +29,7 @@ from typing import Any
 
 from torch import nn
 
+from consensus_opt._log import warn
 from consensus_opt.checkpoint import _drafts, model_state
 from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks, shared_mark
 from consensus_opt.checkpoint.files import check_readable, read, write
@@ -172,6 +172,8 @@ def _load(
 ) -> Any:
     transport = _handshake(optimizer, Call.LOAD)
     state = _find(folder, step, transport)
+    if optimizer.workers.ranks_per_node > 1:
+        _follow_saved_method(state, optimizer)
     (number, files) = _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
@@ -186,7 +188,7 @@ def _load(
         _check_one_save(state, of_all_ranks(transport, mark_of(worker)))
     with raise_on_all_ranks(transport, f"load {state}"):
         if not same and _has_private(model, optimizer):
-            warnings.warn(
+            warn(
                 f"{state} has {saved} workers' files, and this job needs {files}: all ranks get "
                 "the experts of rank 0; checkpoint.members() returns those of each",
                 stacklevel=2,
@@ -199,6 +201,13 @@ def _load(
             own = model_state.into_optimizer(own, _filled(held, state / _OPTIMIZER))
         optimizer.load_state_dict(own)
     return worker["extra"]
+
+
+def _follow_saved_method(state: Path, optimizer: ConsensusOptimizer) -> None:
+    """Take the method of the saved job, which decides whether a worker's ranks share a file."""
+    with raise_on_all_ranks(optimizer.transport, f"load {state}"):
+        for file in sorted(state.glob(f"worker-*-of-{read(state / _COMPLETE)}.pt"))[:1]:
+            optimizer.follow_saved_method(read(file, mmap=True)["optimizer"][KEY])
 
 
 def latest(folder: str | Path) -> int | None:

@@ -28,10 +28,10 @@ def allowing_numpy() -> AbstractContextManager[None]:
     return torch.serialization.safe_globals([each for each in needed if each not in allowed])
 
 
-def read(path: Path | IO[bytes]) -> Any:
-    """Read a file of tensors, NumPy values and plain types."""
+def read(path: Path | IO[bytes], mmap: bool | None = None) -> Any:
+    """Read a file of tensors, NumPy values and plain types; ``mmap`` leaves tensors on the disk."""
     with allowing_numpy():
-        return torch.load(path, map_location="cpu", weights_only=True)
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
 
 
 def write(path: Path, data: Any) -> None:

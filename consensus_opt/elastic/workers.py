@@ -58,6 +58,11 @@ class ElasticWorkers(FixedWorkers):
     def check(self, what: Transport | Call) -> None:
         if what is Call.ENDED:
             node.refuse("join()", "let a node without data exit")
+        elif what is Call.SET_METHOD:
+            node.refuse(
+                "a change of the method, which a node that joins later would not know",
+                "start all nodes again with the other method, or start a job of fixed size",
+            )
         elif what is Call.STEP:
             self._raise_error()
             if not self._has_entered:

@@ -23,7 +23,7 @@ from consensus_opt.integrations.autopatch.block import BLOCK, OPTIONS, deepspeed
 from consensus_opt.integrations.deepspeed import consensus_of
 from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
 from consensus_opt.integrations.from_json.values import tidied
-from consensus_opt.integrations.replicas import Replicas, averaged
+from consensus_opt.integrations.replicas import Replicas, averaged, no_sync
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.schedulers import scheduled_steps
@@ -211,6 +211,12 @@ class Accelerator(accelerate.Accelerator):
     def averaged(self) -> Iterator[None]:
         """Replace each worker's local model by the mean model inside the block; collective."""
         with averaged(self.consensus_optimizers):
+            yield
+
+    @contextmanager
+    def no_sync(self, model: nn.Module) -> Iterator[None]:
+        """Skip the averaging of gradients as Accelerate does, also for a model without DDP."""
+        with super().no_sync(model), no_sync(self.consensus_optimizers):
             yield
 
     def synchronize(self) -> None:

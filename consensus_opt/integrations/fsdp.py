@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -39,19 +38,14 @@ from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, model_state
 from consensus_opt.integrations import _replica_folders, worker_checkpoints
-from consensus_opt.integrations.fsdp_gradients import ShardAverager
+from consensus_opt.integrations.fsdp_gradients import FSDPRoute
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import patched
-from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
-from consensus_opt.transports.tensors import distinct
-
-_AVERAGERS: WeakKeyDictionary[nn.Module, ShardAverager] = WeakKeyDictionary()
-"""As under DDP, the newest optimizer of a model averages all its gradients."""
 
 
 class FullyShardedEngine(ReducingEngine):
@@ -67,16 +61,8 @@ class FullyShardedEngine(ReducingEngine):
             if isinstance(module, FSDPModule):
                 module.reshard()
 
-    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        self.refresh()
-        parameters = distinct([*self._model.parameters(), *self.parameters()])
-        sharded = [parameter for parameter in parameters if isinstance(parameter, DTensor)]
-        _AVERAGERS[self._model] = ShardAverager(self._model, sharded, exchange, transport)
-
-    def before_update(self) -> None:
-        averager = _AVERAGERS.get(self._model)
-        if averager is not None:
-            averager.before_update()
+    def route(self, transport: Transport) -> FSDPRoute:
+        return FSDPRoute(self, self._model, transport)
 
 
 def consensus(
@@ -114,7 +100,6 @@ def consensus(
         for parameter in group["params"]:
             _check(parameter, mesh[shard], shard)
     refuse_to_train_alone()
-    _AVERAGERS.pop(model, None)  # a script may go on with another method
     return ConsensusOptimizer(
         optimizer,
         method,

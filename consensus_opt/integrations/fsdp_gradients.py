@@ -1,39 +1,101 @@
-"""``quantized_gradients()`` under FSDP2: each rank averages its shard with its counterparts.
+"""The gradient route under FSDP2, which itself averages gradients inside a replica.
 
-FSDP runs a parameter's post-accumulate-grad hooks when it has reduced its gradient. Buckets start
-there, and not in ``set_all_reduce_hook``: FSDP reads the buffer as soon as that hook returns, so
-over gloo nothing would overlap.
+Across workers, each rank averages its shard with its counterparts. FSDP runs a parameter's post-
+accumulate-grad hooks when it has reduced its gradient. Buckets start there, and not in
+``set_all_reduce_hook``: FSDP reads the buffer as soon as that hook returns, so over gloo nothing
+would overlap.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
-from weakref import WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 
+from consensus_opt.backends._route import Claims, Route
 from consensus_opt.quantized._buckets import HookedAverager
 from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import Transport
+from consensus_opt.transports.tensors import distinct
+
+
+class _OfModel:
+    """As under DDP, one exchange averages all gradients of a model, whichever its optimizers."""
+
+    def __init__(self) -> None:
+        self.claims = Claims[tuple[Exchange, Transport]]()
+        self.newest: tuple[Exchange, Transport] | None = None
+        self.averager: ShardAverager | None = None
+
+
+_MODELS: WeakKeyDictionary[nn.Module, _OfModel] = WeakKeyDictionary()
+
+
+class FSDPRoute(Route):
+    """Adds a ``ShardAverager`` to a sharded model, and removes it."""
+
+    def __init__(self, engine: Engine, model: nn.Module, transport: Transport) -> None:
+        super().__init__(transport)
+        self._engine = engine
+        self._model = model
+        self._of_model = _MODELS.setdefault(model, _OfModel())
+        self._claimed: set[int] = set()
+
+    def within_worker(self) -> None:
+        if not self._claimed:  # with this new optimizer, the script goes on with another method
+            self._of_model.claims = Claims()
+        self._claim(None)
+
+    def across_workers(self, exchange: Exchange) -> None:
+        self._claim((exchange, self.transport))
+
+    def _claim(self, value: tuple[Exchange, Transport] | None) -> None:
+        of_model = self._of_model
+        self._claimed |= set(map(id, self._engine.parameters()))
+        newest = of_model.claims.update(self._claimed, value)
+        if newest == of_model.newest:
+            return
+        if of_model.averager is not None:
+            of_model.averager.remove()
+            of_model.averager = None
+        if newest is not None:
+            of_model.averager = ShardAverager(self._model, self._sharded(), *newest)
+        of_model.newest = newest
+
+    def _sharded(self) -> list[Any]:
+        self._engine.refresh()  # the modules may hold all-gathered parameters
+        parameters = distinct([*self._model.parameters(), *self._engine.parameters()])
+        return [parameter for parameter in parameters if isinstance(parameter, DTensor)]
+
+    def check_across_workers(self) -> None:
+        _check_devices(self._sharded())
+
+    def before_update(self) -> None:
+        if self._of_model.averager is not None:
+            self._of_model.averager.before_update()
+
+    def end_first_step(self) -> bool:
+        return self._of_model.averager is None or self._of_model.averager.has_run
 
 
 class ShardAverager(HookedAverager):
-    """Averages the gradients of sharded parameters over the replicas, for as long as it lives."""
+    """Averages the gradients of sharded parameters over the replicas, until it is removed."""
 
     def __init__(
         self, model: nn.Module, parameters: list[Any], exchange: Exchange, transport: Transport
     ) -> None:
         self._groups = WeakSet(parameter_groups(model))  # they refer to the model
-        for parameter in parameters:
-            if parameter.is_floating_point():
-                _check_device(parameter)
+        _check_devices(parameters)
         super().__init__(parameters, exchange, transport)
         self.replicas = transport.size
         for group in self._groups:
-            keep_divide_factor(group, self)
+            self._undo.callback(keep_divide_factor(group, self))
 
     def _make_plan(self) -> None:
         super()._make_plan()
@@ -56,10 +118,17 @@ class ShardAverager(HookedAverager):
         return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
 
 
-def keep_divide_factor(group: Any, owner: Any) -> None:
-    """Let a divide factor apply to the sum of ``owner.replicas`` replicas, while that lives."""
-    if hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
-        group._all_reduce_hook = _Rescale(group, owner)
+def keep_divide_factor(group: Any, owner: Any) -> Callable[[], None]:
+    """Let a divide factor apply to the sum of ``owner.replicas`` replicas, while that lives.
+
+    Returns:
+        A function that undoes this.
+    """
+    if not hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
+        return lambda: None
+    rescale = _Rescale(group, owner)
+    group._all_reduce_hook = rescale
+    return rescale.remove
 
 
 class _Rescale:
@@ -71,10 +140,16 @@ class _Rescale:
 
     def __init__(self, group: Any, owner: Any) -> None:
         # This is the script's hook, or the _Rescale of an earlier optimizer.
-        earlier = group._all_reduce_hook
-        self._scripts_hook: Any = getattr(earlier, "_scripts_hook", earlier)
+        self._earlier = group._all_reduce_hook
+        self._scripts_hook: Any = getattr(self._earlier, "_scripts_hook", self._earlier)
         self._group = ref(group)
         self._owner = ref(owner)
+
+    def remove(self) -> None:
+        """Put the earlier hook back, unless the script has set another since."""
+        group = self._group()
+        if group is not None and group._all_reduce_hook is self:
+            group._all_reduce_hook = self._earlier
 
     def __call__(self, reduced: Tensor) -> None:
         if reduced.is_cuda:  # with a hook, FSDP moves on to another stream, and may free it there
@@ -101,10 +176,12 @@ def parameter_groups(model: nn.Module) -> Iterator[Any]:
         yield from filter(None, [state._fsdp_param_group] if groups is None else groups)
 
 
-def _check_device(parameter: Any) -> None:
-    if (device := parameter.to_local().device.type) != parameter.device_mesh.device_type:
-        raise ValueError(
-            f"a parameter is on {device}, and quantized_gradients() needs it on the mesh's device, "
-            f"{parameter.device_mesh.device_type}; leave offload_policy= out, or write "
-            "controlled_streaming()"
-        )
+def _check_devices(parameters: list[Any]) -> None:
+    for parameter in parameters:
+        device = parameter.to_local().device.type
+        wanted = parameter.device_mesh.device_type
+        if parameter.is_floating_point() and device != wanted:
+            raise ValueError(
+                f"a parameter is on {device}, and quantized_gradients() needs it on the mesh's "
+                f"device, {wanted}; leave offload_policy= out, or write controlled_streaming()"
+            )

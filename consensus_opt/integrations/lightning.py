@@ -9,11 +9,11 @@ import copy
 import math
 import os
 import secrets
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+from consensus_opt._log import warn
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
@@ -23,9 +23,10 @@ from consensus_opt.integrations.replicas import (
     compute_gradients_first,
     end_training,
     metrics,
+    no_sync,
 )
 from consensus_opt.integrations.worker_checkpoints import needing_mean
-from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import importing, require
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
@@ -123,6 +124,12 @@ class ConsensusStrategy(DDPStrategy):
         with averaged(self._wrapped()):
             yield
 
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Skip the averaging of gradients as Lightning does, also for a model without DDP."""
+        with super().block_backward_sync(), no_sync(self._wrapped()):
+            yield
+
     def _wrapped(self) -> list[ConsensusOptimizer]:
         return [each for each in self.optimizers if isinstance(each, ConsensusOptimizer)]
 
@@ -181,6 +188,9 @@ class ConsensusStrategy(DDPStrategy):
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Load this worker's file; without one, keep the mean and load worker 0's optimizers."""
+        for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=False):
+            if isinstance(optimizer, ConsensusOptimizer) and state.get(KEY):
+                optimizer.follow_saved_method(state[KEY])  # it decides which file is this rank's
         own = self._read_worker_file(checkpoint.get(_WORKERS)) if self._wrapped() else None
         if own is not None:
             model = self.lightning_module
@@ -227,7 +237,7 @@ def _check_hook(hook: Any) -> None:
     function = getattr(hook, "__name__", type(hook).__name__)
     name = f"{origin}.{function}"
     if not any(f"ddp_comm_hooks.{module}." in name for module in _AVERAGING_HOOKS):
-        warnings.warn(
+        warn(
             f"ddp_comm_hook is {name}, and quantized_gradients() replaces it by a hook that takes "
             "the mean over all ranks; leave it out, and for a sum multiply the loss by "
             "trainer.world_size",

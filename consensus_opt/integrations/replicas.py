@@ -4,11 +4,11 @@ These frameworks construct DistributedDataParallel themselves. With ``replica_si
 process group of one worker for it. So no DDP traffic leaves the worker, not even with
 ``find_unused_parameters``, which is the default of Hugging Face's Trainer. With
 ``quantized_gradients()`` their DDP spans the job, and the optimizer gives it a communication hook.
+A job that changes its method keeps its DDP, or its lack of one: ``_routes/ddp.py`` routes both.
 """
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from numbers import Integral
@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from consensus_opt._log import warn
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -67,7 +68,7 @@ class Replicas:
         if has_hook:
             reason = "replica_size, because it would average over all ranks"
             reason = "quantized_gradients(), which has its own" if self._ddp_spans_job else reason
-            warnings.warn(
+            warn(
                 f"DDP's communication hook is not used with {reason}; the method decides what is "
                 "sent between workers",
                 stacklevel=2,
@@ -99,12 +100,13 @@ def compute_gradients_first(optimizer: ConsensusOptimizer) -> None:
     inner = optimizer.inner
     is_from_torch = type(inner).__module__.startswith("torch.optim.")
     calls_it_once = is_from_torch and not isinstance(inner, torch.optim.LBFGS)
-    if optimizer.method.adds_differences and calls_it_once:
+    if calls_it_once:
         optimizer.register_step_pre_hook(_run_closure)
 
 
-def _run_closure(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    if (closure := kwargs.get("closure")) is None:
+def _run_closure(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    closure = kwargs.get("closure")
+    if closure is None or not optimizer.method.adds_differences:
         return None
     with torch.enable_grad():
         loss = closure()
@@ -119,6 +121,15 @@ def averaged(optimizers: Sequence[ConsensusOptimizer], to_save: bool = False) ->
     with ExitStack() as stack:
         for optimizer in optimizers:
             stack.enter_context(optimizer.averaged())
+        yield
+
+
+@contextmanager
+def no_sync(optimizers: Sequence[ConsensusOptimizer]) -> Iterator[None]:
+    """Let backward passes only accumulate, in a job that averages gradients without DDP."""
+    with ExitStack() as stack:
+        for optimizer in optimizers:
+            stack.enter_context(optimizer.workers.route.no_sync())
         yield
 
 

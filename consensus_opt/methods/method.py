@@ -24,6 +24,8 @@ from consensus_opt.topology.graphs import Topology
 from consensus_opt.transports.compressors import KINDS, ONE_BIT, model_compressor
 
 _COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
+EXACT_BITS = 32
+"""The value of ``gradient_bits`` with which nothing is quantized."""
 POLICIES = ("local", "average", "quasi_global", "control_variates")
 _RECIPES = {
     KeepBelow: "consensus_control",
@@ -58,8 +60,8 @@ class Method:
         outer: An optimizer that steps once per round, along the change of the average.
         parts: Split the parameters into parts, which rounds average in turn.
         translate: Rescale the optimizer's settings from the global batch to that of one worker.
-        gradient_bits: Keep the workers identical, by averaging their gradients in 2, 4 or 8 bits.
-            There are no rounds then, so all other fields keep their defaults.
+        gradient_bits: Keep the workers identical, by averaging their gradients in 2, 4 or 8 bits,
+            or exactly in 32. There are no rounds then, so all other fields keep their defaults.
         column_scales: False turns off the scale of each column of a matrix. Only that
             is stored, and otherwise None, so that ``replace`` can change the bits.
         check_identical: False turns off the check that quantized gradients keep workers identical.
@@ -166,6 +168,11 @@ class Method:
         return self.gradient_bits is not None
 
     @property
+    def needs_identical_workers(self) -> bool:
+        """Whether the workers have to begin from one model: nothing would remove a difference."""
+        return self.keeps_workers_identical or bool(self.keeps)
+
+    @property
     def name(self) -> str:
         """The recipe that makes methods of this kind."""
         if self.gradient_bits:
@@ -268,9 +275,10 @@ class Method:
     def _check_gradient_bits(self) -> None:
         if (bits := self.gradient_bits) is None:
             return
-        if bits not in (2, 4, 8):
+        if bits not in (2, 4, 8, EXACT_BITS):
             raise ValueError(
-                f"bits is {bits!r}; it must be 2, 4 or 8; write quantized_gradients(bits=4)"
+                f"bits is {bits!r}; it must be 2, 4 or 8; write quantized_gradients(bits=4), or "
+                f"bits={EXACT_BITS} for an exact all-reduce"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
         own = ("gradient_bits", "column_scales", "check_identical")

@@ -4,7 +4,7 @@ Two measurements tell control what the optimizer does, whatever its class:
 
     shortfall = ||u_m|| / ||mean(u)||           persistence = cos(mean(u), the mean before)
 
-An optimizer that normalizes its update takes as long a step on one worker's batch as on DDP's. So
+An adaptive optimizer takes as long a step on one worker's batch as on DDP's. So
 the mean falls short of DDP's step by the first factor: 1 where workers agree, sqrt(n) in noise.
 
 The *effective step length* ``||mean(u)|| (1 + persistence)``, saved as ``stride``, is the

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 from functools import partial
 from typing import TypeAlias, TypedDict
@@ -11,6 +10,7 @@ import networkx as nx
 import torch
 from typing_extensions import Unpack
 
+from consensus_opt._log import warn
 from consensus_opt.deprecation import moved
 from consensus_opt.errors import integer, not_negative
 from consensus_opt.methods import tuning
@@ -101,7 +101,8 @@ def quantized_gradients(
 
     Args:
         bits: 4 sends about 1/7.5 of DDP's bytes in fp32, 8 sends 1/3.9, and 2 sends 1/14.
-            With 2 bits, a training may need more steps.
+            With 2 bits, a training may need more steps. 32 rounds nothing, and sends as much as
+            DDP: a job can begin with that, and change its method later.
         column_scales: Scale each column of a matrix by a power of two, so that small gradients
             survive beside large ones. It is on by default, except that 8 bits do not take it.
         check_identical: Compare checksums of the workers' parameters in a few early steps, after a
@@ -314,9 +315,9 @@ def _dppf_force(
     lam: float | Schedule | None,
 ) -> Force:
     if alpha is not None and pull not in (_PULL, alpha):
-        warnings.warn(f"dppf() ignores {pull=} beside {alpha=}; leave one out", stacklevel=3)
+        warn(f"dppf() ignores {pull=} beside {alpha=}; leave one out", stacklevel=3)
     if lam is not None and radius != _RADIUS:
-        warnings.warn(f"dppf() ignores {radius=} beside {lam=}; leave one out", stacklevel=3)
+        warn(f"dppf() ignores {radius=} beside {lam=}; leave one out", stacklevel=3)
     pull, name = (pull, "pull") if alpha is None else (alpha, "alpha")
     final_pull = _schedule(pull, name=name)
     if lam is not None:

@@ -22,7 +22,7 @@ class Reading(NamedTuple):
         values: The number of parameters.
         exchange_bytes: What a worker sends in an exchange of the whole model.
         spare_bytes: By how much a part can exceed its share of those.
-        normalizes: Whether the optimizer normalizes its updates, as Adam does.
+        normalizes: Whether the optimizer is adaptive, as Adam is.
         is_gossip: Whether they average over a graph.
         updates: The sketches of their last updates; no row for a worker without one.
     """

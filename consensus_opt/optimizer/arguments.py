@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,8 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt._advice import advice
+from consensus_opt._log import warn
 from consensus_opt.methods.method import Method
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
 from consensus_opt.transports.compressors import compressor
 from consensus_opt.transports.transport import Transport
 
@@ -28,11 +29,7 @@ def check_kinds(
             f"optimizer is {type(optimizer).__name__} and lacks {', '.join(missing)}; an optimizer "
             f"has {', '.join(needed)}; pass the optimizer object, not its class or its parameters"
         )
-    if not isinstance(method, Method):
-        raise TypeError(
-            f"method must be a Method, and is {method!r}; write for example local_sgd(period=4), "
-            "gossip_sgd('ring') or dppf()"
-        )
+    check_method(method, optimizer)
     if model is not None and not isinstance(model, nn.Module):
         raise TypeError(f"model must be a torch.nn.Module, and is {model!r}; write model=model")
     for name, value in (("transport", transport), ("shards", shards)):
@@ -53,23 +50,34 @@ def check_kinds(
         )
 
 
+def check_method(method: Any, optimizer: Any) -> None:
+    """Raise unless this is a ``Method`` that the optimizer can take."""
+    if not isinstance(method, Method):
+        raise TypeError(
+            f"method must be a Method, and is {method!r}; write for example local_sgd(period=4), "
+            "gossip_sgd('ring') or dppf()"
+        )
+    if method.state == "quasi_global":
+        check_momentum(optimizer.param_groups)
+
+
 def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
     """Warn of layers that make all ranks wait for each other in every pass."""
     layers = (module for model in models for module in model.modules())
     if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
-        warnings.warn(
+        warn(
             "model has SyncBatchNorm layers, which synchronize ranks in each forward and backward "
             "pass, so that little is saved, and ranks with fewer batches are waited for; leave "
             "convert_sync_batchnorm (often an option --sync-bn) out: each worker then has "
             "statistics of its own" + advice(", and averaged() those of the mean model"),
-            stacklevel=3,
+            stacklevel=4,
         )
 
 
 def warn_of_tensor_parallelism(parameters: Iterable[Tensor]) -> None:
     """Warn of tensor-parallel shards, if the default transport over all ranks is used."""
     if any(getattr(parameter, "tensor_model_parallel", False) for parameter in parameters):
-        warnings.warn(
+        warn(
             "parameters are marked tensor_model_parallel, and rounds span all ranks: shards of a "
             "weight would be averaged with its other shards; write transport=TorchTransport("
             "data_parallel_group), shards=TorchTransport(tensor_parallel_group)",
@@ -91,10 +99,10 @@ def warn_of_lost_state(context: Context, worker: int | None) -> None:
     )
     if method.keeps:
         what = "the outer optimizer" if method.outer else "the centre"
-        warnings.warn(text.format(what), stacklevel=3)
+        warn(text.format(what), stacklevel=3)
     elif compressor(method.compress, method.adds_differences).is_stateful:
         if context.transport.batch:
-            warnings.warn(text.format("error feedback"), stacklevel=3)
+            warn(text.format("error feedback"), stacklevel=3)
         else:
             context.diagnostics.note("loaded early", text.format("error feedback"), worker)
 

@@ -51,7 +51,7 @@ class Collectives(Connection):
             Where ``CONSENSUS_OPT_STORE`` is set, the node starts or joins an elastic job here, and
             admits others between steps.
         """
-        return steps(self._keeper, self, stop, stateful, by_time, every)
+        return steps(self, stop, stateful, by_time, every)
 
     @contextmanager
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
@@ -155,11 +155,7 @@ class Collectives(Connection):
                 "round is next: give all ranks equally many batches, "
                 "DistributedSampler(dataset, drop_last=True)"
             )
-        if keeper.context.method.keeps_workers_identical and keeper.context.transport.size > 1:
-            raise RuntimeError(
-                "join() lets a worker without data take part in rounds, and quantized_gradients() "
-                "has none; write 'with ddp_model.join():', or give all ranks equally many batches"
-            )
+        keeper.check_join()
         keeper.workers.check(Call.ENDED)
         _OPEN.block = True
         keeper.configure(join=uneven)

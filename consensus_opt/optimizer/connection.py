@@ -8,15 +8,15 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt._advice import UNDER_PREFIX
-from consensus_opt.backends.detect import find_transport
-from consensus_opt.backends.gradients.averager import remove_hooks_across_workers
+from consensus_opt._routes import find_route
+from consensus_opt.backends.detect import find_transport, timeout_of_job
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.transport import Transport
 
 _HAS_ROUNDS: Any = WeakIdKeyDictionary()
-"""Its keys are the inner optimizers whose latest method lets the workers differ."""
+"""For each inner optimizer, whether its latest method lets the workers differ."""
 
 
 class Connection(Wrapper):
@@ -68,14 +68,8 @@ class Connection(Wrapper):
     ) -> None:
         keeper = self._keeper
         if transport is not None:
-            keeper.connect(transport, shards)
-            self._is_connected = True
-            if self._is_scripts_own:
-                Connection.is_in_use = True
-                UNDER_PREFIX.clear()
-            self._shards = keeper.context.shards.size
-            transport.attach(self)
-            keeper.hook_gradients(self, is_default)
+            self._attach(transport, shards, is_default)
+            keeper.open()
             return
         new = keeper.context.engine.new_transport()
         if new is not None:
@@ -90,22 +84,35 @@ class Connection(Wrapper):
                 )
             self._connect(self._find_transport(), is_default=True)
 
-    def _follow_earlier_method(self) -> None:
-        """Take over, if the running script changes to or from ``quantized_gradients()``."""
+    def _attach(self, transport: Transport, shards: Transport | None, is_default: bool) -> None:
+        """Use these transports, and route the gradients, without communicating."""
+        keeper = self._keeper
+        keeper.connect(transport, shards)
+        self._is_connected = True
+        if self._is_scripts_own:
+            Connection.is_in_use = True
+            UNDER_PREFIX.clear()
+        self._shards = keeper.context.shards.size
+        transport.attach(self)
+        route = find_route(self, transport, is_default)
+        if type(route) is not type(keeper.route):  # otherwise the old one knows more
+            keeper.route = route
+        keeper.route.transport = transport
+        keeper.route_gradients()
+
+    def _follows_rounds(self) -> bool:
+        """Tell whether an earlier wrapper of the inner optimizer has let the workers differ."""
+        return isinstance(self._inner, Optimizer) and _HAS_ROUNDS.get(self._inner, False)
+
+    def _note_method(self) -> None:
+        """Leave word for a later wrapper of the inner optimizer."""
         context = self._keeper.context
-        if context.transport.size == 1 or not isinstance(self._inner, Optimizer):
-            return
-        if context.method.keeps_workers_identical:
-            had_rounds = _HAS_ROUNDS.pop(self._inner, False)
-            self._keeper.are_identical = not had_rounds
-        else:
-            remove_hooks_across_workers(context.engine.parameters())
-            _HAS_ROUNDS[self._inner] = True
+        if context.transport.size > 1 and isinstance(self._inner, Optimizer):
+            _HAS_ROUNDS[self._inner] = context.has_rounds
 
     def _find_transport(self) -> Transport:
         own = self._keeper.workers.find_transport(self._timeout, self._replica_size)
         if own is not None:
             return own
-        keeps_ddp = self._keeper.context.method.keeps_workers_identical
-        model = None if keeps_ddp else next(iter(self._keeper.context.inventory.models), None)
-        return find_transport(self._timeout, model, self._replica_size)
+        model = next(iter(self._keeper.context.inventory.models), None)
+        return find_transport(self._timeout or timeout_of_job(model), None, self._replica_size)

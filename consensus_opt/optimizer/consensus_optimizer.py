@@ -7,45 +7,39 @@ backward pass, or ``Rounds``, which communicates when a round is due.
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from consensus_opt._log import warn
 from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import state_dicts
+from consensus_opt.optimizer._change import MethodChanges, keeper_for
 from consensus_opt.optimizer.arguments import (
     check_kinds,
     warn_of_lost_state,
-    warn_of_sync_batch_norm,
     warn_of_tensor_parallelism,
 )
-from consensus_opt.optimizer.collectives import Collectives
-from consensus_opt.optimizer.grad_scaler import scalers_of
-from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
-from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
 from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
 from consensus_opt.rounds.parameters import Inventory
-from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
 
-class ConsensusOptimizer(Collectives):
+class ConsensusOptimizer(MethodChanges):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
 
     Under ``quantized_gradients()`` the workers average their gradients in each backward pass, and
@@ -104,13 +98,11 @@ class ConsensusOptimizer(Collectives):
     ) -> None:
         if isinstance(optimizer, ConsensusOptimizer):
             raise TypeError(
-                "optimizer is a ConsensusOptimizer already, and one method runs at a time; wrap "
-                "the optimizer inside it: ConsensusOptimizer(optimizer.inner, method), in the "
-                "middle of training after optimizer.synchronize()"
+                "optimizer is a ConsensusOptimizer already, and one method runs at a time; to "
+                "change it, write optimizer.set_method(method). Otherwise wrap the optimizer "
+                "inside it: ConsensusOptimizer(optimizer.inner, method)"
             )
         check_kinds(optimizer, method, model, transport, shards, replica_size)
-        if method.state == "quasi_global":
-            check_momentum(optimizer.param_groups)
         self._set_up(
             optimizer, method, [] if model is None else [model], engine or Engine(optimizer)
         )
@@ -121,45 +113,53 @@ class ConsensusOptimizer(Collectives):
         self._keeper.broadcast = Broadcast.of(broadcast)
         self._keeper.monitor.sinks = as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards, is_default=transport is None)
-        self._follow_earlier_method()
         context = self._keeper.context
+        follows_rounds = context.transport.size > 1 and self._follows_rounds()
+        if follows_rounds:
+            self._keeper.are_identical = False
         holds_only_private = transport is not None and not context.inventory.shared()
-        if self._shards > 1 or (holds_only_private and self._keeper.ddp is None):
+        if self._shards > 1 or (holds_only_private and self._keeper.route.watch is None):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
             warn_of_tensor_parallelism(context.engine.parameters())
-        if not method.keeps_workers_identical:  # otherwise the ranks wait for each other anyway
-            warn_of_sync_batch_norm(self.models)
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
-        if method.adds_differences and model is not None and not context.engine.weights():
-            Loads(self, model)  # an engine with master weights follows loads itself
+        self._has_model = model is not None
+        self._follow_method()
         if context.ranks_per_node > 1 and not context.is_elastic:
             self._keeper.checks.start([])  # so the node can tell whether all its ranks have loaded
         carried = state_dicts.take_carried(optimizer)
         if carried is not None:
-            self._keeper.load(carried)  # the optimizer was loaded before it was wrapped
+            self._load_own(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._keeper)
             warn_of_lost_state(self._keeper.context, carried["worker"])
-        self._start()
+        self._start(follows_rounds)
 
-    def _start(self) -> None:
+    def _start(self, follows_rounds: bool) -> None:
         """Compare the ranks, and give them rank 0's values; collective."""
         keeper = self._keeper
         untrained = self._untrained(self.models)
-        keeper.checks.start(keeper.start_values(untrained) if keeper.broadcast else [])
+        have_differed = keeper.checks.start(
+            keeper.start_values(untrained) if keeper.broadcast else []
+        )
+        if have_differed and follows_rounds:
+            warn(
+                "an earlier ConsensusOptimizer has left the workers apart, and the new one gives "
+                "them worker 0's weights; to keep their mean and the clock, write "
+                "optimizer.set_method(method) instead",
+                stacklevel=3,
+            )
         keeper.start_local([*keeper.context.engine.start_values(), *untrained])
+        keeper.expect_ddp()
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
-        self._wrap(optimizer, forwards_methods=method.keeps_workers_identical)
+        self._wrap(optimizer)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
-        if method.keeps_workers_identical:
-            self._keeper = GradientSteps(inventory, method)
-        elif engine is None:  # a copy, which is no member of an elastic job
-            self._keeper = Rounds(inventory, method)
+        if engine is None:  # a copy, which is no member of an elastic job
+            self._keeper = keeper_for(inventory, method)
         else:
-            self._keeper = find_rounds(inventory, method)
+            self._keeper = keeper_for(inventory, method, find_rounds)
         self._overwritten = Overwritten()
         vars(self).update(
             workers=Workers(self._keeper), mean_model=MeanModel(optimizer, self._keeper)
@@ -176,8 +176,8 @@ class ConsensusOptimizer(Collectives):
         """Broadcast new modules from rank 0, unless training has begun."""
         context = self._keeper.context
         context.inventory.listen()
-        if self._keeper.ddp is not None:
-            self._keeper.ddp.add(nn.ModuleList(models))
+        if (watch := self._keeper.route.watch) is not None:
+            watch.add(nn.ModuleList(models))
         has_peers = context.transport.size * context.ranks_per_node > 1
         if self._keeper.broadcast and self._last is None and has_peers:
             tensors = self._untrained(models)
@@ -193,7 +193,7 @@ class ConsensusOptimizer(Collectives):
 
     @property
     def method(self) -> Method:
-        """The ``Method`` in use."""
+        """The ``Method`` in use; ``set_method()`` changes it."""
         return self._keeper.context.method
 
     @property
@@ -299,11 +299,15 @@ class ConsensusOptimizer(Collectives):
                 "invalidate the capture"
             )
         self._connect()
-        if self._keeper.ddp is not None:
-            self._keeper.ddp.before_step()
-        if isinstance(self._keeper, GradientSteps) and not self._keeper.are_identical:
-            self.mean_model.synchronize("average")
-            self._keeper.make_state_identical(scalers_of(self) if self._scaled else [])
+        if self._retired:  # a load has changed the method
+            self._settle()
+        keeper = self._keeper
+        keeper.route.before_step()
+        if self._scaled and not keeper.are_identical:
+            self._find_scalers()
+        if keeper.is_apart:
+            self._make_identical()
+            keeper.are_identical = True
             if self._scaled:  # the workers may have computed these gradients at different scales
                 self._scaled.skip()
         if self._keeper.context.join == "stop":
@@ -362,6 +366,8 @@ class ConsensusOptimizer(Collectives):
 
         A dict with only the key ``"consensus"`` leaves the inner optimizer unchanged. That is for
         loaders that handle only ``"state"`` and ``"param_groups"``.
+
+        If the saved job had called ``set_method()``, this optimizer goes on with that method.
         """
         self.mean_model.check_absent("load_state_dict()")
         state_dict = {**state_dict}  # hooks may change it, and it is the caller's
@@ -375,19 +381,24 @@ class ConsensusOptimizer(Collectives):
             carried = state_dicts.take_carried(self._inner)
         own = own or carried
         if own:
-            self._keeper.load(state_dicts.unpacked(own, carried, self._keeper))
+            self._load_own(state_dicts.unpacked(own, carried, self._keeper))
             if self.clock:
                 self._overwritten.restore()
-        elif not self.method.keeps_workers_identical:  # otherwise it needs no state
+        elif self._keeper.has_local_steps:  # otherwise it needs no state
             self._keeper.reset_memory()
             if self._is_scripts_own:  # consensus-opt run counts the earlier steps in other ways
-                warnings.warn(
+                warn(
                     f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "
                     f"ConsensusOptimizer; the communication clock stays at {self.clock}",
                     stacklevel=2,
                 )
+        self._keeper.note_load()
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
+
+    def _load_own(self, saved: dict[str, Any]) -> None:
+        self.follow_saved_method(saved)
+        self._keeper.load(saved)
 
     def reset_memory(self) -> None:
         """Reset the method's state after loading weights alone; call it on all ranks.
@@ -408,6 +419,7 @@ class ConsensusOptimizer(Collectives):
             "workers": (context.total_steps, self._shards),
             "agreed": {"order": context.order, "whole": context.replicated},
             "has private": context.inventory.has_private,
+            "first method": self._first_method,
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -420,11 +432,14 @@ class ConsensusOptimizer(Collectives):
             self._keeper.configure(order=agreed["order"], replicated=agreed["whole"])
         if not state.get("has private", self._shards == 1):
             self._keeper.context.inventory.share_all()
-        self._keeper.load(state["rounds"])
+        self._load_own(state["rounds"])
+        self._first_method = state.get("first method")
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ConsensusOptimizer:
         twin = type(self).__new__(type(self))
         memo[id(self)] = twin
         twin.__setstate__(copy.deepcopy(self.__getstate__(), memo))
-        twin.connect(self.transport, self.workers.shards)
+        twin._attach(self.transport, self.workers.shards, is_default=False)
+        if self.transport.drain is not None:
+            twin.workers.drain()
         return twin

@@ -76,8 +76,9 @@ class ScaledStep(Step):
 
 def scalers_of(wrapper: Any) -> list[GradScaler]:
     """Return the scalers that are taking a step with this optimizer; the search is slow."""
+    keys = {id(wrapper), id(wrapper.inner)}  # under the prefix, a scaler knows only the inner one
     found = instances(GradScaler)
-    return [each for each in found if id(wrapper) in getattr(each, "_per_optimizer_states", ())]
+    return [each for each in found if keys.intersection(getattr(each, "_per_optimizer_states", ()))]
 
 
 def forget(optimizer: Any) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -31,11 +32,20 @@ class Loads:
         self._weights: list[int] | None = None  # checksums from before the first load
         self._has_state = False
         self._loaded_at = -math.inf
+        self._hooks = ExitStack()
+        keep = self._hooks.enter_context
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-                module.register_load_state_dict_pre_hook(WeakHook(self.note))
-        optimizer.register_step_pre_hook(self._before_step)
-        optimizer.register_load_state_dict_post_hook(lambda _: setattr(self, "_has_state", True))
+                keep(module.register_load_state_dict_pre_hook(WeakHook(self.note)))
+        keep(optimizer.register_step_pre_hook(self._before_step))
+        keep(optimizer.register_load_state_dict_post_hook(self._note_state))
+
+    def remove(self) -> None:
+        """Remove the hooks."""
+        self._hooks.close()
+
+    def _note_state(self, _: Any) -> None:
+        self._has_state = True
 
     def note(self, *_: Any) -> None:
         """Remember the weights before the first load since a step."""

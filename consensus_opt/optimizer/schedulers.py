@@ -1,8 +1,15 @@
-"""Reads the length of training from a learning-rate scheduler."""
+"""Reads the length of training, and how far it has come, from learning-rate schedulers."""
 
 from __future__ import annotations
 
 from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from consensus_opt.patching import instances
+from consensus_opt.rounds.engine import Counters, Engine
+
+_PROGRESS = "last_epoch _step_count T_cur T_i best num_bad_epochs cooldown_counter"
 
 
 def scheduled_steps(scheduler: Any, steps_every_batch: bool = False) -> int | None:
@@ -18,3 +25,18 @@ def scheduled_steps(scheduler: Any, steps_every_batch: bool = False) -> int | No
         found.append(getattr(scheduler, "T_max", None))
         found.append(scheduler.total_iters if hasattr(scheduler, "power") else None)
     return next((each for each in found if isinstance(each, int) and each > 0), None)
+
+
+def progress_of_schedulers(engine: Engine) -> list[Counters]:
+    """Return the counters of torch's schedulers for an optimizer; the search is slow.
+
+    An optimizer does not know its schedulers. They are sorted, so all ranks list them alike.
+    """
+    groups = engine.base_optimizer.param_groups
+    found = [
+        each
+        for each in instances(LRScheduler)
+        if getattr(getattr(each, "optimizer", None), "param_groups", None) is groups
+    ]
+    found.sort(key=lambda each: (type(each).__name__, getattr(each, "last_epoch", 0)))
+    return [Counters.of(each, _PROGRESS) for each in found]

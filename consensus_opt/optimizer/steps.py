@@ -24,7 +24,6 @@ _NO_SKIP_SHARE = 0.9
 
 
 def steps(
-    keeper: Keeper,
     optimizer: Any,
     stop: int,
     stateful: Sequence[Any],
@@ -40,6 +39,7 @@ def steps(
                 f"steps() was given a {type(each).__name__}, and takes objects with state_dict() "
                 "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
             )
+    keeper: Keeper = optimizer._keeper
     clocks = keeper.workers.loop(optimizer, stop, stateful)
     if by_time is not False:
         example = "by_time=True, or seconds"
@@ -50,7 +50,7 @@ def steps(
                 "by_time lets slow workers skip steps between rounds, and the method has "
                 f"{timing}; the period must be at least 4; write local_sgd(period=16) or diloco()"
             )
-        clocks = _ByTime(keeper, stateful, seconds, stop, every).loop(clocks)
+        clocks = _ByTime(optimizer, stateful, seconds, stop, every).loop(clocks)
     optimizer.expect_steps(stop)
     return clocks
 
@@ -66,9 +66,10 @@ class _ByTime:
     """Measures this worker's steps, and skips those for which a period has no time."""
 
     def __init__(
-        self, keeper: Keeper, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
+        self, optimizer: Any, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
     ) -> None:
-        self._keeper = keeper
+        self._optimizer = optimizer
+        self._keeper: Keeper = optimizer._keeper
         self._seconds = seconds
         self._stop = stop
         self._every = every
@@ -84,7 +85,9 @@ class _ByTime:
         timer.given = 0.0
         try:
             for clock in clocks:
-                if clock >= self._end:
+                has_new_method = self._optimizer._keeper is not self._keeper
+                if clock >= self._end or has_new_method:
+                    self._keeper = self._optimizer._keeper
                     self._plan(clock)
                 if clock in self._skipped:
                     self._skip()

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, SupportsIndex
 from weakref import WeakMethod
 
 from torch import nn
 
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.backends._route import Route
+from consensus_opt.optimizer import state_dicts
+from consensus_opt.rounds._agreement.handshake import Agreement, Call
+from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import Result
 from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.transports.buckets import Buckets
 
 
@@ -48,9 +52,16 @@ class Models(list[nn.Module]):
 
 
 class Workers:
-    """Lets adapters read the fields of the rounds' ``Context`` and ``State``."""
+    """What adapters and the prefix need of the keeper, whichever method it has at the time.
+
+    They can also read the fields of its ``Context`` and ``State``.
+    """
 
     def __init__(self, keeper: Keeper) -> None:
+        self._keeper = keeper
+
+    def follow(self, keeper: Keeper) -> None:
+        """Use the keeper of a new method."""
         self._keeper = keeper
 
     def __getattr__(self, name: str) -> Any:
@@ -65,6 +76,21 @@ class Workers:
         """Whether all workers are known to hold the same parameters and optimizer state."""
         return self._keeper.are_identical
 
+    @property
+    def needs_own_state(self) -> bool:
+        """Whether a checkpoint needs our entry, for the clock of rounds or to name the method."""
+        return self._keeper.needs_own_state
+
+    @property
+    def monitor(self) -> Monitor:
+        """Writes records, log lines and warnings."""
+        return self._keeper.monitor
+
+    @property
+    def route(self) -> Route:
+        """Decides which ranks average their gradients."""
+        return self._keeper.route
+
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
         return self._keeper.workers.atomically(call)
@@ -73,11 +99,40 @@ class Workers:
         """Run ``write(path)`` in that way, without replacing files of an elastic job's members."""
         return self._keeper.workers.save_to(path, write)
 
-    def handshake(self, call: Call) -> None:
-        """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective."""
+    def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
+        """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective.
+
+        ``extra`` describes what else has to be identical.
+        """
         self._keeper.drain()
         with self._keeper.context.guard.hold():
-            self._keeper.checks.before_call(call)
+            return self._keeper.checks.before_call(call, extra)
+
+    def drain(self) -> None:
+        """Wait for the messages in flight, and raise if their check has failed."""
+        self._keeper.drain()
+
+    def skip_to(self, clock: int) -> None:
+        """Move the clock on to a step that training has reached without this optimizer."""
+        self._keeper.drop_flight()
+        self._keeper.assign(clock=clock)
+        self._keeper.begin_period(clock)
+
+    def expect_averaged_gradients(self) -> None:
+        """Take note that all workers have the same gradients in the next step, and rightly so."""
+        self._keeper.expect_averaged_gradients()
+
+    def before_update(self, step: Step) -> None:
+        """Begin a step that the inner optimizer takes by itself."""
+        self._keeper.before_update(step)
+
+    def after_update(self, step: Step) -> None:
+        """End such a step."""
+        self._keeper.after_update(step)
+
+    def with_state(self, inner: dict[str, Any]) -> dict[str, Any]:
+        """Return a state dict of the inner optimizer, with the method's state added."""
+        return state_dicts.with_rounds(inner, self._keeper)
 
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""

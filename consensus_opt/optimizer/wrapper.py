@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
+from weakref import ref
 
 import torch
 from torch import Tensor
@@ -27,13 +28,14 @@ class Wrapper(torch.optim.Optimizer):
     """Forwards the attributes of an inner optimizer, and steps under ``GradScaler``."""
 
     _step_supports_amp_scaling = True
+    _forwards_methods = False
 
-    def _wrap(self, optimizer: Any, forwards_methods: bool) -> None:
+    def _wrap(self, optimizer: Any) -> None:
         super().__init__(optimizer.param_groups, getattr(optimizer, "defaults", {}))
         for name in ("param_groups", "state", "defaults"):
             if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
                 delattr(self, name)
-        self._forwards_methods = forwards_methods
+        self._itself = ref(self)  # Lightning's proxy has our methods, and forwards attributes
         self._inner = optimizer
         self._is_stepping = False
         self._scaled: ScaledStep | None = None

@@ -15,7 +15,7 @@ hold bitwise identical gradients. ``_reference`` has this in plain arithmetic. F
   ``_checksums`` of the parameters, in which ``_differences`` finds the workers that differ.
   ``_checker`` connects it to the optimizer or the hook.
 - ``_exchange``: starts and counts the buckets, and saves their residuals.
-- ``_messages``: encodes, sends, averages and decodes one bucket.
+- ``_messages``: encodes, sends, averages and decodes one bucket; ``_exact`` all-reduces it.
 - ``_stages``: the threads and streams on which that runs beside the backward pass.
 - ``_layout``: which rank sends which blocks, and which node averages them.
 - ``_partition``: cuts a gradient so that its column scales take few bytes.

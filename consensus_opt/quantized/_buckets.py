@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, cast
-from weakref import WeakKeyDictionary
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.gradients._settings import Reduction
 from consensus_opt.backends.gradients.autograd import after_backward, is_in_backward
-from consensus_opt.backends.gradients.averager import Reduction, averager_of
 from consensus_opt.backends.gradients.buckets import Bucket, fill
-from consensus_opt.backends.gradients.coordinator import Coordinator
-from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.patching import WeakHook
 from consensus_opt.quantized._comparison import Comparison
 from consensus_opt.quantized._exchange import Exchange
@@ -31,17 +28,6 @@ from consensus_opt.transports.tensors import local
 
 Named: TypeAlias = Mapping[str, Tensor]
 Shapes: TypeAlias = Mapping[str, torch.Size]
-
-
-class _Negotiation(NamedTuple):
-    """The means by which all ranks of a job agree on which gradients to average."""
-
-    requests: Transport
-    coordinator: Coordinator
-    keys: Iterator[str]  # one for each optimizer
-
-
-_NEGOTIATIONS: WeakKeyDictionary[Transport, _Negotiation] = WeakKeyDictionary()
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
@@ -81,35 +67,18 @@ def _compare(exchange: Exchange, comparison: Comparison, named: Named, has_data:
     return comparison.start([named[name] for name in sorted(named)], has_data)
 
 
-def hook_optimizer(optimizer: Any, transport: Transport, exchange: Exchange) -> None:
-    """Average an optimizer's gradients without DDP; collective, once for each transport."""
-    if transport not in _NEGOTIATIONS:
-        requests = _connect_all_ranks(transport)
-        coordinator, keys = Coordinator.connect(requests, spans_workers=True)
-        _NEGOTIATIONS[transport] = _Negotiation(requests, coordinator, keys)
-    known = _NEGOTIATIONS[transport]
+def reduction_of(exchange: Exchange) -> Reduction:
+    """Return what lets a ``GradientAverager`` send its buckets through an exchange."""
     compare = partial(_compare, exchange, Comparison(exchange))
-    reduction = Reduction(partial(_exchange, exchange), bucket_values, compare)
-    averager_of(optimizer).use(known.requests, known.coordinator, known.keys, reduction)
-
-
-def _connect_all_ranks(transport: Transport) -> BackendTransport:
-    """Return a new transport over all ranks of the job; collective."""
-    if isinstance(transport, ReplicaTransport) and transport.world is not None:
-        requests = transport.world.split([range(transport.world.size)])
-        requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
-        return requests
-    if isinstance(transport, BackendTransport):
-        duplicate = transport.duplicate()
-        return cast(BackendTransport, duplicate)
-    raise TypeError(
-        f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
-        'the job; leave transport= out, and write replica_size="node"'
-    )
+    return Reduction(partial(_exchange, exchange), bucket_values, compare)
 
 
 class HookedAverager:
-    """Averages the gradients of these parameters in each backward pass, for as long as it lives."""
+    """Averages the gradients of these parameters in each backward pass, until :meth:`remove`.
+
+    Attributes:
+        has_run: Whether it has finished a pass.
+    """
 
     def __init__(self, parameters: Iterable[Any], exchange: Exchange, transport: Transport) -> None:
         self._exchange = exchange
@@ -123,12 +92,19 @@ class HookedAverager:
         self._plan: list[list[str]] = []  # the names in each bucket
         self._started: list[Bucket] = []
         self._streams: set[Any] = set()
+        self._undo = ExitStack()
+        self.has_run = False
         for parameter in self._parameters.values():
             # A frozen parameter may train later, but torch lets it take no hook while it is frozen.
             is_trained = parameter.requires_grad
             parameter.requires_grad_()
-            parameter.register_post_accumulate_grad_hook(WeakHook(self._arrive))
+            handle = parameter.register_post_accumulate_grad_hook(WeakHook(self._arrive))
+            self._undo.callback(handle.remove)
             parameter.requires_grad_(is_trained)
+
+    def remove(self) -> None:
+        """Remove the hooks, and undo whatever a subclass has changed in its engine."""
+        self._undo.close()
 
     def _may_still_change(self, parameter: Any) -> bool:
         """Tell whether a gradient may change after its hook; its bucket then starts later."""
@@ -186,6 +162,7 @@ class HookedAverager:
         while self._streams:
             stream = self._streams.pop()
             torch.cuda.current_stream(stream.device).wait_stream(stream)
+        self.has_run = True
         started = self._started
         self._started = []
         for names in self._plan[len(started) :]:

@@ -57,7 +57,7 @@ class Checker:
         self.across = across
         self.is_on = self.inside.size * across.size > 1
 
-    def note_load(self, *_: object) -> None:
+    def note_load(self) -> None:
         self.loads += 1
 
     def before_update(self) -> None:

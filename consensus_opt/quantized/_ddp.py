@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import wraps
 from inspect import signature
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, ref
+from weakref import ref
 
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -27,37 +25,6 @@ _CHUNK_BYTES = 32 << 20
 """A larger bucket is sent in chunks. DDP's usual buckets of 25 MB stay whole."""
 _CHUNK_BYTES_ALONE = 8 << 20
 """The limit for the only rank of a node, which holds the residuals of a whole chunk."""
-_HOOKS: WeakKeyDictionary[DDP, BucketHook] = WeakKeyDictionary()
-
-
-def hook_ddp(exchange: Exchange, ddp: DDP, number: int = 0) -> None:
-    """Let a connected exchange average all gradients of its ``number``-th DDP.
-
-    If a DDP is given to several exchanges, as by several optimizers, the newest one averages.
-    """
-    if ddp.process_group.size() != exchange.ranks:
-        raise ValueError(
-            f"DistributedDataParallel spans {ddp.process_group.size()} ranks, and "
-            f"quantized_gradients() averages over {exchange.ranks}; give DDP and the optimizer "
-            "the same ranks, as by leaving out process_group= and transport="
-        )
-    if getattr(ddp, "_use_python_reducer", False):
-        raise ValueError(
-            'torch._dynamo.config.optimize_ddp is "python_reducer", and quantized_gradients() '
-            "needs the buckets of DDP's own reducer; leave that setting at its default, True"
-        )
-    if ddp not in _HOOKS:
-        hook = BucketHook()
-        try:
-            ddp.register_comm_hook(hook, _average)
-        except RuntimeError as error:
-            raise RuntimeError(
-                "DistributedDataParallel has a communication hook already, and takes only one; "
-                "leave register_comm_hook() out, because quantized_gradients() compresses the "
-                "gradients. To change the method of a running script, make a new DDP"
-            ) from error
-        _HOOKS[ddp] = hook
-    _HOOKS[ddp].serve(ddp, exchange, number)
 
 
 def advice_on_buffers(found: Iterable[DDP]) -> str:
@@ -86,7 +53,7 @@ class _Started(NamedTuple):
 
 
 class BucketHook:
-    """The state of the communication hook, which hands the buckets of one DDP to an exchange."""
+    """Hands the buckets of one DDP to an exchange."""
 
     exchange: Exchange
 
@@ -161,10 +128,6 @@ class BucketHook:
                 bucket.chunks.pop(0).wait()
             bucket.future.set_result(bucket.flat)
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle as an empty tuple, because the copy of a DDP has no hook."""
-        return tuple, ()
-
 
 def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
     """Return the fraction of the ranks that still have data under ``ddp.join()``; collective.
@@ -176,9 +139,7 @@ def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
     return count.div_(ddp.process_group.size())
 
 
-@wraps(noop_hook, assigned=())  # DDP refuses a signature whose annotations are strings
-def _average(hook: BucketHook, bucket: Any) -> Any:
-    return hook.average(bucket)
-
-
-__getattr__ = moved(__name__, _Hook=f"{__name__}.BucketHook")
+# A DDP that an earlier release has pickled names its hook.
+__getattr__ = moved(
+    __name__, _Hook=f"{__name__}.BucketHook", _average="consensus_opt.backends._ddp_hook.run"
+)

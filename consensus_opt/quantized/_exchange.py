@@ -2,7 +2,7 @@
 
 Two nodes swap their messages. With more, each node owns a slice: it receives that slice from all,
 averages it in fp32, and sends the mean back, quantized again. Either way a node sends as many
-values as in a ring all-reduce.
+values as in a ring all-reduce. With 32 bits the nodes make an exact all-reduce instead.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 
-from consensus_opt.methods import Method
+from consensus_opt.methods.method import EXACT_BITS, Method
 from consensus_opt.quantized._checker import Checker
 from consensus_opt.quantized._columns import has_column_scales
+from consensus_opt.quantized._exact import ExactMessages
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
 from consensus_opt.quantized._resharding import Resharding
@@ -30,6 +31,7 @@ from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
 
+Messages: TypeAlias = BucketMessages | ExactMessages
 _STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
 """The stages of each transport, which all exchanges on that transport share.
 
@@ -66,7 +68,8 @@ class Exchange:
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
         self.checker = Checker()
-        self._captured: dict[str, BucketMessages] = {}
+        self._captured: dict[str, Messages] = {}
+        self._stages: Stages | None = None
         self._residuals_of: str  # the key under which the residuals were made
         self._resharding = Resharding()
         self.connect(SoloTransport())
@@ -79,7 +82,8 @@ class Exchange:
         return cls(method.gradient_bits, method.column_scales is not False)
 
     def connect(self, transport: Transport) -> None:
-        """Use this transport from now on; collective, unless it has been used before."""
+        """Use this transport from now on, without communicating."""
+        self._stages = None
         *inside, across = transport.levels()
         self._transport = transport
         self._inside = inside[0] if inside else SoloTransport()
@@ -87,8 +91,31 @@ class Exchange:
         worker = None if across.batch else across.rank
         self._place = Place(across.size, worker, self._inside.size, self._inside.rank)
         self._layouts: dict[str, Layout] = {}
-        if isinstance(across, PointToPoint) and across.size > 1 and transport not in _STAGES:
-            _STAGES[transport] = Stages(across)
+
+    def open(self) -> None:
+        """Make the stages, which otherwise the first bucket does; collective, unless they exist."""
+        across = self._across
+        if self._stages is None and isinstance(across, PointToPoint) and across.size > 1:
+            if self._transport not in _STAGES:
+                _STAGES[self._transport] = Stages(across)
+            self._stages = _STAGES[self._transport]
+            self._stages.users += 1
+
+    def close(self) -> None:
+        """Undo :meth:`open` on all ranks, after all of them have finished their buckets."""
+        stages = self._stages
+        self._stages = None
+        if stages is None:
+            return
+        stages.users -= 1
+        if not stages.users:
+            del _STAGES[self._transport]
+            stages.close()
+
+    def _opened(self) -> Stages:
+        self.open()
+        assert self._stages is not None
+        return self._stages
 
     @property
     def ranks(self) -> int:
@@ -112,26 +139,33 @@ class Exchange:
             reduced = self._inside.start_mean(flat, flat)
         if place.workers == 1:
             return reduced
-        if self._residuals_of != self._key:  # they were loaded from another rank, or another job
-            self._residuals_of = self._key
-            self._residuals = ErrorFeedback(Residuals(), Residuals())
-        layout = self._layout(tuple(gradients), flat.device)
-        bucket = BucketMessages(flat, layout, place, self._residuals, self._zero_sums(layout))
+        layout = None if self.bits == EXACT_BITS else self._layout(tuple(gradients), flat.device)
+        bucket = self._messages(flat, layout)
         if is_capturing(flat.device):
-            _STAGES[self._transport].first.keep_for_replays(bucket)
+            self._opened().first.keep_for_replays(bucket)
             self._captured[gradients[0].name] = bucket
         else:
             self._count(bucket)
         if place.worker is None:
             bucket.simulate()
             return Done()
-        with self._failing_together():
-            vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
-        stages = _STAGES[self._transport]
+        stages = self._opened()
+        vote: Pending = Done()
+        if layout is not None:
+            with self._failing_together():
+                vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
         send = partial(bucket.send, reduced, stages.first)
         receive = partial(bucket.receive, stages.second)
         pending = stages.start(send, receive, flat.device)
         return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
+
+    def _messages(self, flat: Tensor, layout: Layout | None) -> Messages:
+        if layout is None:
+            return ExactMessages(flat, self._place)
+        if self._residuals_of != self._key:  # they were loaded from another rank, or another job
+            self._residuals_of = self._key
+            self._residuals = ErrorFeedback(Residuals(), Residuals())
+        return BucketMessages(flat, layout, self._place, self._residuals, self._zero_sums(layout))
 
     def _zero_sums(self, layout: Layout) -> Tensor | None:
         """Return the zeros to which a bucket adds its squared norms, or None if it measures none.
@@ -146,7 +180,7 @@ class Exchange:
             return earlier.sums.zero_()
         return torch.zeros(2, dtype=torch.float64, device=layout.device)
 
-    def _count(self, bucket: BucketMessages) -> None:
+    def _count(self, bucket: Messages) -> None:
         self.count += 1
         self.bytes_sent += bucket.bytes_sent
         self.plain_bytes += 2 * (self._place.workers - 1) * bucket.flat.nbytes // self.ranks
@@ -168,7 +202,7 @@ class Exchange:
 
     @torch.no_grad()
     @without_autocast()
-    def _finish(self, pending: Pending, bucket: BucketMessages) -> None:
+    def _finish(self, pending: Pending, bucket: Messages) -> None:
         with self.waiting(bucket.flat.device):
             pending.wait()
             if self._place.ranks > 1:  # only the training thread may call the node's NCCL
@@ -179,7 +213,7 @@ class Exchange:
         rows[self._place.worker] = own
         if self._place.workers == 1:
             return Done()
-        stages = _STAGES[self._transport]
+        stages = self._opened()
         if stages.first.waits_on_device:  # gloo carries them, beside the buckets of NCCL
             return stages.first.start_gather(own, rows)
         sends = [own.view(torch.uint8)] * len(rows)
@@ -200,8 +234,8 @@ class Exchange:
         try:
             yield
         except RuntimeError:
-            if self._transport in _STAGES:
-                _STAGES[self._transport].abandon()
+            if self._stages is not None:
+                self._stages.abandon()
             self._transport.abandon()
             raise
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import torch
 
+from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.quantized._checksums import HostCopy
 from consensus_opt.quantized._codec import BLOCK, row_bytes
 from consensus_opt.quantized._exchange import Exchange
@@ -39,8 +40,11 @@ class StepRecorder:
         self._error: float | None = None
         exchange.sums = []  # the first step measures the error
 
-    def end_step(self, clock: int) -> RoundRecord:
-        """Return the record of all that the exchange has done since the last call."""
+    def end_step(self, clock: int, number: int | None = None) -> RoundRecord:
+        """Return the record of all that the exchange has done since the last call.
+
+        Its ``number`` is the clock, unless the records continue those of another method.
+        """
         exchange = self._exchange
         before = self._before
         self._steps += 1
@@ -55,7 +59,7 @@ class StepRecorder:
         self._before = now
         return RoundRecord(
             step=clock,
-            round=clock,
+            round=number or clock,
             exchanges=int(now.buckets > before.buckets),
             distance=None,
             distance_source=None,
@@ -68,7 +72,7 @@ class StepRecorder:
             wait_seconds=now.wait_seconds - before.wait_seconds,
             ddp_step_bytes=now.plain_bytes - before.plain_bytes if exchange.is_under_ddp else None,
             due_step=clock,
-            bits=8 * row_bytes(exchange.bits) / BLOCK,
+            bits=_bits_per_value(exchange.bits),
             quantization_error=self._error,
         )
 
@@ -89,3 +93,8 @@ class StepRecorder:
         if gradient:
             self._error = math.sqrt(error / gradient)
         self._copy = None
+
+
+def _bits_per_value(bits: int) -> float:
+    """Return the bits that a value takes in a message, with its share of the scale."""
+    return bits if bits == EXACT_BITS else 8 * row_bytes(bits) / BLOCK

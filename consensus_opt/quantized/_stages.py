@@ -32,9 +32,11 @@ class Stages:
     """The stages between one rank and its counterparts; creating them is collective.
 
     ``first`` and ``second`` are the transports of the two that send. Two nodes need only the first.
+    ``users`` counts the exchanges that have opened them, and not closed them.
     """
 
     def __init__(self, across: PointToPoint) -> None:
+        self.users = 0
         self.first = across
         if across.takes_threads:
             self.first = across.duplicate()
@@ -64,6 +66,13 @@ class Stages:
         received = self._receiver.follow(sent, receive, device)
         decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
         return Then(Done(), lambda: _wait_for(decoded.result().event, device))
+
+    def close(self) -> None:
+        """End the threads, and close the transports that were made for them; nothing may run."""
+        for stage in self._sender, self._receiver, self._decoder:
+            stage.thread.shutdown()
+        if self.first.takes_threads:
+            self.abandon()
 
     def abandon(self) -> None:
         """Close both transports after a failure, so that the ranks that wait in them fail too."""

@@ -6,18 +6,14 @@ that the plain library leaves alone, and no step makes a collective call of its 
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from consensus_opt.backends._route import Route
 from consensus_opt.methods import Method
 from consensus_opt.patching import WeakHook
-from consensus_opt.quantized import _identical
-from consensus_opt.quantized._buckets import hook_optimizer
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._limits import check_job
@@ -33,25 +29,60 @@ from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import idle_settings
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
-from consensus_opt.rounds.state_dict.format import RESIDUALS, to_dict
+from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
 from consensus_opt.rounds.state_dict.upgrades import upgrade
 from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
 
 
-class ReducingEngine(Engine, ABC):
-    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do."""
+class ReducingEngine(Engine):
+    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do.
 
-    @abstractmethod
+    A subclass overrides :meth:`route`. If its jobs need not change their method, it is enough to
+    override :meth:`hook_gradients`.
+    """
+
+    def route(self, transport: Transport) -> Route:
+        return _HookedForGood(self, transport)
+
     def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
         """From now on, let the exchange average the gradients before they are clipped."""
+        raise NotImplementedError(f"{type(self).__name__} has to override route()")
 
     def before_update(self) -> None:
         """Average the gradients that no backward pass has completed."""
 
 
+class _HookedForGood(Route):
+    """The route of an engine that cannot undo ``hook_gradients``."""
+
+    def __init__(self, engine: ReducingEngine, transport: Transport) -> None:
+        super().__init__(transport)
+        self._engine = engine
+        self._is_hooked = False
+
+    def across_workers(self, exchange: Exchange) -> None:
+        self._engine.hook_gradients(exchange, self.transport)
+        self._is_hooked = True
+
+    def check_within_worker(self) -> None:
+        if self._is_hooked:
+            raise ValueError(
+                f"{type(self._engine).__name__} cannot undo hook_gradients(); to change the "
+                "method, let its route() return a Route"
+            )
+
+    check_across_workers = check_within_worker
+
+    def before_update(self) -> None:
+        self._engine.before_update()
+
+
 class GradientSteps(Keeper):
     """The steps of a worker whose ``exchange`` keeps it identical to the others."""
+
+    has_local_steps = False
+    _follows_change = False  # whether the next step is the first after another method
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
@@ -69,53 +100,79 @@ class GradientSteps(Keeper):
     def are_identical(self, value: bool) -> None:
         self.exchange.checker.expects_identical = value
 
+    @property
+    def is_apart(self) -> bool:
+        return not self.are_identical
+
+    @property
+    def needs_own_state(self) -> bool:
+        return self.context.saves_method
+
     # ------------------------------------------------------------------ the start
+
+    def check(self, transport: Transport, shards: Transport | None) -> None:
+        check_job(transport, shards, isinstance(self.context.engine, ReducingEngine))
+
+    def check_route(self, route: Route) -> None:
+        transport = route.transport
+        if transport.size > 1 or len(transport.levels()) > 1:
+            route.check_across_workers()
+
+    def check_join(self) -> None:
+        if self.context.transport.size > 1:
+            raise RuntimeError(
+                "join() lets a worker without data take part in rounds, and quantized_gradients() "
+                "has none; write 'with ddp_model.join():', or give all ranks equally many batches"
+            )
 
     def connect(
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
     ) -> None:
-        check_job(transport, shards, isinstance(self.context.engine, ReducingEngine))
-        self.exchange.connect(transport)
         super().connect(transport, shards, restarted)
+        self.exchange.connect(transport)
 
-    def hook_gradients(self, optimizer: Any, is_default: bool) -> None:
-        """Hook the backward pass, so that it hands its gradients to the exchange.
+    def take_over(self, old: Keeper, is_named: bool) -> None:
+        super().take_over(old, is_named)
+        self.exchange.connect(self.context.transport)
+        self.exchange.timing = self.context.timer.waiting
+        self.exchange.checker.step = self.state.clock + 1
+        self._follows_change = True
+
+    def route_gradients(self) -> None:
+        """Let the backward pass hand its gradients to the exchange.
 
         Stacked workers need no hook, because ``step()`` averages their gradients.
         """
-        engine = self.context.engine
-        transport = self.context.transport
-        if self.exchange.ranks == 1 or transport.batch:
+        if self.exchange.ranks == 1 or self.context.transport.batch:
             return
-        for device in {p.device for p in engine.parameters() if p.is_cuda}:
+        for device in {p.device for p in self.context.engine.parameters() if p.is_cuda}:
             has_kernels(device)  # the first call waits for the GPU, which no backward pass should
-        if isinstance(engine, ReducingEngine):
-            engine.hook_gradients(self.exchange, transport)
-        elif not transport.levels()[-1].serves_ddp:
-            hook_optimizer(optimizer, transport, self.exchange)
-        elif self.ddp is None:
-            from consensus_opt.backends.ddp_watch import DDPWatch
-            from consensus_opt.quantized._ddp import hook_ddp
-
-            hook = partial(hook_ddp, self.exchange)
-            self.ddp = DDPWatch(None, engine.parameters, self.context.inventory.models, hook)
-            self.ddp.on_construction = WeakHook(self._start_inside)
-            self.begin_call()
+        self.route.across_workers(self.exchange)
+        self.begin_call()
         if self.context.method.check_identical:
-            self._turn_on_check(optimizer)
+            self._turn_on_check()
 
-    def _turn_on_check(self, optimizer: Any) -> None:
+    def open(self) -> None:
+        self.exchange.open()
+        super().open()
+
+    def close(self) -> None:
+        self.exchange.close()
+
+    def _turn_on_check(self) -> None:
         context = self.context
         checker = self.exchange.checker
         checker.turn_on(self.monitor.log, context.transport, context.shards)
         self.monitor.log.set_rank(context.job)  # a rank without data never starts its log
         parameters = (p for model in context.inventory.models for p in model.parameters())
         checker.names |= {id(p): name for name, p in context.inventory.named(parameters).items()}
-        optimizer.register_load_state_dict_post_hook(WeakHook(checker.note_load))
+
+    def note_load(self) -> None:
+        self.exchange.checker.note_load()
 
     def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
         """Return the tensors to broadcast, without those that the plain library keeps local."""
-        if self.ddp is not None:
+        if self.route.watch is not None:
             untrained = [each for each in untrained if isinstance(each, nn.Parameter)]
         elif isinstance(self.context.engine, ReducingEngine):
             untrained = [each for each in untrained if hasattr(each, "placements")]  # FSDP's
@@ -123,12 +180,27 @@ class GradientSteps(Keeper):
 
     def start_local(self, tensors: list[Tensor]) -> None:
         """Broadcast them under ``broadcast=True``; otherwise a later DDP may show which to send."""
-        if self.ddp is not None:
-            self._postponed.add(self.ddp.parameters_outside())
-        may_be_local = self.ddp is not None or isinstance(self.context.engine, ReducingEngine)
+        watch = self.route.watch
+        if watch is not None:
+            self._postponed.add(watch.parameters_outside())
+        may_be_local = watch is not None or isinstance(self.context.engine, ReducingEngine)
         if may_be_local and self.broadcast is Broadcast.ALL:
             self.context.inventory.keep_local([])
             broadcast_matching(self.context, tensors)
+            self.begin_call()
+
+    def expect_ddp(self) -> None:
+        """Broadcast the model now if the script has yet to make its DDP; collective."""
+        watch = self.route.watch
+        if watch is None:
+            return
+        watch.on_construction = WeakHook(self._start_inside)
+        if self.broadcast is Broadcast.DEFAULT:
+            models = self.context.inventory.models
+            held = models[0].parameters() if models else self.context.engine.parameters()
+            parameters = [] if watch.has_any else filter(can_be_averaged, held)
+            self.context.inventory.keep_local([])
+            self._postponed.broadcast_for_now(self.context, parameters)
             self.begin_call()
 
     def _start_inside(self, ranks: int, parameters: list[Tensor]) -> None:
@@ -136,14 +208,16 @@ class GradientSteps(Keeper):
 
         Their copies in appended models, such as a moving average, have waited for that DDP too.
         """
-        if self.ddp is None or not self.broadcast or ranks != self.exchange.ranks:
+        watch = self.route.watch
+        if watch is None or not self.broadcast or ranks != self.exchange.ranks:
             return
         postponed = self._postponed.take(parameters)
         if not postponed:
             return
+        self._postponed.restore()
         inventory = self.context.inventory
         inside = set(map(id, parameters))
-        inventory.keep_local(p for p in self.ddp.parameters_outside() if id(p) not in inside)
+        inventory.keep_local(p for p in watch.parameters_outside() if id(p) not in inside)
         appended = [p for model in inventory.models[1:] for p in model.parameters()]
         self.checks.start(filter(can_be_averaged, [*postponed, *appended]))
 
@@ -151,22 +225,12 @@ class GradientSteps(Keeper):
         """Broadcast those that differ: the script may have reset them since DDP's broadcast."""
         self.begin_call()
         shared = self.context.inventory.named(parameters)
-        if shared or self.ddp is None:  # a rank may add parameters outside of DDP by itself
+        if shared or self.route.watch is None:  # a rank may add parameters outside of DDP by itself
             self.checks.start(parameters)
         self.start_local(parameters)
 
     def begin_call(self) -> None:
-        """Let each rank keep the parameters outside of DDP, such as its shard of a classifier."""
-        if self.ddp is not None:
-            self.context.inventory.keep_local(self.ddp.parameters_outside())
-
-    def make_state_identical(self, scalers: Sequence[Any]) -> None:
-        """Make the optimizer's state and the loss scale identical on all ranks; collective.
-
-        The caller has already averaged the parameters.
-        """
-        self.are_identical = True
-        _identical.make_identical(self.context, self.context.trained(self.state.moved), scalers)
+        self.route.mark_rank_local()
 
     def answer(self) -> Call:
         with torch.no_grad(), self.context.guard.hold():
@@ -190,7 +254,9 @@ class GradientSteps(Keeper):
         saved = upgrade(saved)
         self.exchange.load(saved["history"].get(RESIDUALS))
         self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
-        self._resume(State(BufferStore(), saved["clock"]))
+        rounds = saved["rounds"] if self.context.saves_method else 0
+        peak_lr = peak_lr_of(saved) if self.context.saves_method else 0.0
+        self._resume(State(BufferStore(), saved["clock"], rounds, peak_lr=peak_lr))
         self.exchange.checker.step = self.state.clock + 1
 
     # ------------------------------------------------------------------ a step
@@ -202,20 +268,26 @@ class GradientSteps(Keeper):
         if not self._has_stepped:
             self._has_stepped = True
             self.begin_call()
+            self._end_start()
             self.monitor.start_log(context, self.state, self._advice())
             idle_settings.check_workers(context)
-        if isinstance(context.engine, ReducingEngine):
-            context.engine.before_update()
-        elif context.transport.batch:
+        self.route.before_update()
+        if context.transport.batch:
             self._average_stacked()
         self.exchange.checker.before_update()
 
+    def _end_start(self) -> None:
+        """Undo the broadcast outside of DDP, if no constructor has told what lies there."""
+        if (watch := self.route.watch) is not None:
+            self._postponed.restore(watch.parameters_outside())
+            self._postponed.forget()
+
     def _advice(self) -> str:
-        if self.ddp is None or self.context.transport.size == 1:
+        if self.route.watch is None or self.context.transport.size == 1:
             return ""
         from consensus_opt.quantized._ddp import advice_on_buffers
 
-        return advice_on_buffers(self.ddp.found)
+        return advice_on_buffers(self.route.watch.found)
 
     def _average_stacked(self) -> None:
         """Average the gradients of stacked workers, each parameter as a bucket of its own."""
@@ -235,6 +307,17 @@ class GradientSteps(Keeper):
         self._mark_moved()
         self.skip_step()
         self.exchange.checker.step = self.state.clock + 1
-        if self.context.transport.size > 1:
-            record = self._recorder.end_step(self.state.clock)
-            self.monitor.report_step(self.context, self.state, record)
+        if self._follows_change:
+            self._follows_change = not self.route.end_first_step()
+            if self._follows_change:  # the next step averages the workers
+                self.are_identical = False
+        if self.context.transport.size == 1:
+            return
+        if self.state.rounds:  # the records go on from those of an earlier method
+            self.assign(rounds=self.state.rounds + 1)
+        record = self._recorder.end_step(self.state.clock, self.state.rounds)
+        self.monitor.report_step(self.context, self.state, record)
+
+    @property
+    def last_record(self) -> int:
+        return self.state.rounds or self.state.clock

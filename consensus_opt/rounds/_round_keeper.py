@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from consensus_opt.backends._route import Route
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
@@ -215,16 +216,30 @@ class RoundKeeper(Keeper):
 
     # ------------------------------------------------------------------ other workers
 
-    def connect(
-        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
-    ) -> None:
+    def check(self, transport: Transport, shards: Transport | None) -> None:
         method = self.context.method
         self.workers.check(transport)
         method.validate(transport.size)
         check_transport(transport, method.compress, method.topology is not None)
+
+    def check_route(self, route: Route) -> None:
+        route.check_within_worker()
+
+    def route_gradients(self) -> None:
+        self.route.within_worker()
+
+    def take_over(self, old: Keeper, is_named: bool) -> None:
+        super().take_over(old, is_named)
+        if isinstance(old, RoundKeeper):
+            self._call_counter = old._call_counter
+            self.checks.to_broadcast = old.checks.to_broadcast
+
+    def connect(
+        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
+    ) -> None:
+        super().connect(transport, shards, restarted)
         self._call_counter = None
         self._replaced = None
-        super().connect(transport, shards, restarted)
 
     def _set_rank(self, workers: int, worker: int | None) -> None:
         if self.state.worker != worker and self.context.method.remembers_others:

@@ -74,6 +74,7 @@ class Context:
         replicated: Names of plain tensors that are identical on all shards of the replica.
         is_elastic: Whether workers come and go; a single one then has rounds too.
         shards_overlap: Whether any shard of the replica ``has_replicated``.
+        saves_method: Whether saved state names the method, because the job has changed it.
     """
 
     engine: Engine
@@ -90,6 +91,7 @@ class Context:
     replicated: Sequence[str] = ()
     is_elastic: bool = False
     shards_overlap: bool = False
+    saves_method: bool = False
     _cache: _Cache = field(default_factory=_Cache, init=False)
 
     @cached_property
@@ -127,11 +129,6 @@ class Context:
     def spell(self, name: str, value: object) -> str:
         """Return how the user sets an option; warnings give their advice in this form."""
         return advice(self.engine.spell(name, value), as_flag(name, value))
-
-    @cached_property
-    def job_rank(self) -> int | None:
-        """The number of this process, counted worker by worker; None for stacked workers."""
-        return self.job.rank
 
     @cached_property
     def job(self) -> JobDescription:

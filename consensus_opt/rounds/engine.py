@@ -9,15 +9,29 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from consensus_opt.backends._route import Route
 from consensus_opt.deprecation import moved
+from consensus_opt.methods import Method
 from consensus_opt.patching import find_caller
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
+
+
+class Counters(NamedTuple):
+    """An object beside the optimizer, and the names of the numbers that tell its progress."""
+
+    owner: Any
+    names: list[str]
+
+    @classmethod
+    def of(cls, owner: Any, names: str) -> Counters:
+        """Select those of the names, which spaces separate, that the object has."""
+        return cls(owner, [name for name in names.split() if hasattr(owner, name)])
 
 
 class Engine:
@@ -121,6 +135,17 @@ class Engine:
         An engine whose step also runs a scheduler must keep the scheduler outside of ``change``.
         """
         return change(self.optimizer)
+
+    def route(self, transport: Transport) -> Route | None:
+        """Return the gradient route, if this engine averages gradients in a way of its own."""
+        return None
+
+    def check_method(self, method: Method) -> None:
+        """Raise if a running job of this engine cannot change to a method."""
+
+    def counters(self) -> list[Counters]:
+        """Return what identical workers have to agree on, such as the engine's own loss scale."""
+        return []
 
     def new_transport(self) -> Transport | None:
         """Return a transport if the workers have changed (elastic training)."""

@@ -13,10 +13,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
+from consensus_opt.backends._route import Route
 from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.agree import Checks
 from consensus_opt.rounds._agreement.handshake import Call
@@ -32,9 +33,6 @@ from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.transports.transport import SoloTransport, Transport
 
-if TYPE_CHECKING:
-    from consensus_opt.backends.ddp_watch import DDPWatch
-
 
 class Keeper(ABC):
     """The state of one worker, which is alone until :meth:`connect`.
@@ -47,11 +45,13 @@ class Keeper(ABC):
         checks: Compares the ranks before each collective call.
         workers: Runs each collective call; an elastic job substitutes its own implementation.
         monitor: Writes records, log lines and warnings.
-        ddp: Finds the DistributedDataParallel around the parameters, if there may be one.
+        route: Decides which ranks average their gradients.
+        has_local_steps: Whether the method lets the workers differ.
         are_identical: Whether all workers are known to hold the same parameters and state.
         broadcast: Which tensors the workers take from rank 0.
     """
 
+    has_local_steps = True
     are_identical = False
     broadcast = Broadcast.DEFAULT
 
@@ -62,7 +62,7 @@ class Keeper(ABC):
         self.workers = FixedWorkers()
         self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
         self.monitor = Monitor()
-        self.ddp: DDPWatch | None = None
+        self.route = Route(solo)
         self._has_stepped = False  # since the start or the last load
 
     def assign(self, **changes: Any) -> None:
@@ -74,8 +74,16 @@ class Keeper(ABC):
     # ------------------------------------------------------------------ what the families differ in
 
     @abstractmethod
-    def hook_gradients(self, optimizer: Any, is_default: bool) -> None:
-        """Decide which ranks average their gradients, after :meth:`connect`."""
+    def check(self, transport: Transport, shards: Transport | None) -> None:
+        """Raise if the method cannot run over these transports."""
+
+    @abstractmethod
+    def check_route(self, route: Route) -> None:
+        """Raise if a running job's route cannot take the setting of :meth:`route_gradients`."""
+
+    @abstractmethod
+    def route_gradients(self) -> None:
+        """Give the route the setting that the method needs, without communicating."""
 
     @abstractmethod
     def before_update(self, step: Step) -> None:
@@ -112,6 +120,64 @@ class Keeper(ABC):
     def start_local(self, tensors: list[Tensor]) -> None:
         """Handle those of these new tensors that the plain library would leave rank-local."""
 
+    def expect_ddp(self) -> None:
+        """Prepare for a DDP that the script may make after the optimizer; collective."""
+
+    def note_load(self) -> None:
+        """Take note that the optimizer has loaded a state, with or without ours."""
+
+    def check_join(self) -> None:
+        """Raise if a worker without data cannot take part in the method."""
+
+    @property
+    def is_apart(self) -> bool:
+        """Whether the workers should be identical, and still hold the models of another method."""
+        return False
+
+    @property
+    def needs_own_state(self) -> bool:
+        """Whether a job resumes differently if its checkpoint lacks our entry, residuals aside."""
+        return True
+
+    @property
+    def last_record(self) -> int:
+        """The number of the latest record."""
+        return self.state.rounds
+
+    # ------------------------------------------------------------------ a change of the method
+
+    def take_over(self, old: Keeper, is_named: bool) -> None:
+        """Go on where the keeper of another method has stopped, without communicating.
+
+        If ``is_named``, saved state names the method from now on.
+        """
+        old.context.transport.agreed = None
+        own = self.context
+        own.diagnostics.rescaled = old.context.diagnostics.rescaled
+        self.context = replace(
+            old.context, method=own.method, diagnostics=own.diagnostics, saves_method=is_named
+        )
+        before = old.state
+        self.assign(
+            clock=before.clock,
+            rounds=old.last_record,
+            peak_lr=before.peak_lr,
+            workers=before.workers,
+            worker=before.worker,
+            moved=frozenset() if old.are_identical else before.moved,
+        )
+        self.route = old.route
+        self.broadcast = old.broadcast
+        self.monitor = old.monitor
+        self.monitor.change_method(self.context, self.state)
+
+    def open(self) -> None:
+        """Open the connections that the method needs beside its transports; collective."""
+        self.route.settle()
+
+    def close(self) -> None:
+        """Close those that are this keeper's own, after another has taken over on all ranks."""
+
     # ------------------------------------------------------------------ no-ops without rounds
 
     def sends(self, at: State) -> list[list[Tensor]]:
@@ -135,6 +201,9 @@ class Keeper(ABC):
 
     def apply_flight(self, before_step: bool = False) -> None:
         """Apply the round in flight now, if there is one; a collective call."""
+
+    def finish_round(self) -> None:
+        """Apply the round in flight, also one that a loaded state has yet to send; collective."""
 
     def gather_in_node(self) -> None:
         """Take part in the node's all-gather for the round in flight, if there is one."""
@@ -190,10 +259,10 @@ class Keeper(ABC):
 
     def reset_memory(self) -> None:
         """Drop the state tied to the old weights, after new ones were loaded without any state."""
-        self._reset_inner_optimizer()
+        self.reset_inner_optimizer()
         self._has_stepped = False
 
-    def _reset_inner_optimizer(self) -> None:
+    def reset_inner_optimizer(self) -> None:
         """Remove what this method, or an earlier one, has added to the inner optimizer's state."""
         control_variates.reset(self.context.engine.state)
 
@@ -203,6 +272,7 @@ class Keeper(ABC):
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
     ) -> None:
         """Switch to this transport; ``shards`` stays unchanged if None."""
+        self.check(transport, shards)
         shards = shards or self.context.shards
         self.configure(transport=transport, shards=shards, guard=Guard(transport, shards))
         if restarted:
@@ -219,4 +289,4 @@ class Keeper(ABC):
 
     def _reset_workers(self, why: str) -> None:
         """Reset all that refers to the earlier workers; a warning of lost state says ``why``."""
-        self._reset_inner_optimizer()
+        self.reset_inner_optimizer()

@@ -182,7 +182,7 @@ class FixedShare(Control):
 
 
 class DefaultControl(Control):
-    """That of ``controlled_streaming()``, for an optimizer that normalizes or for SGD."""
+    """That of ``controlled_streaming()``, for an adaptive optimizer or for SGD."""
 
     def __init__(self, messages: "Messages", normalizes: bool, tolerance: float = 1.0) -> None:
         super().__init__(tolerance)

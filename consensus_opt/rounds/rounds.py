@@ -7,7 +7,8 @@ The script may make another call while a round is in flight. ``state_dict()`` sa
 resumed run completes it. ``load_state_dict()`` and ``reset_memory()`` discard it. With ``delay``
 the round belongs to a completed step, so ``averaged()``, ``eval()``, ``checkpoint.save()`` and
 ``synchronize()`` apply it first. With ``overlap`` or a streaming method it belongs to the next
-step, so it stays in flight, except that ``synchronize()`` discards it.
+step, so it stays in flight, except that ``synchronize()`` discards it. ``set_method()``
+applies either kind.
 """
 
 from __future__ import annotations
@@ -16,10 +17,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.profiler import record_function
 
@@ -55,15 +54,6 @@ class Rounds(RoundKeeper):
         self._has_launched = False  # whether the next step's round has had its check already
         self._needs_gradient_norm = False  # this step's gradients are yet to be measured
         self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
-
-    def hook_gradients(self, optimizer: Any, is_default: bool) -> None:
-        """Limit DDP to the ranks of this worker, if ``find_transport`` has made the transport."""
-        context = self.context
-        if self.ddp is None and not context.is_elastic and dist.is_available():
-            from consensus_opt.backends.ddp_watch import watch
-
-            models = context.inventory.models
-            self.ddp = watch(context.transport, is_default, context.engine.parameters, models)
 
     # ------------------------------------------------------------------ a step
 
@@ -132,8 +122,7 @@ class Rounds(RoundKeeper):
         for extension in self._extensions:
             extension.after_step(self.context, self.state, step)
         self._note_values()
-        if self.ddp is not None:
-            self.ddp.after_step(partial(steps_without_round, self.context, self.state))
+        self.route.after_step(partial(steps_without_round, self.context, self.state))
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""
@@ -281,6 +270,15 @@ class Rounds(RoundKeeper):
             flight.wait()
             self._apply(flight, before_step)
         self.monitor.report(self.context, self.state, flight)
+
+    @without_autocast()
+    def finish_round(self) -> None:
+        if self._flight is None and self.state.launched is not None:
+            if not self._has_stepped:
+                self._first_step()
+            self._relaunch(self.state.launched)
+        self._find_writes()
+        self.apply_flight()
 
     def _relaunch(self, launched: State) -> None:
         """Relaunch the round that was in flight when the checkpoint was saved."""

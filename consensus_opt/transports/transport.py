@@ -199,6 +199,9 @@ class Transport(ABC):
     def attach(self, optimizer: object) -> None:  # noqa: B027 - most transports need no hooks
         """Hook that is called when an optimizer starts to use this transport."""
 
+    def check_hooks(self, on_gpus: bool) -> None:  # noqa: B027 - most backends take any thread
+        """Raise if the hooks of a backward pass may not call this transport."""
+
     def give_up(self, reason: str) -> NoReturn:
         """Abort a round: raise here, and make the other ranks raise soon too."""
         raise RankMismatchError(reason)
@@ -222,6 +225,10 @@ class Transport(ABC):
         self._scratch.append(buffer)
 
     lend = scratch  # its name in earlier releases
+
+    def free_scratch(self) -> None:
+        """Free the scratch buffers. No operation may be running, not even on a GPU."""
+        self._scratch = []
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

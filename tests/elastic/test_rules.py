@@ -87,6 +87,7 @@ REFUSED = {
     "ranks are fixed": lambda: Training(co.local_sgd(4), transport=co.StackedTransport(2)),
     "outside of steps": lambda: Training(co.local_sgd(4)).step(),
     "with join": lambda: Training(co.local_sgd(4)).optimizer.join().__enter__(),
+    "change of the method": lambda: Training(co.local_sgd(4)).optimizer.set_method(co.diloco(4)),
 }
 
 

@@ -11,7 +11,7 @@ import torch
 from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
 from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.integrations.deepspeed._gradients import _PARTITIONS, ShardAverager
+from consensus_opt.integrations.deepspeed._gradients import _PARTITIONS, ZeROAverager
 from consensus_opt.quantized._buckets import HookedAverager
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
@@ -121,7 +121,7 @@ class ZeRO3(DDP):
     """
 
     stage, overlap_comm, is_sharded = 3, True, True
-    averager: ShardAverager | None = None
+    averager: ZeROAverager | None = None
 
     def __init__(self, cluster: Cluster, method: Method, dtype: Any = None) -> None:
         super().__init__(cluster, method, dtype, layers=6)
@@ -139,7 +139,7 @@ class ZeRO3(DDP):
         engine.enable_backward_allreduce, engine.inside_no_sync_ctxt = True, False
         engine.is_gradient_accumulation_boundary = engine.zero_reduce_bucket_size = lambda: 1
         engine.is_deepcompile_active = lambda: False
-        self.averager = ShardAverager(engine, exchange, transport)
+        self.averager = ZeROAverager(engine, exchange, transport)
 
     def passes(self) -> None:
         setattr(self, _PARTITIONS, self.shards)

@@ -136,12 +136,12 @@ def fork() -> None:
         connect(rank)
         with_trainer(FOLDER)
         with_trainer(FOLDER, "checkpoint-2")
-        switched = fit("ddp", "switched.ckpt")
+        prefixed = fit("ddp", "prefixed.ckpt")
         from consensus_opt import QuantizedState, quantized_hook
 
         state = QuantizedState()
         assert (
-            fit(OnCpu(ddp_comm_state=state, ddp_comm_hook=quantized_hook), "own.ckpt") == switched
+            fit(OnCpu(ddp_comm_state=state, ddp_comm_hook=quantized_hook), "own.ckpt") == prefixed
         )
         assert state._exchange.bytes_sent
 

@@ -1,4 +1,4 @@
-"""Scripts that know nothing of the package, in ranks that have the switch on."""
+"""Scripts that know nothing of the package, in ranks that run under the prefix."""
 
 from __future__ import annotations
 
@@ -203,7 +203,7 @@ def nodes_are_those_of_the_launcher_or_else_of_the_hosts(rank: int) -> None:
 
 @CHECKS.add
 def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
-    """It comes last, because the switch is idle from here on."""
+    """It comes last, because the prefix is idle from here on."""
     model, ddp, inner = start(plain)
     step(ddp, inner, rank, 0)
     optimizer = ConsensusOptimizer(inner, local_sgd(2), model=ddp)
@@ -218,7 +218,7 @@ def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
     follows_the_reference(wrapped, rank, 2, 2, bits=8)
 
 
-def with_the_switch(rank: int, names: list[str]) -> Any:
+def with_the_prefix(rank: int, names: list[str]) -> Any:
     patches.start(AUTO)
     return run_checks(rank, {name: CHECKS[name] for name in names})
 
@@ -226,7 +226,7 @@ def with_the_switch(rank: int, names: list[str]) -> Any:
 @pytest.fixture(scope="module")
 def outcomes(request: pytest.FixtureRequest) -> list[Any]:
     names = selected(request, CHECKS, "name")
-    return run_ranks(4, with_the_switch, names)
+    return run_ranks(4, with_the_prefix, names)
 
 
 @pytest.mark.parametrize("name", CHECKS)
@@ -285,13 +285,13 @@ def with_an_odd_rank(rank: int, options: str | None) -> tuple[int, ...] | str:
         patches.start(options if rank == 1 else AUTO)
     _, ddp, optimizer = start(plain)
     if rank == 1 and not options:
-        return "no switch"  # it would wait in its all-reduce until the launcher ends the job
+        return "no prefix"  # it would wait in its all-reduce until the launcher ends the job
     with pytest.raises(RuntimeError) as raised:
         step(ddp, optimizer, rank, 0)
     return str(raised.value)
 
 
-def test_a_rank_without_the_switch_or_with_other_options_is_named() -> None:
+def test_a_rank_without_the_prefix_or_with_other_options_is_named() -> None:
     for text in run_ranks(3, with_an_odd_rank, None)[::2]:
         assert "rank 1 did not start with consensus-opt run" in text
     for text in run_ranks(3, with_an_odd_rank, "bits=8,replica-size=auto"):

@@ -82,7 +82,7 @@ def test_trainer_and_lightning_in_forked_ranks_save_their_own_checkpoints(tmp_pa
     start, summary = re.findall("consensus_opt: (.+)", output_of(*RUN, *PYTHON, "fork", tmp_path))
     assert START in start
     assert f"in {4 + 2 + 3 + 3} steps" in summary
-    names = "switched.ckpt own.ckpt checkpoint-4/optimizer.pt checkpoint-4/training_args.bin"
+    names = "prefixed.ckpt own.ckpt checkpoint-4/optimizer.pt checkpoint-4/training_args.bin"
     assert not any(names_the_package(tmp_path / name) for name in names.split())
 
 

@@ -135,6 +135,21 @@ def the_options_of_ddp_change_nothing(rank: int) -> None:
 
 
 @CHECKS.add
+def the_route_of_the_hidden_optimizer_takes_each_setting(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    train(ddp, optimizer, steps=range(2))
+    first = hidden(optimizer).method
+    for step, method in (2, quantized_gradients()), (4, quantized_gradients(32)):
+        hidden(optimizer).set_method(method)
+        train(ddp, optimizer, steps=range(step, step + 2))
+        assert all(are_equal(p) and are_equal(p.grad) for p in ddp.parameters())
+    hidden(optimizer).set_method(first)
+    train(ddp, optimizer, steps=range(6, STEPS))
+    assert_ended_in_mean(ddp)
+
+
+@CHECKS.add
 def control_measures_only_the_local_steps(rank: int) -> None:
     ddp = DDP(network())
     optimizer = adam(ddp)

@@ -18,6 +18,7 @@ LAYERS = (
     "checkpoint",
     "sharpness",
     "optimizer",
+    "_routes",
     "quantized",
     "elastic",
     "rounds",

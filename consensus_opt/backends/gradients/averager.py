@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import compress
@@ -18,9 +18,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.backends.gradients import _sparse
+from consensus_opt.backends.gradients._hooks import ParameterHooks, can_train
+from consensus_opt.backends.gradients._settings import Connection, Reduction
 from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
@@ -31,31 +32,8 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import checksum
 from consensus_opt.transports.transport import Done
 
-_HOOKS: Any = WeakIdKeyDictionary()
-"""Our hook on each parameter: a newer optimizer takes the parameter over."""
 _IN_HOOK = Lock()
 """Autograd runs the hooks of each device in a thread of its own."""
-
-
-class _Hook(NamedTuple):
-    handle: Any
-    spans_workers: bool
-
-
-class Reduction(NamedTuple):
-    """Replaces the all-reduce of buckets if the gradients are also averaged between workers.
-
-    Attributes:
-        start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
-        bucket_values: Returns the maximum size of an overlapped bucket, given the size of the
-            model. Both are numbers of values.
-        compare: Starts to check that the workers are identical. It gets the parameters by name,
-            and whether this rank still has data.
-    """
-
-    start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
-    bucket_values: Callable[[int], int]
-    compare: Callable[[dict[str, Tensor], bool], Pending] = lambda *_: Done()
 
 
 class Change(NamedTuple):
@@ -79,6 +57,11 @@ class GradientAverager:
     they have: they all-reduce each predicted bucket in order, gather who has what, and all-reduce
     the rest.
 
+    Args:
+        optimizer: It gets this averager, until :meth:`remove`.
+        connect: Is called once, at the latest in the first backward pass; it may be collective.
+        reduction: Carries the buckets, if they also go to other workers.
+
     Attributes:
         key: Identifies the optimizer on all ranks of the worker.
         transport: Carries the gradients.
@@ -88,40 +71,43 @@ class GradientAverager:
     transport: Transport
     _coordinator: Coordinator
 
-    def __init__(self, optimizer: Any) -> None:
+    def __init__(
+        self, optimizer: Any, connect: Callable[[], Connection], reduction: Reduction | None = None
+    ) -> None:
         self._optimizer = optimizer
+        self._connect = connect
+        self._reduction = reduction
+        self._hooks = ParameterHooks(spans_workers=reduction is not None)
         self._names: dict[Tensor, str] = {}  # of the parameters that are hooked
         self._in_pass: set[Tensor] = set()  # the parameters that the running pass has reached
         self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
-        self._call: Call | None = None  # the call in which this rank waits for the others
-        self._skips_synchronize = False
-        self._has_data = True  # False while this rank has joined
-        self._begin_step()
-        self._parameters()
-        optimizer.register_step_pre_hook(self._before_step)
-        optimizer.register_step_post_hook(self._after_step)
-
-    def use(
-        self,
-        transport: Transport,
-        coordinator: Coordinator,
-        keys: Iterator[str],
-        reduction: Reduction | None = None,
-    ) -> None:
-        """Average over this transport from now on; a ``reduction`` carries the buckets instead."""
-        if self.key and transport is self.transport:
-            return
-        is_first = not self.key
-        if not is_first:
-            del self._coordinator.averagers[self.key]
-        self.transport, self._coordinator, self.key = transport, coordinator, next(keys)
-        coordinator.averagers[self.key] = self
-        self._reduction = reduction
         self._buckets: list[PredictedBucket] = []
         self._started = 0  # how many of the buckets are in flight
         self._last: set[Tensor] | None = None  # what the last pass has averaged
-        if is_first and self._optimizer._is_stepping:  # an unpickled one connects in its first step
+        self._call: Call | None = None  # the call in which this rank waits for the others
+        self._skips_synchronize = False
+        self._only_accumulates = False
+        self._has_data = True  # False while this rank has joined
+        self._begin_step()
+        self._parameters()
+        self._hooks.around_step(optimizer, self._before_step, self._after_step)
+        optimizer._gradient_averager = self
+        if optimizer._is_stepping:  # an unpickled one connects in its first step
             self._wait(Call.STEP)
+
+    def connect(self) -> None:
+        """Join the negotiation of the ranks, unless that has been done."""
+        if not self.key:
+            self.transport, self._coordinator, keys = self._connect()
+            self.key = next(keys)
+            self._coordinator.averagers[self.key] = self
+
+    def remove(self) -> None:
+        """Remove all hooks, and leave the negotiation."""
+        self._hooks.remove()
+        del self._optimizer._gradient_averager
+        if self.key:
+            del self._coordinator.averagers[self.key]
 
     def _after_step(self, *_: Any) -> None:
         _sparse.allow_dense_reads(self._made_dense)
@@ -141,25 +127,16 @@ class GradientAverager:
         """Return the parameters in an order that all ranks share, and hook the new ones."""
         named = self._optimizer.workers.inventory.shared()
         for name, parameter in named.items():
-            if parameter not in self._names and _can_train(parameter):
-                self._hook(parameter)
+            if parameter not in self._names and can_train(parameter):
+                self._hooks.add(parameter, self._on_gradient)
                 self._names[parameter] = name
         return [named[name] for name in sorted(named)]
-
-    def _hook(self, parameter: Any) -> None:
-        """Hook a frozen parameter too: the script may unfreeze it before any pass."""
-        if parameter in _HOOKS:
-            _HOOKS[parameter].handle.remove()
-        is_trained = parameter.requires_grad
-        parameter.requires_grad_(True)
-        handle = parameter.register_post_accumulate_grad_hook(self._on_gradient)
-        _HOOKS[parameter] = _Hook(handle, self._optimizer.method.keeps_workers_identical)
-        parameter.requires_grad_(is_trained)
 
     def _on_gradient(self, parameter: Tensor) -> None:
         self._averaged.pop(parameter, None)
         if self._optimizer.mean_model.in_place is not None:  # one rank may evaluate alone
             return
+        self.connect()
         self._in_pass.add(parameter)
         self._is_pending = True
         after_backward(end_passes)
@@ -171,7 +148,8 @@ class GradientAverager:
                 after_node(self._start_complete_buckets)  # the script's hooks may change it yet
 
     def _is_last(self, passes: int) -> bool:
-        return passes >= self._passes_per_step or self._optimizer._is_stepping
+        is_due = passes >= self._passes_per_step or self._optimizer._is_stepping
+        return is_due and not self._only_accumulates
 
     @property
     def _passes_per_step(self) -> int:
@@ -211,6 +189,10 @@ class GradientAverager:
         """Let ``step()`` trust what all ranks have written in place after ``synchronize()``."""
         return patched(self, _skips_synchronize=True)
 
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Let the backward passes in a block only accumulate, as DDP's ``no_sync()`` does."""
+        return patched(self, _only_accumulates=True)
+
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         if self._passes and self._is_pending and "found_inf" in vars(optimizer):
             raise RuntimeError(
@@ -227,6 +209,7 @@ class GradientAverager:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _wait(self, call: Call) -> None:
+        self.connect()
         with patched(self, _call=call):
             self._coordinator.wait(call, self)
 
@@ -425,21 +408,7 @@ class GradientAverager:
         self._arrived.clear()
 
 
-def averager_of(optimizer: Any) -> GradientAverager:
-    """Return an optimizer's averager, which the first call makes."""
-    if "_gradient_averager" not in vars(optimizer):
-        optimizer._gradient_averager = GradientAverager(optimizer)
-    averager: GradientAverager = optimizer._gradient_averager
+def averager_of(optimizer: Any) -> GradientAverager | None:
+    """Return an optimizer's averager, if its route has given it one."""
+    averager: GradientAverager | None = vars(optimizer).get("_gradient_averager")
     return averager
-
-
-def remove_hooks_across_workers(parameters: list[Tensor]) -> None:
-    """Remove the hooks by which an earlier optimizer averages these gradients over all nodes."""
-    for parameter in parameters:
-        if parameter in _HOOKS and _HOOKS[parameter].spans_workers:
-            _HOOKS.pop(parameter).handle.remove()
-
-
-def _can_train(parameter: Tensor) -> bool:
-    is_differentiable = parameter.is_floating_point() or parameter.is_complex()
-    return is_differentiable and parameter.is_leaf and not parameter.is_inference()

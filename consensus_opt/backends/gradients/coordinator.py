@@ -124,6 +124,7 @@ class Coordinator:
     def __init__(self) -> None:
         self.averagers: WeakValueDictionary[str, Averager] = WeakValueDictionary()
         self._numbers = count()
+        self._connections = 0
         self._transport: BackendTransport
         self._is_open = False
         self._largest: deque[str] = deque(maxlen=2)  # the keys of the last two backward passes
@@ -140,10 +141,20 @@ class Coordinator:
         self._transport, self._is_open = transport, True
         if isinstance(transport, GlooTransport):
             transport.calls_peers = True
+        self._connections += 1
         self._spans_workers = spans_workers
         self._largest.clear()
         number = next(self._numbers)
         return self, (f"{number}.{each}" for each in count())
+
+    def disconnect(self, transport: BackendTransport) -> None:
+        """Undo :meth:`connect` on all ranks. The transport stays open while others negotiate."""
+        self._connections -= 1
+        if not self._connections:
+            del _COORDINATORS[tuple(transport.job_ranks)]
+            self.abandon()
+        if transport is not self._transport:
+            transport.abandon()
 
     def abandon(self) -> None:
         """Close the transport after a failure, so that ranks that wait in it fail at once."""

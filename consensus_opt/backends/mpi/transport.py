@@ -97,16 +97,9 @@ class MPITransport(BackendTransport):
         twin.beside_nccl = self.beside_nccl
         return twin
 
-    def attach(self, optimizer: Any) -> None:
-        """Raise now if MPI's thread level forbids the calls that backward passes will make.
-
-        On a GPU, autograd runs the hooks that average gradients in a thread of its own.
-        """
-        in_worker = getattr(optimizer.transport, "requests", None)
-        spans_job = optimizer.method.keeps_workers_identical and (self.size > 1 or in_worker)
-        if spans_job or isinstance(in_worker, MPITransport):
-            on_gpus = all(p.is_cuda for p in optimizer.workers.engine.parameters())
-            check_thread(needs_another=on_gpus and torch.autograd.is_multithreading_enabled())
+    def check_hooks(self, on_gpus: bool) -> None:
+        """Check MPI's thread level: on a GPU, autograd runs hooks in a thread of its own."""
+        check_thread(needs_another=on_gpus and torch.autograd.is_multithreading_enabled())
 
     def start_sum(self, flat: Tensor) -> Pending:
         """Start to sum a tensor over all ranks, in place.

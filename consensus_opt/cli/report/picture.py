@@ -65,6 +65,9 @@ def draw(run: Run) -> Figure:
         for i, step in enumerate(run.resumes):
             label = "resumed" if i == 0 and axes is column[0] else None
             axes.axvline(step, color=_OTHERS, linestyle=":", label=label)
+        for i, step in enumerate(run.method_changes["step"]):
+            label = "new method" if i == 0 and axes is column[0] else None
+            axes.axvline(step, color=_OTHERS, linestyle="-.", label=label)
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(axis="y", alpha=0.25)
         legend = axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=9)

@@ -11,7 +11,7 @@ import math
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,7 +44,7 @@ class Run:
 
     @property
     def method(self) -> str:
-        """The name of the recipe; empty for older records."""
+        """The name of the last recipe; empty for older records."""
         return str(self.rounds["method"][-1])
 
     @property
@@ -57,6 +57,22 @@ class Run:
         """The rounds with another number of workers than the one before."""
         changes: Table = self.rounds[1:][np.abs(np.diff(self.rounds["workers"])) > 0]
         return changes
+
+    @property
+    def method_changes(self) -> Table:
+        """The first record of each later method; after a resume, one repeats its method."""
+        marked = self.rounds[self.rounds["new_method"] != ""]
+        earlier = np.concatenate([[""], marked["new_method"][:-1]])[: len(marked)]
+        is_new = (marked["new_method"] != earlier) & (marked["round"] > self.rounds["round"][0])
+        changes: Table = marked[is_new]
+        return changes
+
+    def of_last_method(self) -> Run:
+        """Return the part of the run since its method last changed."""
+        first = self.method_changes["round"].max(initial=0)
+        ranks = {label: table[table["round"] >= first] for label, table in self.ranks.items()}
+        ranks = {label: table for label, table in ranks.items() if len(table)}
+        return replace(self, ranks=ranks, rounds=self.rounds[self.rounds["round"] >= first])
 
     @property
     def last_step(self) -> float:
@@ -199,8 +215,8 @@ def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     repeated = 0
     for launch in launches:
         first = min((each.table[0] for each in launch), key=lambda record: record["round"])
-        method = parts[-1][1]["method"][-1] if parts else ""
-        if method not in ("", first["method"]):
+        method = _method_before(first["round"], parts[-1][1]) if parts else ""
+        if method not in ("", first["method"]) and not first["new_method"]:
             notes.append(f"The steps before {first['step']:,.0f} used {method}, and are left out.")
             parts = []
             resumes = []
@@ -219,6 +235,11 @@ def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     rounds = _each_round_once([*ranks.values()])
     _pool_step_times(rounds, [*ranks.values()])
     return Run(ranks, rounds, resumes, notes)
+
+
+def _method_before(number: float, table: Table) -> str:
+    """Return the method of the last record before a round, or else of the first one."""
+    return str(table["method"][max(0, int(np.searchsorted(table["round"], number)) - 1)])
 
 
 def _pool_step_times(rounds: Table, tables: list[Table]) -> None:

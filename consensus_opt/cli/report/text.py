@@ -32,7 +32,9 @@ def title(run: Run) -> str:
 
 def report(run: Run, notes: list[str]) -> str:
     """Return the whole text; ``notes`` are those about the files."""
-    found = [*distance.findings(run), traffic.finding(run), *waiting.findings(run)]
+    latest = run.of_last_method()
+    found = [*distance.findings(latest), traffic.finding(run), *waiting.findings(latest)]
+    notes = [*_method_changes(run), *notes]
     advice = [each.advice for each in found if each.advice] or ["These figures suggest no change."]
     blocks = [
         [("Run", _summary(run)), *(("Note", note) for note in (*notes, *run.notes, *_gaps(run)))],
@@ -65,6 +67,15 @@ def _summary(run: Run) -> str:
         return f"{text}, in {files}. Its records name neither method nor rank."
     whose = listed([*run.ranks], 2) if len(run.ranks) <= 2 else f"{len(run.ranks):,} ranks"
     return f"{text}. The records come from {whose}."
+
+
+def _method_changes(run: Run) -> Iterator[str]:
+    if len(changes := run.method_changes):
+        each = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in changes]
+        yield (
+            f"The job began with {run.rounds['method'][0]}, and changed {listed(each)}. The bytes "
+            "below are those of the whole run, and all else is of its last method."
+        )
 
 
 def _gaps(run: Run) -> Iterator[str]:

@@ -11,15 +11,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed import _averagers, _gradients
-from consensus_opt.integrations.deepspeed._stored_values import stored_values
+from consensus_opt.integrations.deepspeed._route import DeepSpeedRoute
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
 from consensus_opt.integrations.from_json import spell
+from consensus_opt.methods import Method
 from consensus_opt.patching import patched
-from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._steps import ReducingEngine
-from consensus_opt.rounds.engine import Engine
-from consensus_opt.transports import HierarchicalTransport, Transport
+from consensus_opt.rounds.engine import Counters, Engine
+from consensus_opt.transports import Transport
+
+_LOSS_SCALE = "cur_scale cur_iter last_overflow_iter cur_hysteresis"
 
 
 class Masters:
@@ -38,7 +39,7 @@ class Masters:
         is_stale: Whether a round has changed the masters since the weights were rebuilt.
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.
-        averager: Averages ZeRO's shard of the gradients, if the method quantizes them.
+        wants_norm: Whether the method needs the gradient norm.
     """
 
     def __init__(self, engine: Any, wants_norm: bool = False, shards: Any = None) -> None:
@@ -46,10 +47,9 @@ class Masters:
         self.shards = shards
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
-        self.averager: _gradients.ShardAverager | None = None
         self.applied = False
         self.is_stale = False
-        self._wants_norm = wants_norm
+        self.wants_norm = wants_norm
         self._step = engine.step
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
         self.lr = self.current_lr()
@@ -81,7 +81,7 @@ class Masters:
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Take the engine's step, which may skip the update or only accumulate."""
         updates = self.steps_next
-        norm_of = self._norm_before() if self._wants_norm and updates else None
+        norm_of = self._norm_before() if self.wants_norm and updates else None
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
         self.gradient_norm = None if norm_of is None else norm_of()
         self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
@@ -207,12 +207,28 @@ class DeepSpeedEngine(ReducingEngine):
         block = partial(change, self.base_optimizer)
         return patched(self.optimizer, around_update=block)
 
-    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        masters = self.optimizer
-        exchange.checker.stored_values = partial(stored_values, masters.engine)
-        if masters.shards is not None:  # all ranks of the job have to agree on the buckets
-            transport = HierarchicalTransport(masters.shards, transport)
-        masters.averager = _averagers.prepare(masters.engine, exchange, transport)
+    def route(self, transport: Transport) -> DeepSpeedRoute:
+        return DeepSpeedRoute(self.optimizer.engine, transport, self.optimizer.shards)
+
+    def check_method(self, method: Method) -> None:
+        engine = self.optimizer.engine
+        has_norm = getattr(engine._config.zero_config, "compute_grad_norm", True)  # 0.19.6 lacks it
+        if method.uses_gradients and engine.zero_optimization() and not has_norm:
+            raise ValueError(
+                "'zero_optimization.compute_grad_norm' is false, and the method needs the gradient "
+                'norm; write "compute_grad_norm": true'
+            )
+
+    def counters(self) -> list[Counters]:
+        """Return the loss scale and the schedule, which leaves out the steps that overflow."""
+        engine = self.optimizer.engine
+        scaler = getattr(engine.optimizer, "loss_scale_config", engine.optimizer)
+        scaler = getattr(engine.optimizer, "loss_scaler", scaler)
+        return [
+            Counters.of(scaler, _LOSS_SCALE),
+            Counters.of(engine.lr_scheduler, "last_batch_iteration"),
+            Counters.of(engine, "skipped_steps"),
+        ]
 
     def refresh(self) -> None:
         self.optimizer.refresh()

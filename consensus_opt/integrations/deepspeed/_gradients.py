@@ -23,10 +23,11 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.deprecation import moved
 from consensus_opt.integrations.deepspeed._gradient_edits import GradientEdits
 from consensus_opt.integrations.deepspeed._repeats import RepeatedGradients
 from consensus_opt.integrations.deepspeed._slices import Slice, find_slices
-from consensus_opt.patching import WeakHook, wrap
+from consensus_opt.patching import WeakHook, patched
 from consensus_opt.quantized._buckets import HookedAverager, start_bucket
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
@@ -55,7 +56,7 @@ class _InFlight(NamedTuple):
     gradients: list[Tensor]
 
 
-class ShardAverager(HookedAverager):
+class ZeROAverager(HookedAverager):
     """Averages this rank's ZeRO shard of the gradients with the same shard of the other workers.
 
     The exchange of the first step blocks, because only ZeRO's epilogue shows where the slice of
@@ -89,13 +90,19 @@ class ShardAverager(HookedAverager):
         # no_sync(). So this class hands it the gradients during the pass.
         self._drives_reduction = self._stage == 1 and not zero.overlap_comm and not missing
         self._has_partitions = self._stage == 3 and not missing
+        self._undo.callback(self._repeats.stop_watching)
         if self._drives_reduction:
-            _replace_reduction(zero, WeakHook(self._reduce_rest))
+            self._wrap("reduce_gradients", partial(_call_instead, WeakHook(self._reduce_rest)))
         if _EPILOGUE not in missing:
-            _call_after_epilogue(zero, WeakHook(self._after_epilogue))
+            self._wrap(_EPILOGUE, partial(_call_after, WeakHook(self._after_epilogue)))
         if self._stage < 3 and hasattr(zero, "average_tensor"):
-            wrap(zero, "average_tensor", partial(_reduce_and_record, zero))
+            self._wrap("average_tensor", partial(_reduce_and_record, zero))
         self._warn_if_blocking(missing)
+
+    def _wrap(self, name: str, around: Callable[..., Any]) -> None:
+        """Let a method of ZeRO call ``around(original, ...)``, until this averager is removed."""
+        replacement = partial(around, getattr(self._zero, name))
+        self._undo.enter_context(patched(self._zero, **{name: replacement}))
 
     def _missing_attributes(self) -> list[str]:
         """Return the attributes that overlapping needs, and that this release of ZeRO lacks."""
@@ -111,7 +118,10 @@ class ShardAverager(HookedAverager):
         if missing:
             reason = f"this DeepSpeed lacks {missing[0]}; update consensus-opt"
         elif size > max(self._bucket_size, total / 4):
-            reason = f'"reduce_bucket_size" is {size:,} for {total:,} parameters; leave it out'
+            reason = (
+                f'"reduce_bucket_size" is {size:,} for {total:,} parameters; leave it out, or if '
+                f"the job begins with local steps, set it to {self._bucket_size}"
+            )
         else:
             return
         LOG.warning("The backward pass cannot hide the exchange of gradients, because %s.", reason)
@@ -287,6 +297,7 @@ class ShardAverager(HookedAverager):
 
     def _finish(self) -> None:
         """Send the remaining buckets, and wait until the shard holds the mean; collective."""
+        self.has_run = True
         if not self._slices:
             found = find_slices(self._zero, self._stage)
             self._slices = {self._names[id(parameter)]: own for parameter, own in found}
@@ -389,24 +400,19 @@ def _reduce_and_record(
     return original(tensor, *args, **kwargs)
 
 
-def _replace_reduction(zero: Any, replacement: Callable[[], None]) -> None:
-    def reduce_gradients(**_: Any) -> None:
-        replacement()
-
-    zero.reduce_gradients = reduce_gradients
+def _call_instead(replacement: Callable[[], None], original: object, **_: Any) -> None:
+    replacement()
 
 
-def _call_after_epilogue(zero: Any, callback: Callable[[], None]) -> None:
-    original = getattr(zero, _EPILOGUE)
-
-    def epilogue() -> None:
-        original()
-        callback()
-
-    setattr(zero, _EPILOGUE, epilogue)
+def _call_after(callback: Callable[[], None], original: Callable[[], None]) -> None:
+    original()
+    callback()
 
 
 def is_last_pass(engine: Any) -> bool:
     """Tell whether the running backward pass ends gradient accumulation, and gets reduced."""
     reduces = engine.enable_backward_allreduce and not engine.inside_no_sync_ctxt
     return bool(reduces and engine.is_gradient_accumulation_boundary())
+
+
+__getattr__ = moved(__name__, ShardAverager=f"{__name__}.ZeROAverager")

@@ -43,10 +43,9 @@ class EngineOptimizer(ConsensusOptimizer):
         **options: Any,
     ) -> None:
         self._is_scripts_own = _is_scripts_own
-        wants_norm = method.uses_gradients
-        if wants_norm and engine.zero_optimization():
-            _check_norm(engine)
-        masters: Any = Masters(engine, wants_norm, shards)
+        masters: Any = Masters(engine, shards=shards)
+        of_masters = DeepSpeedEngine(masters)
+        of_masters.check_method(method)
         masters.clear_padding()
         super().__init__(
             masters,
@@ -55,7 +54,7 @@ class EngineOptimizer(ConsensusOptimizer):
             transport=transport,
             shards=shards,
             telemetry=open_sinks(telemetry, dist.get_rank()),
-            engine=DeepSpeedEngine(masters),
+            engine=of_masters,
             **options,
         )
         self.loaded_weights = LoadedWeights(engine, self)
@@ -63,6 +62,10 @@ class EngineOptimizer(ConsensusOptimizer):
         self.backward_losses: list[Tensor] | None = []
         self.register_step_pre_hook(self._before_step)
         masters.written.note_rebuilt()
+
+    def _follow_method(self) -> None:
+        super()._follow_method()
+        self._inner.wants_norm = self.method.uses_gradients
 
     def _before_step(self, *_: Any) -> None:
         if self.total_steps is None:
@@ -97,7 +100,7 @@ class EngineOptimizer(ConsensusOptimizer):
     @property
     def is_apart(self) -> bool:
         """Whether the workers should be identical, and have loaded those of another method."""
-        return self.method.keeps_workers_identical and not self._keeper.are_identical
+        return self._keeper.is_apart
 
     @property
     def step_applied(self) -> bool:
@@ -115,11 +118,3 @@ def _check_without_total_steps(method: Method) -> None:
             f'{subject} controls the distance "during" a part of training, whose length is not '
             f"known; write for example {example}"
         ) from None
-
-
-def _check_norm(engine: Any) -> None:
-    if not getattr(engine._config.zero_config, "compute_grad_norm", True):  # 0.19.6 lacks it
-        raise ValueError(
-            "'zero_optimization.compute_grad_norm' is false, and the method needs the gradient "
-            'norm; write "compute_grad_norm": true'
-        )

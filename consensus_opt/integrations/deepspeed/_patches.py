@@ -7,7 +7,6 @@ wrong for batch sizes, sample counts and the sharding of the data.
 from __future__ import annotations
 
 import functools
-import warnings
 from types import MethodType
 from typing import Any
 from weakref import WeakValueDictionary
@@ -16,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from consensus_opt._log import warn
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.patching import origin_of, patched, require
@@ -81,10 +81,10 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     local_step = optimizer.step
     destroy = engine.destroy
     masters: Any = consensus.inner
+    route: Any = consensus.workers.route
 
     def update(*args: Any, **kwargs: Any) -> Any:
-        if masters.averager is not None:
-            masters.averager.before_update()
+        route.before_optimizer_step()
         with masters.around_update():
             return local_step(*args, **kwargs)
 
@@ -98,7 +98,7 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     @functools.wraps(destroy)
     def release() -> None:
         optimizer.step = local_step
-        masters.averager = None
+        route.within_worker()
         destroy()
 
     optimizer.step = MethodType(step, optimizer)  # torch's schedulers expect a bound method
@@ -108,13 +108,11 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
 
 def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
     """Pass the loss of ``engine.backward`` to a method that weighs workers by their loss."""
-    if consensus.method.weighs_by != "loss":
-        return
     backward = engine.backward
 
     @functools.wraps(backward)
     def reporting(loss: Tensor, *args: Any, **kwargs: Any) -> Any:
-        if consensus.backward_losses is not None:
+        if consensus.method.weighs_by == "loss" and consensus.backward_losses is not None:
             consensus.backward_losses.append(loss.detach())
         return backward(loss, *args, **kwargs)
 
@@ -202,7 +200,7 @@ class _GatheredBlock:
         written = (self._checksums() != self._before).int()
         if consensus.workers.join is not None:  # ranks without data do not come here
             if written.any():
-                warnings.warn(
+                warn(
                     "inside join(), what is written in GatheredParameters stays in one worker; "
                     "write it on all ranks, or after the block of join()",
                     stacklevel=3,

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends._horovod_guards import guarded, needs_guard
+from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.backends.gradients.coordinator import unguarded
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.backends.horovod_gloo import BesideHorovod
@@ -154,14 +155,14 @@ class DistributedOptimizer(ConsensusOptimizer):
 
     def synchronize(self) -> None:  # type: ignore[override]
         """Finish averaging gradients inside the worker, if it has several ranks."""
-        if averager := vars(self).get("_gradient_averager"):
+        if averager := averager_of(self):
             averager.synchronize()
         getattr(self.inner, "synchronize", lambda: None)()
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
         """Wrap ``step()`` in this after ``synchronize()``, as with Horovod's own optimizer."""
-        averager = vars(self).get("_gradient_averager")
+        averager = averager_of(self)
         with (
             getattr(averager, "skip_synchronize", nullcontext)(),
             getattr(self.inner, "skip_synchronize", nullcontext)(),

@@ -70,7 +70,7 @@ def broadcast_state(
     is_root = hvd.rank() == root
     state: dict[str, Any] = {}
     if is_root and is_training:  # state_dict() would count as a save of one worker's model
-        state = state_dicts.with_rounds(optimizer.inner.state_dict(), optimizer._keeper)
+        state = optimizer.workers.with_state(optimizer.inner.state_dict())
         del state[state_dicts.KEY]
     elif is_root:
         state = state_dict()

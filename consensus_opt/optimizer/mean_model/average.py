@@ -62,6 +62,10 @@ class MeanModel:
         self._evaluation = ExitStack()
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
 
+    def follow(self, keeper: Keeper) -> None:
+        """Use the keeper of a new method."""
+        self._keeper = keeper
+
     def exactly(self) -> AbstractContextManager[None]:
         """Return a block in which the mean is formed in full precision, whatever the method."""
         return patched(self, _may_estimate=False)
@@ -245,7 +249,7 @@ class MeanModel:
         """Return the trained parameters, and the others in which workers differ; collective."""
         levels = self._keeper.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
-        if self._keeper.context.method.keeps_workers_identical:
+        if not self._keeper.has_local_steps:
             return self._differing([*self._trained(), *found], levels)
         return distinct([*self._trained(), *self._differing(found, levels)])
 

@@ -91,13 +91,18 @@ class Checks:
         self._knows_replicated = False  # whether shards were compared after some training
 
     @torch.no_grad()
-    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> None:
-        """Compare the ranks, and give them rank 0's values of the tensors in which they differ."""
+    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> bool:
+        """Compare the ranks, and give them rank 0's values of the tensors in which they differ.
+
+        Returns:
+            Whether there were such tensors.
+        """
         owner = self._owner
         context = owner.context
         named = context.inventory.named(tensors)
         if context.transport.size == 1 and (context.ranks_per_node == 1 or context.is_elastic):
-            return
+            return False
+        unequal = []
         with context.guard.hold():
             agreed = self.before_call(Call.START, alignment.layouts(context, "start value", named))
             if not agreed.clocks_match and owner.state.launched is not None:
@@ -114,6 +119,7 @@ class Checks:
             if not context.transport.batch and context.has_rounds:
                 context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
             context.refresh()
+        return bool(unequal)
 
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Agree on a call other than a round; ``extra`` describes what else must be identical."""

@@ -40,12 +40,13 @@ class Call(Enum):
     SAVE_MEAN = "checkpoint.save_mean()"
     LOAD = "loading a checkpoint"
     LOOP = "steps(), at its end or to admit a node"
+    SET_METHOD = "set_method()"
 
 
 CALLS = list(Call)
 FILE_CALLS = (Call.SAVE, Call.SAVE_MEAN, Call.LOAD)
 """For these only the call has to match: loading may remove the other differences."""
-_NEED_DATA = (Call.MEAN_OF, Call.ENSEMBLE, *FILE_CALLS)
+_NEED_DATA = (Call.MEAN_OF, Call.ENSEMBLE, Call.SET_METHOD, *FILE_CALLS)
 """Calls that a rank cannot shadow in ``join()`` after it has run out of data."""
 _COMPARED = attrgetter("call", "fingerprint", "extra")
 

@@ -26,12 +26,14 @@ class Summary(NamedTuple):
         figures: What ``ConsensusOptimizer.summary`` returns.
         first_clock: The number of steps before this process began.
         exchanges: The number of exchanges in all rounds.
-        are_identical: Whether the method keeps the workers identical.
+        are_identical: Whether the workers were identical all the time.
         gradient_bits: The bits of a quantized gradient.
         ddp_step_bytes: The bytes of one all-reduce of the gradients.
         first_step_bytes: The gradients that DDP or FSDP itself has sent in the first step.
         broadcast_bytes: The parameters and buffers that DDP has broadcast.
         final_average_bytes: The bytes of the average in the last step.
+        changes: How often the job has changed its method.
+        change_bytes: The bytes of the averages that these changes needed.
         measured_at: The step of the distance, unless that is the last round's.
         over_target: The distance divided by its target, in the latest rounds.
         limit: The argument that kept control from sending more when the distance was measured.
@@ -48,6 +50,8 @@ class Summary(NamedTuple):
     first_step_bytes: int
     broadcast_bytes: int
     final_average_bytes: int
+    changes: int
+    change_bytes: int
     measured_at: int | None
     over_target: tuple[float, ...]
     limit: str | None
@@ -87,6 +91,9 @@ class Summary(NamedTuple):
 
     def _results(self) -> Iterator[str]:
         found = self.figures
+        if self.changes:
+            cost = f", which took another {_size(self.change_bytes)}" if self.change_bytes else ""
+            yield f"It made {_counted(self.changes, 'change')} of the method{cost}."
         if changes := self.rescaled.changes("up to "):
             yield f"Rescaling {listed(list(changes.values()))}."
         if "distance" in found:
@@ -120,7 +127,7 @@ def start_line(job: JobDescription) -> str:
     ranks = _counted(job.ranks_per_worker, "rank")
     text = (
         f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "
-        f"(backend {job.backend}) with {_short(job.method)}."
+        f"(backend {job.backend}) with {named(job.method)}."
     )
     if job.method.gradient_bits and job.workers > 1:
         text += f" The workers send their gradients in {job.method.gradient_bits} bits."
@@ -135,15 +142,15 @@ def _size(number: float) -> str:
     return Quantity(number, "B").render(prec=2)
 
 
-def _short(method: Method) -> str:
+def named(method: Method) -> str:
     """Return the name of a method, with the settings that differ from its recipe's defaults."""
     graph = {} if method.topology is None else {"topology": method.topology}
     try:
         default = getattr(recipes, method.name)(**graph)
     except (TypeError, ValueError):  # the recipe needs another argument, or refuses this graph
         return str(method)
-    named = (f"{name}={value!r}" for name, value in graph.items())
-    changed = ", ".join([*named, *_differences(method, default)])
+    given = (f"{name}={value!r}" for name, value in graph.items())
+    changed = ", ".join([*given, *_differences(method, default)])
     return f"{method.name} [{changed}]" if changed else method.name
 
 

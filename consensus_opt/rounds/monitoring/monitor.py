@@ -78,6 +78,14 @@ class Monitor:
             total_steps_example=context.spell("total_steps", 10000),
         )
 
+    def change_method(self, context: Context, state: State) -> None:
+        """Go on under a new method, and forget what was measured of the old one."""
+        self.waited = 0.0
+        self._first = None
+        self._heterogeneity = None
+        self.saves.are_workers_equal = not context.has_rounds
+        self.log.change_method(context.job, state.clock)
+
     def _add_to_log(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
         """Count a record of the parameters x, and return it as the log has completed it."""
         idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)

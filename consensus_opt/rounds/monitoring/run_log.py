@@ -19,7 +19,7 @@ from consensus_opt._log import LOG as LOG
 from consensus_opt.rounds.monitoring import gradient_sample
 from consensus_opt.rounds.monitoring._job import JobDescription
 from consensus_opt.rounds.monitoring._rescaled import Rescaled
-from consensus_opt.rounds.monitoring._wording import Summary, start_line
+from consensus_opt.rounds.monitoring._wording import Summary, named, start_line
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 
 ADVICE = (
@@ -70,6 +70,11 @@ class RunLog:
         self._gradient_bits: int | None = None
         self._mixes_first = False
         self._awaits_push = False
+        # Changes of its method.
+        self.change_bytes = 0  # of the averages that have made the workers identical
+        self._changes = 0
+        self._changed_at = 0.0
+        self._new_method: str | None = None  # for the next record
         # Its progress.
         self._first_clock = 0
         self._clock = 0
@@ -139,14 +144,33 @@ class RunLog:
         self._recorded_at = self._began
         self._first_clock = clock
         self._is_resumed = is_resumed
-        self._awaits_push = job.method.pushes and job.total_steps is None
-        self._mixes_first = job.method.mix_first
-        self._are_identical = job.method.keeps_workers_identical
-        self._gradient_bits = job.method.gradient_bits
+        self._follow(job)
         self._total_steps_example = total_steps_example
         self._trainer = trainer
         sentences = [start_line(job), self.start_note, advice]
         self._print(logging.INFO, " ".join(filter(None, sentences)))
+
+    def _follow(self, job: JobDescription) -> None:
+        self._awaits_push = job.method.pushes and job.total_steps is None
+        self._mixes_first = job.method.mix_first
+        self._are_identical = job.method.keeps_workers_identical
+        self._gradient_bits = job.method.gradient_bits
+
+    def change_method(self, job: JobDescription, clock: int) -> None:
+        """Keep the totals, and forget the old method's measurements; say so if training runs."""
+        self._new_method = named(job.method)
+        if not self._began:
+            return
+        self._follow(job)
+        self._changes += 1
+        self._changed_at = time.monotonic()
+        self._is_resumed = True
+        self._last = None
+        self._measured = None
+        self._over_target.clear()
+        self._are_averaged = False
+        self._local_ddp_bytes = self._ddp_bytes - self._gradient_bytes
+        self._print(logging.INFO, f"After step {clock}, training goes on with {self._new_method}.")
 
     def set_rank(self, job: JobDescription) -> None:
         """Decide whether this process prints."""
@@ -261,7 +285,9 @@ class RunLog:
             time=self._started + (self._last_step - self._began),  # it never runs backward
             started=self._started,
             gradient_bytes=self._count_gradients(are_averaged),
+            new_method=self._new_method,
         )
+        self._new_method = None
         self._recorded_at = self._last_step
         return record
 
@@ -287,8 +313,8 @@ class RunLog:
 
     @property
     def has_formed_mean(self) -> bool:
-        """Whether the mean model has been formed since the first step."""
-        return self._mean_formed_at >= self._began
+        """Whether the mean model has been formed since the first step of this method."""
+        return self._mean_formed_at >= max(self._began, self._changed_at)
 
     @property
     def are_workers_equal(self) -> bool:
@@ -323,12 +349,14 @@ class RunLog:
             figures=self.figures(),
             first_clock=self._first_clock,
             exchanges=self._exchanges,
-            are_identical=self._are_identical,
+            are_identical=self._are_identical and not self._changes,
             gradient_bits=self._gradient_bits,
             ddp_step_bytes=self._ddp_step_bytes,
             first_step_bytes=self._ddp_first_step_bytes // self._ranks_per_node,
             broadcast_bytes=self._ddp_broadcast_bytes,
             final_average_bytes=self.final_average_bytes,
+            changes=self._changes,
+            change_bytes=self.change_bytes,
             measured_at=None if measured is None or measured is self._last else measured.step,
             over_target=tuple(self._over_target),
             limit=None if measured is None else measured.limit,

@@ -58,6 +58,7 @@ class RoundRecord:
         bits: The bits that the round sent per parameter, on average.
         gradient_bytes: What the script has sent because it still all-reduces its gradients.
         quantization_error: The relative error of this rank's gradients, measured every 16 steps.
+        new_method: In the first record after ``set_method()``, the method with its settings.
     """
 
     step: int
@@ -92,6 +93,7 @@ class RoundRecord:
     bits: float | None = None
     gradient_bytes: int = 0
     quantization_error: float | None = None
+    new_method: str | None = None
 
 
 Sink = Callable[[RoundRecord], Any]

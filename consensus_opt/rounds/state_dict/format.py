@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import json
 import re
-import warnings
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -16,7 +15,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from consensus_opt.methods import Method
+from consensus_opt._log import warn
+from consensus_opt.methods import Method, _description
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds._agreement.handshake import fingerprint
@@ -34,6 +34,8 @@ _STEERING = {name.replace("_", " "): name for name in SteeringState._fields}
 """The field of ``SteeringState`` for each saved key."""
 RESIDUALS = "residuals"
 """Only the history of identical workers has this key."""
+METHOD = "method"
+"""Only the history of a job that has changed its method has this key."""
 _SUMS = ("gradients", "loss")
 
 
@@ -44,6 +46,7 @@ def to_dict(context: Context, state: State) -> Saved:
     drift = state.drift
     writes = {"writes": json.dumps(found)} if (found := state.writes.saved()) else {}
     measured = {} if state.normalizes is None else {"normalizes": state.normalizes}
+    named = {METHOD: _description.describe(context.method)} if context.saves_method else {}
     buffers = {n: v for n, v in state.buffers.values().items() if launched or n != "snapshot"}
     return {
         "version": VERSION,
@@ -55,6 +58,7 @@ def to_dict(context: Context, state: State) -> Saved:
             **_sums(state),
             **writes,
             **measured,
+            **named,
             "compressed": [
                 list(each.copy("cpu").buffers) for each in (launched or state).compressors
             ],
@@ -147,9 +151,14 @@ def from_dict(context: Context, saved: Saved) -> State:
     return state._replace(launched=start)
 
 
+def peak_lr_of(saved: Saved) -> float:
+    """Return the largest learning rate that the rounds of a saved state have seen."""
+    return float(saved["memory"].get(_PEAK, saved["memory"].get(_PEAK_AFTER_RESET, 0.0)))
+
+
 def warn_of_loss(what: str, why: str) -> None:
     """Warn that some of the method's state is discarded."""
-    warnings.warn(f"training goes on without {what}: {why}", stacklevel=2)
+    warn(f"training goes on without {what}: {why}", stacklevel=2)
 
 
 def _read_progress(saved: Saved, keys: Keys) -> Changes:
@@ -168,7 +177,8 @@ def _buffers(method: Method, saved: Saved, keys: Keys) -> BufferStore:
     wanted += ["snapshot"] if saved["travelling"] and method.delay > 1 else []
     if unused := [name for name in buffers if name not in wanted]:
         warn_of_loss(f"the saved {' and '.join(unused)}", "this method keeps no such values")
-    if (missing := [name for name in wanted if name not in buffers]) and saved["rounds"]:
+    has_begun = saved["exchanges"] if METHOD in saved["history"] else saved["rounds"]
+    if (missing := [name for name in wanted if name not in buffers]) and has_begun:
         warn_of_loss(f"the {' and '.join(missing)} of this method", "the loaded state has none")
     return BufferStore({name: keys.load(buffers[name]) for name in wanted if name in buffers})
 

@@ -53,6 +53,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     12: dict,  # 13 may hold what control has measured of the optimizer, and the bits of each part
     13: dict,  # 14 may hold the residuals of quantized gradients
     14: _from_14,
+    15: dict,  # 16 may name the method
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

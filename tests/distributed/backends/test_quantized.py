@@ -38,6 +38,7 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.backends import failure_detection
+from consensus_opt.backends._ddp_hook import find_hook, hook_of
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.quantized import _ddp as quantized
 from consensus_opt.quantized._exchange import Exchange
@@ -276,7 +277,7 @@ def a_ddp_that_is_made_anew_is_quantized_from_its_second_step(rank: int) -> None
     assert_identical(flat(model))
     plain = DDP(model)  # the optimizer takes no further step, and so leaves this one alone
     loss_of(plain, rank, 3).backward()
-    assert plain not in quantized._HOOKS
+    assert find_hook(plain) is None
 
 
 @CHECKS.add
@@ -431,7 +432,10 @@ def a_ddp_is_averaged_without_any_optimizer(rank: int) -> None:
     def hook(model: nn.Module, inner: Any) -> Any:
         exchange = Exchange(4)
         exchange.connect(TorchTransport())
-        quantized.hook_ddp(exchange, ddp := DDP(model))
+        ddp = DDP(model)
+        buckets = quantized.BucketHook()
+        buckets.serve(ddp, exchange)
+        hook_of(ddp).across_workers(map(id, model.parameters()), buckets.average, exchange.ranks)
         return ddp, inner
 
     follows_the_reference(hook, rank, 4, 1)

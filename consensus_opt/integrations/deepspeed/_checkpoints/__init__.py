@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import inspect
 import os
-import warnings
 from collections.abc import Collection
 from contextlib import nullcontext
 from pathlib import Path
@@ -19,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt._advice import advice
+from consensus_opt._log import warn
 from consensus_opt.checkpoint._drafts import discarding
 from consensus_opt.checkpoint._marks import marked, new_mark
 from consensus_opt.checkpoint.files import read, write
@@ -36,6 +36,7 @@ from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import patched
+from consensus_opt.rounds.state_dict.format import METHOD
 
 _FOR_THE_MEAN = (
     ". For the mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
@@ -154,7 +155,7 @@ class _Checkpoints:
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
         loaded = self._load_worker(self._worker, load_dir, tag, *args, **kwargs)
         if self._consensus.is_apart and any(all_gather(self._engine.skipped_steps)):
-            warnings.warn(
+            warn(
                 "the saved workers have skipped steps, each with its own loss scale and schedule, "
                 "and quantized gradients need identical workers; all start from worker 0"
                 + advice(_FOR_THE_MEAN),
@@ -184,6 +185,7 @@ class _Checkpoints:
         embedded = client_state.pop(KEY, None)
         if not given.get("load_module_only"):
             if to_convert is not None:
+                self._follow_saved_method(to_convert.folders[0])
                 self._start_at_engines_step()
             elif self._engine.load_universal_checkpoint():
                 self._start_from_universal()
@@ -248,15 +250,22 @@ class _Checkpoints:
         files = (each for each in candidates if each.name not in names)
         state: dict[str, Any] = next((read(each) for each in files if each.is_file()), {})
         consensus = self._consensus
-        if state or consensus._is_scripts_own or consensus.method.keeps_workers_identical:
+        if state or consensus._is_scripts_own or not consensus.workers.needs_own_state:
             consensus.load_state_dict(state)
         else:  # the job has added the prefix, whose --total-steps includes the earlier steps
             self._start_at_engines_step()
 
+    def _follow_saved_method(self, folder: Path) -> None:
+        """Take the method to which a job of another sharding had changed; collective."""
+        file = layout.state_file(folder, 0)
+        history = read(file)[KEY]["history"] if file.is_file() and self._leads_node else {}
+        texts = [each for each in all_gather(history.get(METHOD)) if each is not None]
+        self._consensus.follow_saved_method({"history": {METHOD: texts[0]} if texts else {}})
+
     def _start_at_engines_step(self) -> None:
         """Continue the clock after loading a checkpoint that has no state of consensus."""
         self._set_clock()
-        self._consensus._keeper.begin_period(self._consensus.clock)
+        self._consensus.workers.skip_to(self._consensus.clock)
 
     def _set_clock(self) -> None:
         self._consensus.reset_memory()
@@ -269,7 +278,7 @@ class _Checkpoints:
         self._set_clock()
         if self._consensus.method.keeps_workers_identical:
             return
-        warnings.warn(
+        warn(
             "a universal checkpoint holds one model, from which all workers start; of a run with "
             "consensus it is worker 0's" + advice(_FOR_THE_MEAN),
             stacklevel=4,
@@ -284,7 +293,7 @@ class _Checkpoints:
         has_state = any(state["history"][part] for part in ("kept", "outer", "compressed"))
         if has_state and consensus.workers.shards.size > 1 and engine.zero_optimization_stage() < 3:
             consensus.reset_memory()
-            warnings.warn(
+            warn(
                 "this checkpoint holds the method's state (outer optimizer, centre, compression) "
                 "only for the first shard of each worker; it starts again from the loaded weights",
                 stacklevel=4,

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 import re
 import tempfile
-import warnings
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from consensus_opt._log import warn
 from consensus_opt.checkpoint._drafts import Drafts, entries, recover
 from consensus_opt.checkpoint._drafts import draft as draft
 from consensus_opt.checkpoint.files import replacing
@@ -62,7 +62,7 @@ def latest(root: Path, worker: int = 0) -> str | None:
 def _newer(file: Path, other: Path) -> Path:
     """Choose between DeepSpeed's file and that of release 0.1.0: neither updates the other's."""
     older, newer = sorted([file, other], key=lambda each: each.stat().st_mtime_ns)
-    warnings.warn(
+    warn(
         f"{newer} and {older} belong to different checkpoints, and the first is used because it "
         "was modified last; to load the other one, move the first away",
         stacklevel=1,

@@ -9,13 +9,13 @@ Each rank reads worker 0's marks and those of its own worker, so ranks agree wit
 from __future__ import annotations
 
 import re
-import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import is_zipfile
 
 import torch
 
+from consensus_opt._log import warn
 from consensus_opt.checkpoint._marks import NO_MARK, mark_of
 from consensus_opt.integrations.deepspeed._checkpoints import layout
 from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks
@@ -191,7 +191,7 @@ def _whole(files: WorkerFiles) -> WorkerFiles:
 
 
 def _warn(stale: list[Path], first: WorkerFiles, consequence: str) -> None:
-    warnings.warn(
+    warn(
         f"the files in {', '.join(map(str, stale))} are of another save than those in "
         f"{first.folder}, as after a job without consensus has saved there; {consequence}",
         stacklevel=1,

@@ -1,0 +1,36 @@
+"""What a gradient route tells a ``GradientAverager``: with whom it averages, and how."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from torch import Tensor
+
+from consensus_opt.backends.gradients.coordinator import Coordinator
+from consensus_opt.transports import Pending, Transport
+from consensus_opt.transports.transport import Done
+
+
+class Connection(NamedTuple):
+    """The transport of the gradients, their coordinator, and its keys for new averagers."""
+
+    transport: Transport
+    coordinator: Coordinator
+    keys: Iterator[str]
+
+
+class Reduction(NamedTuple):
+    """Replaces the all-reduce of buckets if the gradients are also averaged between workers.
+
+    Attributes:
+        start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
+        bucket_values: Returns the maximum size of an overlapped bucket, given the size of the
+            model. Both are numbers of values.
+        compare: Starts to check that the workers are identical. It gets the parameters by name,
+            and whether this rank still has data.
+    """
+
+    start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
+    bucket_values: Callable[[int], int]
+    compare: Callable[[dict[str, Tensor], bool], Pending] = lambda *_: Done()

@@ -1,0 +1,194 @@
+"""Changes the method of a running job: by ``set_method()``, or by loading a job that called it.
+
+A change makes a keeper for the new method, which takes over the clock, the transports, the log and
+the gradient route of the old one. That sends no message, so a load can do it. What is collective
+follows at once in ``set_method()``, and after a load in the next step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+from weakref import ref
+
+import torch
+
+from consensus_opt.methods import Method, _description
+from consensus_opt.optimizer.arguments import check_method, warn_of_sync_batch_norm
+from consensus_opt.optimizer.collectives import Collectives
+from consensus_opt.optimizer.grad_scaler import scalers_of
+from consensus_opt.optimizer.loads import Loads
+from consensus_opt.optimizer.schedulers import progress_of_schedulers
+from consensus_opt.quantized._identical import make_identical
+from consensus_opt.quantized._steps import GradientSteps
+from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.state_dict.format import METHOD
+
+
+def keeper_for(
+    inventory: Inventory, method: Method, rounds: Callable[[Inventory, Method], Rounds] = Rounds
+) -> Keeper:
+    """Return a keeper of the method's family; ``rounds`` makes that of local steps."""
+    if method.keeps_workers_identical:
+        return GradientSteps(inventory, method)
+    return rounds(inventory, method)
+
+
+class MethodChanges(Collectives):
+    """``set_method()``, and all else that depends on the method outside of its keeper."""
+
+    _first_method: Method | None = None
+    """The method with which the job began, once it has another."""
+    _retired: Sequence[Keeper] = ()
+    """The earlier keepers whose connections are still open."""
+    _scalers: Sequence[ref[Any]] | None = None
+    _loads: Loads | None = None
+    _has_model = False  # whether the constructor got one
+
+    @property
+    def _forwards_methods(self) -> bool:  # type: ignore[override]
+        keeper = vars(self).get("_keeper")  # __getattr__ asks this, also of a half-made optimizer
+        return keeper is not None and not keeper.has_local_steps
+
+    def set_method(self, method: Method) -> None:
+        """Go on with another method; call it on all ranks, between two steps.
+
+        A round in flight is finished first. If the new method needs identical workers, as
+        ``quantized_gradients()`` and ``diloco()`` do, they get the mean of their weights and
+        moments, and worker 0's loss scale. The state of the old method is freed. The clock, the
+        scheduler, the log and the records go on, and a checkpoint resumes with the new method.
+        With the method that is in use, the call only compares the ranks.
+
+        Raises:
+            ValueError: On every rank and before anything has changed, if the job cannot take this
+                method. As in the constructor, some reasons raise TypeError or RuntimeError.
+            RankMismatchError: In the same way, if the ranks pass different methods.
+        """
+        optimizer = self._itself()
+        assert optimizer is not None
+        optimizer._set_method(method)
+
+    def _set_method(self, method: Method) -> None:
+        self._check_between_steps()
+        self.connect()
+        text = _description.describe(method)
+        try:
+            new = self._checked_keeper(method)
+            method.control.validate(self.workers.total_steps)
+        except (TypeError, ValueError, RuntimeError) as error:
+            self.workers.handshake(Call.SET_METHOD, {"new method": text, "obstacle": error})
+            raise
+        joins_workers = self._keeper.has_local_steps and not new.has_local_steps
+        layout = self._keeper.route.layout() if joins_workers else {}
+        agreed = self.workers.handshake(Call.SET_METHOD, {"new method": text, **layout})
+        if _description.are_same(method, self.workers.method):
+            return
+        self._keeper.finish_round()
+        self._keeper.reset_inner_optimizer()
+        if method.needs_identical_workers and not self._keeper.are_identical:
+            self._make_identical()
+        self._install(new, is_named=True)
+        if agreed.clock == 0:
+            self._first_method = method  # a state that names none loads as under the constructor
+        new.begin_period(agreed.clock, agreed.lr)
+        self._settle()
+
+    def _check_between_steps(self) -> None:
+        self._keeper.workers.check(Call.SET_METHOD)
+        self._keeper.context.check_outside_join("set_method()")
+        self.mean_model.check_absent("set_method()")
+        if self._is_stepping:
+            raise RuntimeError(
+                "set_method() was called inside step(), as from a closure or a step hook; call it "
+                "between two steps, under Lightning in on_train_batch_start()"
+            )
+
+    def _checked_keeper(self, method: Method) -> Keeper:
+        """Return a keeper for this method, or raise if the job cannot take it; nothing changes."""
+        context = self._keeper.context
+        check_method(method, self._inner)
+        new = keeper_for(context.inventory, method)
+        new.check(context.transport, context.shards)
+        new.check_route(self._keeper.route)
+        context.engine.check_method(method)
+        return new
+
+    def _install(self, new: Keeper, is_named: bool) -> None:
+        """Let a new keeper take over, without communicating."""
+        old = self._keeper
+        self._first_method = self._first_method or old.context.method
+        new.take_over(old, is_named)
+        self._retired = [*self._retired, old]
+        self._keeper = new
+        self.workers.follow(new)
+        self.mean_model.follow(new)
+        new.route_gradients()
+        self._follow_method()
+
+    def _settle(self) -> None:
+        """Open the connections of the new method, and close those of the earlier; collective."""
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.synchronize()  # side streams may still use what is freed here
+        self._keeper.open()
+        for old in self._retired:
+            old.close()
+        self._retired = ()
+        self._keeper.open_call_counter()
+        transport = self._keeper.context.transport
+        for each in transport, *transport.levels():
+            each.free_scratch()
+
+    def _follow_method(self) -> None:
+        """Set up what the optimizer itself does differently under its present method."""
+        keeper = self._keeper
+        context = keeper.context
+        self._note_method()
+        if keeper.has_local_steps:  # otherwise the ranks wait for each other anyway
+            warn_of_sync_batch_norm(context.inventory.models)
+        if self._loads is not None:
+            self._loads.remove()
+            self._loads = None
+        # An engine with master weights follows loads itself.
+        if context.method.adds_differences and self._has_model and not context.engine.weights():
+            self._loads = Loads(self, context.inventory.models[0])
+
+    def follow_saved_method(self, saved: dict[str, Any]) -> None:
+        """Take the method that a loaded ``"consensus"`` entry asks for, without communicating.
+
+        A state that names none is from before the first change, or of a job that made none.
+        """
+        text = saved["history"].get(METHOD)
+        active = self._keeper.context.method
+        if text is None:
+            method = self._first_method or active
+        elif text == _description.describe(active):
+            method = active
+        else:
+            method = _description.rebuild(text)
+        if not _description.are_same(method, active):
+            self._keeper.workers.check(Call.SET_METHOD)
+            self._install(self._checked_keeper(method), is_named=text is not None)
+        elif self._keeper.context.saves_method != (text is not None):
+            self._keeper.configure(saves_method=text is not None)
+
+    # ------------------------------------------------------------------ identical workers
+
+    def _find_scalers(self) -> None:
+        """In a step under ``GradScaler``, remember it: only now does it know this optimizer."""
+        if self._scalers is None or any(each() is None for each in self._scalers):
+            self._scalers = [ref(each) for each in scalers_of(self)]
+
+    def _make_identical(self) -> None:
+        """Give all workers the mean model and moments, and all else from worker 0; collective."""
+        keeper = self._keeper
+        sent_before, _ = keeper.context.traffic()
+        self.mean_model.synchronize("average")
+        context = keeper.context
+        scalers = [scaler for each in self._scalers or () if (scaler := each()) is not None]
+        counters = [*context.engine.counters(), *progress_of_schedulers(context.engine)]
+        make_identical(context, context.trained(keeper.state.moved), scalers, counters)
+        sent, _ = context.traffic()
+        keeper.monitor.log.change_bytes += sent - sent_before

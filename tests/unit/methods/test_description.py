@@ -1,0 +1,89 @@
+"""Saved state names the method in plain types, and a load makes the same method from that."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import consensus_opt as co
+from consensus_opt.integrations.from_json import RECIPES
+from consensus_opt.methods._description import are_same, describe, rebuild
+from consensus_opt.methods.timing import Timing
+from consensus_opt.simulation import Simulation
+from consensus_opt.topology import FromGraph, FromMatrix
+
+ARGUMENTS = {"topology": "ring", "until": 5, "coefficient": 0.02, "lr_reference": 0.1, "period": 4}
+
+
+@dataclass(frozen=True)
+class Tripling(Timing):
+    longest: int = 9
+    uses_lr = False
+
+    def next_round(self, step: int, lr: float, total: int | None) -> int:
+        return step + min(2 * step + 1, self.longest)
+
+
+def with_needed_arguments(name: str) -> co.Method:
+    parameters = inspect.signature(RECIPES[name]).parameters.values()
+    needed = [p.name for p in parameters if p.default is p.empty and p.kind is not p.VAR_KEYWORD]
+    return RECIPES[name](**{each: ARGUMENTS[each] for each in needed})
+
+
+METHODS = [
+    *map(with_needed_arguments, RECIPES),
+    co.controlled_streaming(share=np.float64(0.25), exact_mean=False),
+    co.controlled_streaming(topology="ring", tolerance=3),
+    co.quantized_gradients(2, column_scales=False, check_identical=False),
+    co.dppf(stream=True),
+    co.diloco(outer=partial(torch.optim.Adam, lr=0.1, betas=(0.5, 0.9))),
+    co.gossip_sgd(FromGraph([(0, 1), (1, 2)])),
+    co.gossip_sgd(FromMatrix([[0.75, 0.25], [0.25, 0.75]])),
+    co.Method(timing=Tripling(5)),
+]
+
+
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_a_method_is_rebuilt_from_its_description(method: co.Method) -> None:
+    rebuilt = rebuild(describe(method))
+    assert are_same(rebuilt, method)
+    assert rebuilt == method or repr(rebuilt) == repr(method)  # a partial equals only itself
+
+
+def test_different_methods_have_different_descriptions() -> None:
+    assert len(set(map(describe, METHODS))) == len(METHODS)
+
+
+@pytest.mark.parametrize("name", ["os:system", "subprocess:Popen", "not_imported:Timing"])
+@pytest.mark.parametrize("kind", ["class", "optimizer"])
+def test_a_description_calls_nothing_but_frozen_dataclasses(kind: str, name: str) -> None:
+    with pytest.raises(ValueError, match="cannot be made from the checkpoint"):
+        rebuild(json.dumps({kind: name, "arguments": {}}))
+
+
+def test_the_script_supplies_a_method_that_has_a_function() -> None:
+    def simulation() -> Simulation:
+        torch.manual_seed(0)
+        return Simulation(nn.Linear(4, 2), 2, co.quantized_gradients(32))
+
+    def method() -> co.Method:
+        return co.diloco(2, outer=lambda values: torch.optim.SGD(values, lr=0.5))
+
+    first = simulation()
+    for step in range(4):
+        if step == 2:
+            first.optimizer.set_method(method())
+        first.step(torch.randn(2, 8, 4), torch.randint(0, 2, (2, 8)))
+    second = simulation().optimizer
+    with pytest.raises(ValueError, match=r"<lambda>.*call optimizer.set_method\(\) with that"):
+        second.load_state_dict(first.optimizer.state_dict())
+    second.set_method(method())
+    second.load_state_dict(first.optimizer.state_dict())
+    assert (second.clock, second.method.name) == (4, "diloco")
