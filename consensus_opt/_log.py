@@ -1,7 +1,8 @@
 """Gets the package's lines and warnings to the user, whatever a script has set up for its own.
 
 Trainers replace ``print``, disable other loggers and ignore all warnings, without a thought of this
-package. Only a setting that names the package, or one of its messages, silences it.
+package. Only a setting that names the package, or one of its messages, silences it. The exception
+is ``logging.disable()``, which hides the routine lines, but no warning.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ class _Logger(logging.Logger):
     """Follows its own level, and writes to standard error what no handler of the script takes."""
 
     def isEnabledFor(self, level: int) -> bool:
-        return level >= self.getEffectiveLevel()
+        is_disabled = level < logging.WARNING and level <= self.manager.disable
+        return level >= self.getEffectiveLevel() and not is_disabled
 
     def handle(self, record: logging.LogRecord) -> None:
         if self.filter(record) and not _hand_over(self, record):

@@ -30,7 +30,7 @@ SETUPS = {
     "logging.root.addHandler(logging.NullHandler())": ALL,
     "logging.config.dictConfig({'version': 1}); logging.captureWarnings(True)": ALL,
     "logging.config.dictConfig({'version': 1, 'loggers': {'consensus_opt': {}}})": ALL,
-    "logging.disable()": ALL,
+    "logging.disable()": ALL[1:],
     "warnings.simplefilter('ignore')": ALL,
     f"{ROOT}; warnings.filterwarnings('ignore', '.*', UserWarning)": ALL,
     "warnings.filterwarnings('ignore', module='torch')": ALL,
