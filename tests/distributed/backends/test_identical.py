@@ -19,6 +19,7 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.quantized import _hook
 from consensus_opt.rounds.monitoring import run_log
 from tests.distributed.backends.test_quantized import in_pairs, wrap
+from tests.prefix.test_hook import hooked
 from tests.support.differences import catching_differences
 from tests.support.harness import RankFailed, run_ranks
 from tests.support.launchers import Checks
@@ -32,7 +33,6 @@ from tests.support.quantized import (
     warning_of,
 )
 from tests.support.shared_jobs import run_selected
-from tests.switch.test_hook import hooked
 
 CHECKS = Checks()
 

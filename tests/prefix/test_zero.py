@@ -11,13 +11,13 @@ import pytest
 from packaging.version import Version
 
 from benchmarks.common import launchers
+from tests.prefix import RUN
+from tests.prefix.test_launchers import lines_of, output_of
 from tests.support.launchers import launch_loosely
 from tests.support.preload import FRESH
-from tests.switch import RUN
-from tests.switch.test_launchers import lines_of, output_of
 
 pytestmark = pytest.mark.deepspeed
-MODULE = "tests.switch.zero_jobs"
+MODULE = "tests.prefix.zero_jobs"
 AUTO = "bits=4,replica-size=auto"
 NO_COMPILER = {"TORCHDYNAMO_DISABLE": "1"}
 Lines = dict[str, str]

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from consensus_opt.cli import _run
+from tests.prefix import RUN
 from tests.support.preload import FRESH
-from tests.switch import RUN
 
 pytestmark = pytest.mark.deepspeed
 

@@ -28,12 +28,12 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt import ConsensusOptimizer, local_sgd, quantized_gradients
 from consensus_opt._prefix import job as prefixed_job
 from consensus_opt._prefix import patches
+from tests.prefix.test_hook import hooked, trained
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.problems import flat, loss_of
 from tests.support.quantized import follows_the_reference, network, start, step
 from tests.support.shared_jobs import selected
-from tests.switch.test_hook import hooked, trained
 
 CHECKS = Checks()
 AUTO = "bits=4,replica-size=auto"

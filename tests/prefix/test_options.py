@@ -10,7 +10,7 @@ import pytest
 import consensus_opt as co
 from consensus_opt._prefix.options import Options, read_method
 from consensus_opt.methods.schedules import Constant
-from tests.switch.test_command import run
+from tests.prefix.test_command import run
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""DeepSpeed jobs that do not use the package: ``python -m tests.switch.zero_jobs NAME FOLDER``.
+"""DeepSpeed jobs that do not use the package: ``python -m tests.prefix.zero_jobs NAME FOLDER``.
 
 Each job resumes what the one before it has saved, and asserts that it has loaded the same state.
 """
@@ -22,7 +22,7 @@ import torch.distributed as dist
 from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
 from torch import nn
 
-from tests.switch.applications import FOLDER, ZERO, case
+from tests.prefix.applications import FOLDER, ZERO, case
 
 RANK = int(os.environ["RANK"])
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0)

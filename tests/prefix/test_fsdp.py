@@ -31,11 +31,11 @@ from consensus_opt._prefix import notices, patches
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.integrations import fsdp
 from consensus_opt.patching import instances
+from tests.prefix import RUN
+from tests.prefix.test_launchers import BIN, output_of
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, loss_of
 from tests.support.quantized import network
-from tests.switch import RUN
-from tests.switch.test_launchers import BIN, output_of
 
 STEPS = 6
 PERIOD = 4
@@ -383,7 +383,7 @@ def test_local_steps_with_a_meta_model_an_obstacle_an_overflow_and_a_divide_fact
 def test_trainer_trains_and_resumes_behind_the_prefix(tmp_path: Path) -> None:
     prefix = *RUN, "--method", "dppf(period=2)", "--replica-size", 1, "--"
     torchrun = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
-    output = output_of(*prefix, *torchrun, "-m", "tests.switch.fsdp_trainer", tmp_path)
+    output = output_of(*prefix, *torchrun, "-m", "tests.prefix.fsdp_trainer", tmp_path)
     assert output.count("Training starts on 2 workers of 1 rank") == 5
     assert output.count("ended at step 5. Since step 3,") == 2
     assert "has no effect" not in output

@@ -12,10 +12,10 @@ import pytest
 from consensus_opt import consensus_control
 from consensus_opt._prefix.options import Options
 from tests.benchmarks.test_network import as_root  # noqa: F401
-from tests.switch import RUN
-from tests.switch.test_launchers import BIN, START, lines_of, on_first_node, output_of  # noqa: F401
+from tests.prefix import RUN
+from tests.prefix.test_launchers import BIN, START, lines_of, on_first_node, output_of  # noqa: F401
 
-PYTHON = [sys.executable, "-m", "tests.switch.applications_with_method"]
+PYTHON = [sys.executable, "-m", "tests.prefix.applications_with_method"]
 
 
 def assert_no_warning(output: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from tests.switch.applications import (
+from tests.prefix.applications import (
     FOLDER,
     are_identical,
     case,

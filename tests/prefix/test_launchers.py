@@ -14,10 +14,10 @@ from benchmarks import network
 from benchmarks.common import launchers
 from benchmarks.nodes.launch import HOSTS, write_ssh
 from tests.benchmarks.test_network import as_root  # noqa: F401
+from tests.prefix import RUN
 from tests.support.preload import FRESH
-from tests.switch import RUN
 
-MODULE = "tests.switch.applications"
+MODULE = "tests.prefix.applications"
 PYTHON = [sys.executable, "-m", MODULE]
 BIN = Path(sys.executable).parent
 START = "Training starts on 2 workers of 1 rank"

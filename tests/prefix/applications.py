@@ -1,4 +1,4 @@
-"""Applications that do not import the package: ``python -m tests.switch.applications NAME FOLDER``.
+"""Applications that do not import the package: ``python -m tests.prefix.applications NAME FOLDER``.
 
 Rank 0 prints the name of each case before it runs, so that a test can tell whose lines follow.
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from consensus_opt.cli import _run, main
-from tests.switch import RUN
+from tests.prefix import RUN
 
 SHOW = "import os, sys; print(*(os.environ[name] for name in sys.argv[1:]))"
 
