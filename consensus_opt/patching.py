@@ -25,12 +25,16 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - FSDP2's ``FSDPState.init`` finds the sharded modules. From then on, ``FSDPParamGroup.__init__``
   applies ``--replica-size``, its ``lazy_init`` makes those replicas identical, ``foreach_reduce``
   counts its bytes and keeps the divide factor, and a global step hook finds the optimizers. A
-  group's ``mesh_info`` is replaced, so that HSDP leaves out its all-reduce.
+  group's ``mesh_info`` is replaced, so that HSDP leaves out its all-reduce. A frozen module gets a
+  forward hook and a load hook, which shard it again once the job trains a sharded parameter.
 - With local steps, ``dedup_save_plans`` of ``torch.distributed.checkpoint`` saves worker 0 alone,
   and ``create_default_local_load_plan`` accepts a checkpoint without our clock.
 - ``horovod.torch.DistributedOptimizer`` returns ours, and ``deepspeed.initialize`` adds the block.
 - Horovod's collectives, ``join`` and ``shutdown`` then act like our adapter's, also in ``mpi_ops``
   and ``functions``. Otherwise a rank that skips ``backward()`` would deadlock with the others.
+  Its ``synchronize`` and ``poll`` answer the ranks that wait for gradients.
+- If a worker may have several ranks, Horovod's import sets ``HOROVOD_DYNAMIC_PROCESS_SETS``, and
+  ``hvd.init`` compares the ranks.
 - With ``--to-plain``, an engine's ``load_checkpoint`` also saves, and its ``step`` ends the job.
 - In DeepSpeed's launcher, ``DS_ENV_FILE`` names a temporary copy of ``.deepspeed_env``. Accelerate
   would otherwise leave our variables in that file for later jobs.
@@ -41,8 +45,9 @@ Using an adapter or backend changes more:
 - Horovod: ``hvd.join`` shadows rounds, also for scripts that import only our optimizer.
   ``HOROVOD_DYNAMIC_PROCESS_SETS`` is set, because ``replica_size`` adds process sets after
   ``hvd.init()``. ``TorchState`` gets handlers that know the mean model, through its registry.
-- DDP: from the optimizer's construction to its first step, torch's global hook for the registration
-  of submodules tells of a DistributedDataParallel that is made later (``backends/ddp_watch.py``).
+- DDP: each wrapper gets one communication hook, which the route sets (``backends/_ddp_hook.py``).
+  From the optimizer's construction to its first step, torch's global hook for the registration of
+  submodules tells of a DistributedDataParallel that is made later (``backends/ddp_watch.py``).
   Under ``quantized_gradients()`` it stays for as long as the optimizer lives.
 - ``quantized_hook`` has no optimizer, so torch's global hook for an optimizer's step tells it when
   to compute checksums. In a backward pass the ranks' weights may differ on purpose, as under SAM.
@@ -60,6 +65,10 @@ For the duration of one call (:func:`patched`):
   it loads weights alone. Accelerate's ``ddp_handler``, for DDP's process group.
 - An engine's ``load_universal_checkpoint``, and ``sys.argv`` for ``ds_to_universal``, while a
   checkpoint with another number of shards is converted and loaded.
+- An engine's ``checkpoint_engine.save`` and ``_copy_recovery_script``, to mark its files and to
+  raise a failed write on all ranks. ZeRO's ``load_hp_checkpoint_state_from_checkpoint_dir`` and its
+  lists of groups, for empty shards and for ``round_robin_gradients``.
+- In ``consensus-opt verify`` on a CPU, the ``is_fp16_supported`` of DeepSpeed's accelerator.
 - ``_DistWrapper.__init__`` of torch 2.6, whose checkpoints send to global rank 0.
 
 Four places inspect the call stack, because the library offers no other way to know:

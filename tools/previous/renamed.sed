@@ -21,3 +21,9 @@ s/\.integrations\.autopatch\._switch_step\b/._prefix.hidden_optimizer/
 s/\.integrations\.autopatch\._switch_(options|deepspeed_memory)\b/._prefix.\1/
 s/(\.integrations\.deepspeed) import _layout as layout$/\1._checkpoints import layout/
 s/(\.integrations\.deepspeed)\._(identical_files|legacy_links)\b/\1._checkpoints.\2/
+
+# The gradient route has replaced the registrations of hooks.
+s/^(from consensus_opt.backends.gradients) import averager$/\1 import _hooks as averager/
+s/(deepspeed\._gradients import _PARTITIONS,) ShardAverager$/\1 ZeROAverager as ShardAverager/
+s/^(\s*)assert plain not in quantized\._HOOKS$/\1from consensus_opt.backends._ddp_hook import find_hook; assert find_hook(plain) is None/
+s/^(\s*)quantized\.hook_ddp\(exchange, ddp := DDP\(model\)\)$/\1from consensus_opt.backends._ddp_hook import hook_of; (buckets := quantized.BucketHook()).serve(ddp := DDP(model), exchange); hook_of(ddp).across_workers(map(id, model.parameters()), buckets.average, exchange.ranks)/
