@@ -111,6 +111,7 @@ class QuantizedState:
         self._connection = _connect(ddp, self._method, self._replica_size)
         check_fixed_size()
         self._exchange.connect(self._connection.transport)
+        self._exchange.open()
         self._hook.serve(ddp, self._exchange)
         self._announcer.is_announced = False
         self._start_log(ddp)
