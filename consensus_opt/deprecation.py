@@ -189,6 +189,12 @@ def _is_moved_module(old: str) -> bool:
 class _OldModule(ModuleType):
     """Passes assignments on, because the code that reads a constant has moved to the successor."""
 
+    def __getattr__(self, name: str) -> object:
+        """Find a name that has moved once more, from the successor."""
+        if name.startswith("__"):
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        return getattr(sys.modules[str(_successor(self.__name__))], name)
+
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         successor = sys.modules[str(_successor(self.__name__))]

@@ -104,6 +104,11 @@ class PrefixedHook(DDPHook):
         self._ruled_out = reason
         self.across_ranks()
 
+    def _apply(self) -> None:
+        super()._apply()
+        if Connection.is_in_use:  # the setting comes from an optimizer of the script's own
+            self._wrappers.job.yield_to_script()
+
     def all_reduce(self, bucket: Any) -> Any:
         """Pass a bucket on to the chosen hook, and return its future."""
         if self._chosen is None:
