@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt._advice import advice
 from consensus_opt.backends import process_groups
-from consensus_opt.backends._route import Claims
+from consensus_opt.backends._claims import Claims
 from consensus_opt.backends.gradients.autograd import is_in_backward
 
 Average: TypeAlias = Callable[[Any], Any]

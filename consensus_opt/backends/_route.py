@@ -5,16 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from consensus_opt.transports.transport import Transport
 
 if TYPE_CHECKING:
     from consensus_opt.backends.ddp_watch import DDPWatch
-
-Value = TypeVar("Value")
 
 
 class Route:
@@ -83,23 +81,3 @@ class Route:
             between the backward pass and the step. All ranks get the same answer.
         """
         return True
-
-
-class Claims(Generic[Value]):
-    """For a model with several optimizers: whose parameters need averaging across workers.
-
-    The newest claim averages all gradients of the model, for as long as any parameter has one. A
-    new optimizer takes over the claims on its parameters, so a discarded one keeps none, whether or
-    not it has been garbage-collected.
-    """
-
-    def __init__(self) -> None:
-        self._by_parameter: dict[int, Value] = {}
-
-    def update(self, parameters: Iterable[int], value: Value | None) -> Value | None:
-        """Claim the parameters with these ids, or with None release them; return the newest."""
-        for key in parameters:
-            self._by_parameter.pop(key, None)
-            if value is not None:
-                self._by_parameter[key] = value
-        return next(reversed(self._by_parameter.values()), None)
