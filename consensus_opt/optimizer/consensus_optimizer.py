@@ -384,7 +384,7 @@ class ConsensusOptimizer(MethodChanges):
             self._load_own(state_dicts.unpacked(own, carried, self._keeper))
             if self.clock:
                 self._overwritten.restore()
-        elif self._keeper.has_local_steps:  # otherwise it needs no state
+        elif self._keeper.needs_own_state:
             self._keeper.reset_memory()
             if self._is_scripts_own:  # consensus-opt run counts the earlier steps in other ways
                 warn(
