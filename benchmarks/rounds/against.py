@@ -8,6 +8,7 @@ one's steps for a script's writes. With quantized gradients each has a DDP of it
 from __future__ import annotations
 
 import math
+import shutil
 import subprocess
 import sys
 from functools import partial
@@ -32,11 +33,18 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 
 
 def export(commit: str, folder: str) -> None:
-    """Write the files of a commit into a folder."""
+    """Write the files of a commit into a folder, with this tree's compiled kernels.
+
+    A library's name has the hash of its source, so the commit uses only those that it would build.
+    """
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE)
     subprocess.run(["tar", "-xC", folder], input=archive.stdout, capture_output=True)
     if not Path(folder, "consensus_opt").is_dir():
         sys.exit(f"--against is {commit!r}, no commit that has the package; write one like HEAD~1")
+    for library in (ROOT / "consensus_opt").rglob("*.so"):
+        target = Path(folder, library.relative_to(ROOT))
+        if target.parent.is_dir():
+            shutil.copy(library, target)
 
 
 def rounds_of(tree: Path, shared: list[Any], only: str) -> dict[str, Action]:
