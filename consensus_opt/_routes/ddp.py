@@ -51,7 +51,7 @@ class DDPRoute(Route):
         self._finder = DDPWatch(self._inventory.engine.parameters, self._inventory.models)
         self._without_ddp = HookRoute(optimizer, transport)
         has_peers = is_default and isinstance(transport, TorchTransport) and transport.size > 1
-        self._limits_ddp = has_peers or isinstance(transport, ddp.WorkersOfDDP)
+        self._sets_up_ddp = has_peers or isinstance(transport, ddp.WorkersOfDDP)
         self._exchange: Exchange | None = None
         self._claimed: set[int] = set()
         self._began_across: bool | None = None  # None before the first setting
@@ -81,21 +81,21 @@ class DDPRoute(Route):
             return
         self._begin_setting(None)
         self._without_ddp.within_worker()
-        if self._limits_ddp or self._is_changed:
-            self._search(self._limit)
+        if self._sets_up_ddp or self._is_changed:
+            self._search(self._route_within)
             return
         for model in self._inventory.models[:1]:
             for module in model.modules():
                 self._release(module)
 
-    def _limit(self, found: DDP, owner: Any) -> None:
+    def _route_within(self, found: DDP, owner: Any) -> None:
         """Route a DDP within this worker, unless a plain optimizer may rely on its averaging."""
         self._release(found)
         wrapped = _WRAPPED.setdefault(found, set())
         wrapped |= trained_ids(self._finder.held())
         if not (trained_ids(found.parameters()) <= wrapped or found in self._finder.given()):
             return
-        if self._limits_ddp:
+        if self._sets_up_ddp:
             ddp.route_to_worker(found, owner, self._group)
         elif found.process_group.size() == self._ranks and not ddp.is_routed(found):
             ddp.route_within(found, owner, self._group)

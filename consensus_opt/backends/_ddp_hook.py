@@ -126,7 +126,7 @@ class DDPHook:
         self._has_run = False
         group = ddp.process_group
         if self.is_routed:
-            group = self._limit(ddp)
+            group = self._route_within(ddp)
         elif self._across is not None and group.size() < self._across[1]:
             self.scripts_settings = {"process_group": group}  # a framework's DDP spans one worker
             group = dist.group.WORLD
@@ -146,7 +146,7 @@ class DDPHook:
             self._owner().set_requires_gradient_sync(True)
         self.scripts_settings = {}
 
-    def _limit(self, ddp: DDP) -> Any:
+    def _route_within(self, ddp: DDP) -> Any:
         """Turn off what would cross to other workers, and return the group for the reducer.
 
         ``ddp.process_group`` stays: a DDP with another one than the default cannot be copied.
