@@ -89,6 +89,11 @@ class Blocks:
             self._sampled = runs, start_copy_to_device(np.concatenate(each), self.x.device)
         return values.flatten(-2).index_select(-1, self._sampled[1])
 
+    def rows(self, values: Tensor) -> list[Tensor]:
+        """Return a view for each parameter, of a tensor of shape ``batch + (count, BLOCK)``."""
+        places = zip(self.starts, self.widths, strict=True)
+        return [values.flatten(-2).narrow(-1, start * BLOCK, width) for start, width in places]
+
     def sections(self, part: Part) -> Iterator[tuple[range, slice]]:
         """Yield blocks of a message, and their rows in it. Its parts wrap around at the end.
 

@@ -70,6 +70,10 @@ class ModelCompressor(ABC):
     ) -> Probe:
         """Measure the state without a host sync; the checksum may cover other values each cycle."""
 
+    def reference(self, x: Buckets) -> list[Tensor] | None:
+        """Return a view of the reference for each row, or None if these parameters have none."""
+        return None
+
     @abstractmethod
     def encode(
         self, transport: Transport, x: Buckets, part: Part, mixing: MixingMatrix | None

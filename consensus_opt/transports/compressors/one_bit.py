@@ -119,6 +119,12 @@ class OneBit(ModelCompressor):
             bits.sum((-2, -1), dtype=torch.int32),
         )
 
+    def reference(self, x: Buckets) -> list[Tensor] | None:
+        blocks = self._blocks if self._blocks and self._blocks.x is x else Blocks(x, group=1)
+        if not self._state or self._state[2].tolist() != blocks.widths:
+            return None
+        return blocks.rows(self._state[0])
+
     def _make_reference(self, transport: Transport, blocks: Blocks, is_gossip: bool) -> None:
         """Begin with worker 0's values as r; that costs a broadcast unless all are identical."""
         self.reset()
@@ -208,8 +214,7 @@ class OneBit(ModelCompressor):
             pending.wait()
         temporary.gather_with_gate(transport, x, None)
         temporary.apply(x, strength=0.0, gate=None)
-        rows = zip(blocks.starts, blocks.widths, strict=True)
-        return [mean.flatten(-2).narrow(-1, start * BLOCK, width) for start, width in rows]
+        return blocks.rows(mean)
 
 
 def _is_identical(transport: Transport, own: Tensor) -> bool:
