@@ -18,7 +18,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt._prefix.job import PrefixedJob
+from consensus_opt._prefix.options import Options
 from consensus_opt.backends._ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
@@ -66,7 +68,8 @@ class PrefixedHook(DDPHook):
         self._wrappers = wrappers
         self._requested = _CommHook(None, _ALL_REDUCE)
         self._chosen: _CommHook | None = None
-        self._ruled_out = ""
+        self._chosen_for: Options | None = None  # set while it waits for a hidden optimizer
+        self._unaveraged = UnaveragedParameters(ddp._module_parameters)
 
     @property
     def is_taken(self) -> bool:
@@ -94,15 +97,13 @@ class PrefixedHook(DDPHook):
 
     @property
     def obstacle(self) -> str:
-        """Why this DDP cannot take local steps; empty if it can."""
-        if self.ddp()._join_config.enable:
-            return "in DDP's join(), where a rank without data would miss the rounds"
-        return self._ruled_out or self._own_hook()
+        """Why this DDP can take no method at all; empty if it can."""
+        return self._own_hook()
 
-    def rule_out_local_steps(self, reason: str) -> None:
-        """Average over all ranks for good, because one of the DDP's optimizers relies on that."""
-        self._ruled_out = reason
-        self.across_ranks()
+    @property
+    def is_in_join(self) -> bool:
+        """Whether the script has entered DDP's ``join()``."""
+        return bool(self.ddp()._join_config.enable)
 
     def _apply(self) -> None:
         super()._apply()
@@ -111,6 +112,9 @@ class PrefixedHook(DDPHook):
 
     def all_reduce(self, bucket: Any) -> Any:
         """Pass a bucket on to the chosen hook, and return its future."""
+        job = self._wrappers.job
+        if bucket.index() == 0 and self._chosen_for is not None and not self.is_adopted:
+            self._look_for_training(job)
         if self._chosen is None:
             self._chosen = self._choose()
         state, function = self._chosen
@@ -121,9 +125,19 @@ class PrefixedHook(DDPHook):
             self._wrappers.report_traffic(state._connection.log)
         return future
 
+    def _look_for_training(self, job: PrefixedJob) -> None:
+        """While no optimizer has come, fall back if the parameters train without one."""
+        if job.options.has_local_steps and not Connection.is_in_use:
+            self._unaveraged.compare(needs_gradient=False)
+            if self._unaveraged.are_trained:
+                job.fall_back(UNAVERAGED)
+        if job.options is not self._chosen_for:
+            self._chosen = None
+
     def _choose(self) -> _CommHook:
         """Return the hook that quantizes, or else the script's; collective."""
         job = self._wrappers.job
+        self._chosen_for = None
         if Connection.is_in_use or self._requested.function.__module__.startswith("consensus_opt."):
             job.yield_to_script()
             return self._requested
@@ -132,6 +146,7 @@ class PrefixedHook(DDPHook):
             return self._requested
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.await_optimizer()
+            self._chosen_for = job.options
             return self._requested
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)

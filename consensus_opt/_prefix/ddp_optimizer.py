@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from consensus_opt._prefix.ddp import PrefixedHook, Wrappers
+from consensus_opt._prefix.guarantees.obstacles import JOINS
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.models import find_model
@@ -30,15 +31,18 @@ def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenO
     found = wrappers.holding(Engine(optimizer).parameters())
     if not found:
         return None
-    if hasattr(optimizer, "consolidate_state_dict"):
-        for each in found:
-            each.rule_out_local_steps(
-                f"with {type(optimizer).__name__}, which shards its state over all ranks"
-            )
     obstacles = [each.obstacle for each in found if each.obstacle]
     if obstacles:
         job.step_aside(obstacles[0])
         return None
+    # Otherwise an earlier optimizer has left the workers apart, and a hidden one has to unite them.
+    if not any(each.is_routed for each in found):
+        if hasattr(optimizer, "consolidate_state_dict"):
+            job.fall_back(f"{type(optimizer).__name__} shards its state over all ranks")
+        if any(each.is_in_join for each in found):
+            job.fall_back(JOINS)
+        if not job.options.has_local_steps:
+            return None
     return _OptimizerOfDDP(job, wrappers, optimizer, found)
 
 
@@ -51,6 +55,8 @@ def _modules(found: list[PrefixedHook]) -> list[nn.Module]:
 
 class _Route(Route):
     """Sets the hooks that the prefix has given to the DDPs around an optimizer's parameters."""
+
+    averages_whole_model = True
 
     def __init__(self, engine: Engine, transport: Transport, group: Any) -> None:
         super().__init__(transport)
@@ -85,6 +91,13 @@ class _Route(Route):
             hook.across_workers(parameters, buckets.average, self._exchange.ranks)
         elif hook.worker_ranks is None:
             hook.within_worker(self._group)
+
+    def broadcasts_buffers(self) -> bool:
+        settings = (each.scripts_settings for each in self.hooks)
+        return any(each.get("broadcast_buffers") for each in settings)
+
+    def obstacle(self) -> str:
+        return JOINS if any(each.ddp() and each.is_in_join for each in self.hooks) else ""
 
     def end_first_step(self) -> bool:
         for hook in filter(lambda each: not each.obstacle, self.hooks):
@@ -125,7 +138,8 @@ class _OptimizerOfDDP(HiddenOptimizer):
         modules = _modules(found)
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         engine = _Engine(optimizer, wrappers, workers.group if workers else None)
-        super().__init__(job, optimizer, model=model, transport=transport, engine=engine)
+        method = job.given_method
+        super().__init__(job, optimizer, method, model=model, transport=transport, engine=engine)
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
         self._route = cast(_Route, self.workers.route)

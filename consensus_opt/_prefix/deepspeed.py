@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
+from consensus_opt._prefix.deepspeed_weights import supervise_engine, weights_of
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends.replica_size import ranks_per_worker
@@ -72,7 +73,9 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
         result = start(arguments | {"config": config}, _is_scripts_own=False)
     optimizer = consensus_of(result[0])
     optimizer.workers.monitor.log.start_note = workers.note
-    job.follow(optimizer)
+    supervisor = job.follow(optimizer, weights=weights_of(result[0], optimizer))
+    if supervisor is not None:
+        supervise_engine(result[0], supervisor, job.script)
     return result
 
 

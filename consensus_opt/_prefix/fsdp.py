@@ -165,12 +165,16 @@ class ShardedModels:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Adopt an optimizer for quantized gradients, or say why it stays with plain FSDP."""
-        if Connection.is_in_use:
+        if Connection.is_in_use or isinstance(optimizer, HiddenOptimizer):
             return
         if not self.job.options.has_local_steps and Engine(optimizer).begin_step():
             self.adopt(optimizer)
         if optimizer in self.obstacles and any(g.get("lr") != 0 for g in optimizer.param_groups):
             self.job.step_aside(self.obstacles.pop(optimizer))
+
+    def adopt_local(self, optimizer: Optimizer) -> HiddenOptimizer | None:
+        """Adopt an optimizer for local steps, unless the job has fallen back."""
+        return self.adopt(optimizer) if self.job.options.has_local_steps else None
 
     def adopt(self, optimizer: Optimizer) -> HiddenOptimizer | None:
         """Return a hidden optimizer if these parameters have replicas; then it is collective."""

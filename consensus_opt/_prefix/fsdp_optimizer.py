@@ -6,7 +6,6 @@ FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.co
 
 from __future__ import annotations
 
-import re
 from itertools import compress
 from typing import Any, Protocol
 
@@ -36,8 +35,6 @@ _OTHER_PARALLELISM = (
     "under FSDP2 unless fully_shard has put all parameters on one mesh of all ranks, without "
     "tensor, pipeline or expert parallelism"
 )
-_SHARES_WORK = re.compile("muon|dion|shampoo|soap|zeroredundancy", re.IGNORECASE)
-"""The optimizers that may split an update among the replicas, as DTensor's matrix products do."""
 
 
 class Models(Protocol):
@@ -99,9 +96,6 @@ def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> s
         return "under FSDP in an elastic job"
     if is_in_backward():
         return "under FSDP with an optimizer that steps in the backward pass"
-    name = type(engine.optimizer).__name__
-    if models.job.options.has_local_steps and _SHARES_WORK.search(name):
-        return f"under FSDP with {name}, which needs identical replicas; leave --method out"
     groups = list(parameter_groups(model))
     for group in groups:
         if not _is_routed(group) and (found := _obstacle_in_group(models, group)):
@@ -206,9 +200,8 @@ class _OptimizerOfFSDP(HiddenOptimizer):
             say_on_rank_0("The script's hybrid mesh wins over --replica-size.")
         replicas = transport_along(mesh, 0)
         shards = transport_along(mesh, 1)
-        super().__init__(
-            job, engine.optimizer, model=model, transport=replicas, shards=shards, engine=engine
-        )
+        options = {"model": model, "transport": replicas, "shards": shards, "engine": engine}
+        super().__init__(job, engine.optimizer, job.options.method, **options)
         self._sharded_models = models
         self.register_step_pre_hook(self._report_traffic)
 

@@ -23,6 +23,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from consensus_opt._prefix.distributed_checkpoint import ask_for_clock
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt.integrations.replicas import compute_gradients_first
+from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import SCALER_ATTRIBUTES, forget
@@ -39,9 +40,11 @@ class HiddenOptimizer(ConsensusOptimizer):
 
     _is_scripts_own = False
 
-    def __init__(self, job: PrefixedJob, optimizer: Optimizer, **options: Any) -> None:
+    def __init__(
+        self, job: PrefixedJob, optimizer: Optimizer, method: Method, **options: Any
+    ) -> None:
         carried = state_dicts.take_carried(optimizer)
-        super().__init__(optimizer, job.options.method, broadcast=False, **options)
+        super().__init__(optimizer, method, broadcast=False, **options)
         self._load(carried)
         self.workers.expect_averaged_gradients()
         if self.workers.needs_own_state:
@@ -82,9 +85,9 @@ Adopter: TypeAlias = Callable[[Optimizer], HiddenOptimizer | None]
 """Returns a hidden optimizer if it knows how these parameters are distributed; then collective."""
 
 
-def install(adopters: Sequence[Adopter]) -> None:
+def install(job: PrefixedJob, adopters: Sequence[Adopter]) -> None:
     """Offer each optimizer to the adopters before its steps, until one of them takes it."""
-    steps = _Steps(adopters)
+    steps = _Steps(job, adopters)
     wrap(Optimizer, "_patch_step_function", steps.patch_class)
     wrap(GradScaler, "_maybe_opt_step", steps.step_or_skip)
     kinds = [Optimizer]
@@ -102,7 +105,8 @@ class _Thread(threading.local):
 class _Steps:
     """The wrappers of torch's functions. Each gets the original function as its first argument."""
 
-    def __init__(self, adopters: Sequence[Adopter]) -> None:
+    def __init__(self, job: PrefixedJob, adopters: Sequence[Adopter]) -> None:
+        self._job = job
         self._adopters = adopters
         self._hidden: Any = WeakIdKeyDictionary()  # weak references, by the script's optimizer
         self._thread = _Thread()
@@ -157,6 +161,8 @@ class _Steps:
             if hidden is not None:
                 self._hidden[optimizer] = ref(hidden)
                 return hidden
+        if not self._job.options.has_local_steps:  # after a fallback, no adopter will want it
+            self._hidden[optimizer] = lambda: None
         return None
 
 

@@ -43,7 +43,7 @@ def install(job: PrefixedJob) -> None:
 def _patch(job: PrefixedJob, horovod: Any) -> None:
     if not hasattr(horovod, "DistributedOptimizer"):  # Horovod's compiled library is missing
         return
-    guards = _Guards(horovod.poll)
+    guards = _Guards(job, horovod)
     _wrap_everywhere(horovod, "DistributedOptimizer", partial(_create_optimizer, job, guards))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
@@ -97,8 +97,11 @@ def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> Non
 class _Guards:
     """Guards the script's collectives, from our first optimizer until Horovod shuts down."""
 
-    def __init__(self, poll: Callable[[int], bool]) -> None:
-        self._poll = poll
+    def __init__(self, job: PrefixedJob, horovod: Any) -> None:
+        self._job = job
+        self._script = job.script
+        self._horovod = horovod
+        self._poll = horovod.poll
         self._handles = Handles()
         self._is_active: Callable[[], bool] = lambda: False
 
@@ -118,9 +121,29 @@ class _Guards:
             return original(*args, **kwargs)
         from consensus_opt.integrations import horovod as hvd
 
+        if name == "join":
+            return self._join(partial(hvd.join, *args, **kwargs))
         if name in _REPLACED:
             return getattr(hvd, name)(*args, **kwargs)
-        return guarded(name, original, has_handles=True)(*args, **kwargs)
+        ranks = kwargs.get("process_set", self._horovod.global_process_set).ranks
+        with self._script.collectives.in_horovod(ranks):
+            return guarded(name, original, has_handles=True)(*args, **kwargs)
+
+    def _join(self, join: Callable[[], int]) -> int:
+        """Wait for the ranks that still have data, and then go on with the reports of all."""
+        if self._job.given_method.keeps_workers_identical:
+            return join()
+        supervisors = [each for each in list(self._script.listeners) if each.is_active]
+        self._script.hide()  # this rank takes part in the others' rounds
+        for each in supervisors:
+            each.before_join()
+        last_rank = join()
+        own = {each.number: each.steps_taken for each in supervisors}
+        of_ranks = self._horovod.allgather_object(own, "consensus_opt reports")
+        for each in supervisors:
+            if all(each.number in steps for steps in of_ranks):
+                each.after_join([steps[each.number] for steps in of_ranks])
+        return last_rank
 
     def poll(self, original: Callable[[int], bool], handle: int) -> bool:
         is_complete = original(handle)
@@ -129,6 +152,12 @@ class _Guards:
         return is_complete
 
     def synchronize(self, original: Callable[[int], Any], handle: int) -> Any:
+        if not self._may_answer() or is_unguarded():
+            return self._synchronize(original, handle)
+        with self._script.collectives.in_horovod():
+            return self._synchronize(original, handle)
+
+    def _synchronize(self, original: Callable[[int], Any], handle: int) -> Any:
         if self._may_answer():
             self._handles.wait(handle, self._poll)
         self._handles.forget(handle)
@@ -179,9 +208,17 @@ def _create_optimizer(
         _is_scripts_own=False,
     )
     optimizer.register_state_dict_post_hook(_scripts_state)
-    job.follow(optimizer)
+    job.follow(optimizer, partial(_connect_all_ranks, optimizer.transport.levels()[-1].backend))
     guards.activate()
     return optimizer
+
+
+def _connect_all_ranks(backend: str) -> Any:
+    """Return a new transport over all ranks, with the backend that reaches the other workers."""
+    from consensus_opt.backends.horovod import HorovodTransport
+    from consensus_opt.backends.horovod_gloo import connect
+
+    return connect(name="horovod" if backend == HorovodTransport.backend else "gloo")
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:

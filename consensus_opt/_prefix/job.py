@@ -7,6 +7,7 @@ import math
 import sys
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import groupby
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -15,9 +16,14 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from consensus_opt._advice import UNDER_PREFIX
+from consensus_opt._prefix.guarantees.channel import Connect
+from consensus_opt._prefix.guarantees.script import ScriptHooks
+from consensus_opt._prefix.guarantees.supervisor import Supervisor
+from consensus_opt._prefix.guarantees.weights import Weights
 from consensus_opt._prefix.last_step import Training
 from consensus_opt._prefix.notices import (
     NOTICE_SECONDS,
+    Logs,
     place,
     say,
     say_on_rank_0,
@@ -26,8 +32,10 @@ from consensus_opt._prefix.options import Options
 from consensus_opt.backends import launcher, process_groups
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
+from consensus_opt.backends.torch_distributed import HostTransport
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.from_json.values import open_sinks
+from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.quantized._hook import compare_options
 from consensus_opt.rounds.monitoring.run_log import ADVICE
@@ -62,15 +70,39 @@ class PrefixedJob:
             ranks. These stay in full precision, which the next optimizer step reports.
         awaits_optimizer: Whether a DDP has averaged gradients before local steps have begun.
         training: Follows the optimizers that take local steps.
+        script: Follows what the script does between those steps.
+        given_method: The method of the command, also after the job has fallen back on another.
     """
 
     def __init__(self, options: Options) -> None:
-        self.options = options
         self.is_handled = False
         self.has_unreported_subgroup = False
         self.awaits_optimizer = False
-        self.training = Training(options.total_steps)
+        self.script = ScriptHooks()
         self._optimizers = 0
+        self._logs = Logs()
+        self.configure(options)
+
+    def configure(self, options: Options) -> None:
+        """Follow these options from now on."""
+        self.options = options
+        self.given_method = options.method
+        self.training = Training(options.total_steps)
+
+    def fall_back(self, reason: str) -> None:
+        """Go on with identical workers; each optimizer follows at the end of its next step."""
+        if self.options.has_local_steps:
+            self.is_handled = True
+            self.options = replace(self.options, method=quantized_gradients())
+            say_on_rank_0(
+                f"The job falls back on quantized gradients in place of local steps, because "
+                f"{reason}."
+            )
+
+    def begin_loop(self, done: int, total: float) -> None:
+        """Take note that a framework begins its loop, with so many steps done and in all."""
+        self.training.begin_loop(done, total)
+        self._logs.begin_training()
 
     def step_aside(self, reason: str) -> None:
         """Tell the user why the job trains as it would without the command."""
@@ -110,15 +142,31 @@ class PrefixedJob:
         if not self.is_handled and not hasattr(sys, "last_value"):  # which a crash has set
             self.step_aside(_NO_OPTIMIZER)
 
-    def follow(self, optimizer: ConsensusOptimizer) -> None:
-        """Apply ``--records`` and ``--total-steps`` to an optimizer that a patch has created."""
+    def follow(
+        self,
+        optimizer: ConsensusOptimizer,
+        connect: Connect = HostTransport,
+        weights: Weights | None = None,
+    ) -> Supervisor | None:
+        """Apply the options to an optimizer that a patch has created; collective.
+
+        Returns:
+            With local steps, what keeps the guarantees for it. That reaches all ranks through
+            ``connect``, and writes the common model to ``weights``.
+        """
         self.is_handled = True
         optimizer.workers.monitor.sinks = self.sinks(self._optimizers)
         self._optimizers += 1
-        if optimizer.workers.has_rounds:
-            self.training.follow(optimizer)
-        elif self.options.total_steps is not None:
-            optimizer.total_steps = self.options.total_steps
+        if not optimizer.workers.has_rounds:
+            if optimizer.workers.saves_method:
+                self.fall_back("it had done so before its checkpoint")
+            if self.options.total_steps is not None:
+                optimizer.total_steps = self.options.total_steps
+            return None
+        self._logs.add(optimizer.workers.monitor.log)
+        supervisor = Supervisor(self, optimizer, connect, weights or Weights(optimizer.models))
+        self.training.follow(optimizer, supervisor)
+        return supervisor
 
     def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:
         """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
@@ -130,7 +178,7 @@ class PrefixedJob:
             return
         optimizer.total_steps = self.options.total_steps
         if optimizer.workers.has_rounds:
-            self.training.follow(optimizer, names_saved_model)
+            self.training.follow(optimizer, names_saved_model=names_saved_model)
 
     def sinks(self, number: int = 0) -> list[Sink]:
         """Return what writes this rank's records; each further optimizer has a numbered file."""

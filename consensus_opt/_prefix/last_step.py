@@ -16,18 +16,23 @@ import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.guarantees.common_model import MEAN, Saves
+from consensus_opt._prefix.guarantees.obstacles import workers_differ
+from consensus_opt._prefix.guarantees.supervisor import Supervisor
 from consensus_opt._prefix.notices import explain_long_wait, say_on_rank_0
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.patching import after_import, wrap
 
 _SAVES_MEAN = (
-    "Step {} averages the workers, so that the script then saves their mean model. Earlier "
-    "evaluations and checkpoints, also a best one that it reloads, and a moving average of the "
-    "weights are worker 0's."
+    "Step {step} averages the workers. What the script evaluates or saves before that is {model}, "
+    "and a moving average that it computes from its parameters is worker 0's."
 )
-_SAVES_OWN = (
-    "What rank 0 evaluates and saves is worker 0's model, which streaming keeps close to the mean. "
+_SAVES_IN_LOOP = (
+    "Step {step} averages the workers, and so does an early stop. Evaluations get their mean, and "
+    "what is saved at other steps is {model}."
+)
+_SAVES_NO_MEAN = (
+    "What the script evaluates and saves is {model}, which streaming keeps close to the mean. "
     "With --total-steps N, the last step would average the workers."
 )
 _GOES_ON = (
@@ -48,6 +53,7 @@ class _Progress:
     """How far one optimizer has come.
 
     Attributes:
+        saves: Which model the script has got.
         clock: Its clock after its latest step.
         training_step: The largest clock at that time of the optimizers that train beside it.
         of_others: The largest clock that another optimizer has reached since then.
@@ -57,6 +63,7 @@ class _Progress:
         names_saved_model: Whether its first step says whose model the script saves.
     """
 
+    saves: Saves
     clock: int = 0
     training_step: int = 0
     of_others: int = 0
@@ -71,19 +78,34 @@ class _Progress:
 
     def final_warning(self) -> str:
         """Return what to say at exit if the script has not got the mean model that it expected."""
-        if not self.needs_average or self.last_step is None:
+        if self.last_step is None:
             return ""
+        if not self.needs_average:
+            return self._earlier_save()
         if self.training_step > self.last_step:
             return (
-                f"Training ended at step {self.training_step}. Only what was saved right "
-                f"after step {self.last_step} is the mean model, and anything later is worker 0's. "
-                f"If it saves at its end, write --total-steps {self.training_step}."
+                f"Training ended at step {self.training_step}. Only what was saved right after "
+                f"step {self.last_step} is the mean model, and anything later is "
+                f"{self.saves.usual}. If it saves at its end, write --total-steps "
+                f"{self.training_step}."
             )
         return (
             f"Training ended early at step {self.training_step}, and not at step {self.last_step}, "
-            "so the script has ended with worker 0's model and not with the mean. If that was the "
-            f"whole training, write --total-steps {self.training_step}."
+            f"so what the script has evaluated and saved is {self.saves.usual}, and not the mean. "
+            f"If that was the whole training, write --total-steps {self.training_step}."
         )
+
+    def _earlier_save(self) -> str:
+        saves = self.saves
+        if saves.last_step is None or saves.last_model == MEAN:
+            return ""
+        text = (
+            f"The script last saved or copied its model after step {saves.last_step}, so it got "
+            f"{saves.last_model}, and not the mean of step {self.clock}."
+        )
+        if saves.last_step == self.clock - 1:  # it saves, and then takes one more step
+            text += f" For the mean, write --total-steps {saves.last_step}."
+        return text
 
 
 class Training:
@@ -94,66 +116,60 @@ class Training:
         self._length: _Length | None = None
         self._loop = 0
         self._running: list[_Progress] = []
+        self._in_loop: dict[Supervisor, _Progress] | None = None  # None outside of a framework
         self._trained_by: Any = WeakIdKeyDictionary()  # the latest _Progress of each parameter
 
-    def ask_frameworks(self) -> None:
-        """Learn the length of training from Trainer and Lightning, whenever their loops begin."""
-        after_import("transformers.trainer_callback", self._patch_trainer)
-        for package in "lightning.pytorch", "pytorch_lightning":
-            after_import(f"{package}.strategies.strategy", self._patch_lightning)
-
-    def _patch_trainer(self, module: Any) -> None:
-        wrap(module.CallbackHandler, "on_train_begin", self._from_trainer)
-        wrap(module.CallbackHandler, "on_train_end", self._end_loop)
-
-    def _patch_lightning(self, module: Any) -> None:
-        wrap(module.Strategy, "on_train_start", self._from_lightning)
-        wrap(module.Strategy, "on_train_end", self._end_loop)
-
-    def _end_loop(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        self._length = None  # the script may go on with a loop of its own
-        return original(*args, **kwargs)
-
-    def _from_trainer(
-        self, original: Any, handler: Any, args: Any, state: Any, *more: Any, **keywords: Any
-    ) -> Any:
-        self._begin_loop(state.global_step, state.max_steps)
-        return original(handler, args, state, *more, **keywords)
-
-    def _from_lightning(self, original: Any, strategy: Any) -> None:
-        """Convert Lightning's numbers: ``global_step`` adds up the steps of all optimizers."""
-        trainer = strategy.lightning_module.trainer
-        optimizers = max(1, len(strategy.optimizers))
-        total = trainer.estimated_stepping_batches
-        if trainer.max_steps > 0:
-            total = min(total, math.ceil(trainer.max_steps / optimizers))
-        done = trainer.global_step
-        if optimizers > 1:
-            done = trainer.fit_loop.epoch_loop._batches_that_stepped
-        self._begin_loop(done, total)
-        original(strategy)
-
-    def _begin_loop(self, done: int, total: float) -> None:
+    def begin_loop(self, done: int, total: float) -> None:
+        """Take note that a framework begins its loop, with so many steps done and in all."""
         self._length = _Length(done, int(total)) if 0 < total < math.inf else None
         self._loop += 1
         self._running = []
+        self._in_loop = {}
 
-    def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> None:
+    def evaluate(self) -> None:
+        """Let the evaluation inside a framework's loop get the true mean; collective."""
+        for supervisor in self._in_loop or ():
+            supervisor.use_true_mean()
+
+    def end_loop(self) -> None:
+        """Average the workers after an early stop, unless they hold one model; collective."""
+        for supervisor, progress in (self._in_loop or {}).items():
+            common_model = supervisor.common_model
+            if progress.needs_average and common_model.is_enabled:
+                common_model.hide()
+                if workers_differ(supervisor.optimizer.workers):
+                    _average(supervisor.optimizer, supervisor)
+                common_model.note_equal()
+                progress.needs_average = False
+        self._in_loop = None
+        self._length = None  # the script may go on with a loop of its own
+
+    def follow(
+        self,
+        optimizer: ConsensusOptimizer,
+        supervisor: Supervisor | None = None,
+        names_saved_model: bool = True,
+    ) -> None:
         """Give an optimizer the length of training, and average the workers in its last step."""
-        progress = _Progress(names_saved_model=names_saved_model)
+        saves = Saves() if supervisor is None else supervisor.common_model.saves
+        progress = _Progress(saves, names_saved_model=names_saved_model)
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
         monitor.log.missing_mean = progress.final_warning
-        hook = optimizer.register_step_pre_hook(partial(self._before_step, progress))
+        hook = optimizer.register_step_pre_hook(partial(self._before_step, progress, supervisor))
         # An adapter's own hook may need total_steps already.
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
-        optimizer.register_step_post_hook(partial(self._after_step, progress))
+        optimizer.register_step_post_hook(partial(self._after_step, progress, supervisor))
+        if supervisor is not None:
+            supervisor.may_skip = partial(_may_skip, progress, supervisor)
         timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
         explain_long_wait(optimizer.workers.guard, timeout)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
+    def _before_step(
+        self, progress: _Progress, supervisor: Supervisor | None, optimizer: Any, *_: Any
+    ) -> None:
         """Prepare for the first step of a loop. By then the script has loaded its checkpoint."""
         if progress.loop == self._loop:
             return
@@ -171,8 +187,13 @@ class Training:
         self._running.append(progress)
         for parameter in optimizer.workers.engine.parameters():
             self._trained_by[parameter] = progress
-        if progress.names_saved_model:
-            say_on_rank_0(_SAVES_OWN if last_step is None else _SAVES_MEAN.format(last_step))
+        text = _SAVES_NO_MEAN if last_step is None else _SAVES_MEAN
+        if self._in_loop is not None and supervisor is not None:
+            self._in_loop[supervisor] = progress
+            has_true_mean = supervisor.common_model.is_enabled and optimizer.method.exact_mean
+            text = _SAVES_IN_LOOP if has_true_mean and last_step is not None else text
+        if progress.names_saved_model and optimizer.workers.has_rounds:
+            say_on_rank_0(text.format(step=last_step, model=progress.saves.usual))
 
     def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""
@@ -217,7 +238,9 @@ class Training:
         return max(counts)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
+    def _after_step(
+        self, progress: _Progress, supervisor: Supervisor | None, optimizer: Any, *_: Any
+    ) -> None:
         if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
             return
         progress.clock = optimizer.clock
@@ -228,24 +251,35 @@ class Training:
         progress.training_step = step
         progress.needs_average = not optimizer.workers.are_identical
         last_step = progress.last_step
-        if last_step is None:
+        if last_step is None or not optimizer.workers.has_rounds:
             return
         # An optimizer that steps less often than another, as in a GAN, never reaches that clock.
         may_not_step_again = progress.clock < step <= last_step <= step + interval
-        if progress.clock == last_step or may_not_step_again:
-            _average(optimizer)
+        # A script counts either its batches or its updates, and a skipped step parts the two.
+        dropped = 0 if supervisor is None else supervisor.bad_steps.dropped
+        if last_step in (progress.clock, progress.clock + dropped) or may_not_step_again:
+            _average(optimizer, supervisor)
             progress.needs_average = False
         elif progress.clock > last_step:
             say_on_rank_0(_GOES_ON.format(last_step))
 
 
-def _average(optimizer: ConsensusOptimizer) -> None:
+def _may_skip(progress: _Progress, supervisor: Supervisor) -> bool:
+    """Tell whether a step will follow the next one: the last step must not be skipped."""
+    batches = supervisor.optimizer.clock + supervisor.bad_steps.dropped
+    return progress.last_step is None or not progress.last_step - 2 <= batches < progress.last_step
+
+
+def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> None:
     """Set all workers to their mean; collective.
 
     The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
     that BatchNorm's statistics have changed, although it does not use them.
     """
     workers = optimizer.workers
+    if supervisor is not None:
+        supervisor.common_model.statistics.repair()
+        supervisor.common_model.note_equal()
     workers.drain()
     sent_before, _ = workers.traffic()
     with ExitStack() as stack:

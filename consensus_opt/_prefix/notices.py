@@ -6,16 +6,22 @@ import logging
 import threading
 import time
 from functools import cache
+from multiprocessing.util import Finalize
 from typing import NamedTuple
 from weakref import ref
+
+from quantiphy import Quantity
 
 from consensus_opt._advice import DIVERGING_RANKS
 from consensus_opt._log import LOG, write
 from consensus_opt.backends import launcher
 from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.monitoring.run_log import RunLog
 
 NOTICE_SECONDS = 60
 """After this time at the latest, a rank says for what it is waiting."""
+_LOGGED_OPTIMIZERS = 2
+_TOPICS: dict[str, str] = {}
 
 
 class Place(NamedTuple):
@@ -36,10 +42,10 @@ def place() -> Place:
     return Place(rank=0, size=1)
 
 
-def say_on_rank_0(text: str) -> None:
-    """Print a notice once for the whole job."""
+def say_on_rank_0(text: str, topic: str | None = None) -> None:
+    """Print a notice once for the whole job; of those with one ``topic``, only the first."""
     if place().rank == 0:
-        say(text)
+        say(text if topic is None else _TOPICS.setdefault(topic, text))
 
 
 @cache
@@ -47,6 +53,39 @@ def say(text: str) -> None:
     """Write a line once, and past all handlers, because trainers mute the logs of most ranks."""
     if LOG.isEnabledFor(logging.WARNING):
         write(f"consensus_opt: {text}")
+
+
+class Logs:
+    """Keeps a script with many optimizers in a row from printing the lines of each."""
+
+    def __init__(self) -> None:
+        self._in_training = 0
+        self._muted: list[RunLog] = []
+
+    def begin_training(self) -> None:
+        """Count anew: a framework logs each of its trainings anyway."""
+        self._in_training = 0
+
+    def add(self, log: RunLog) -> None:
+        """Let the first few optimizers log, and the last one when the process ends."""
+        self._in_training += 1
+        if self._in_training <= _LOGGED_OPTIMIZERS:
+            return
+        log.is_muted = True
+        if not self._muted:
+            Finalize(None, self._finish, exitpriority=1)
+        self._muted.append(log)
+
+    def _finish(self) -> None:
+        *others, last = self._muted
+        if others:
+            sent = Quantity(sum(each.figures()["bytes_sent"] for each in others), "B")
+            say_on_rank_0(
+                f"The script made {len(others)} further optimizers before its last one, with which "
+                f"this process sent {sent.render(prec=2)}."
+            )
+        last.is_muted = False
+        last.finish()
 
 
 def explain_long_wait(guard: Guard, timeout: float) -> None:

@@ -19,12 +19,12 @@ from consensus_opt._prefix import (
     deepspeed,
     deepspeed_env_file,
     distributed_checkpoint,
+    frameworks,
     fsdp,
     hidden_optimizer,
     horovod,
 )
 from consensus_opt._prefix.job import PrefixedJob
-from consensus_opt._prefix.last_step import Training
 from consensus_opt._prefix.notices import place
 from consensus_opt._prefix.options import Options
 from consensus_opt.optimizer.connection import Connection
@@ -51,8 +51,7 @@ def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
     """
     job = earlier or PrefixedJob(Options.parse(options))
     if earlier is not None:
-        job.options = Options.parse(options)
-        job.training = Training(job.options.total_steps)
+        job.configure(Options.parse(options))
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
     if job.options.to_plain:
@@ -63,9 +62,10 @@ def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
         return job
     adopters = _patch_engines(job)
     if job.options.has_local_steps:
-        job.training.ask_frameworks()
+        job.script.install(job.options.has_common_model)
+        frameworks.install(job)
         distributed_checkpoint.install()
-        hidden_optimizer.install(adopters)
+        hidden_optimizer.install(job, adopters)
     return job
 
 
@@ -78,7 +78,7 @@ def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
     deepspeed.install(job)
     deepspeed_env_file.install()
     register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
-    return [partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt]
+    return [partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt_local]
 
 
 def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
@@ -96,8 +96,6 @@ def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, 
         # Horovod's broadcast_optimizer_state().
         if reason != _UNKNOWN or id(optimizer) in have_stepped:
             job.step_aside(reason)
-    elif id(optimizer) in have_stepped:  # in the first step, that of DDP may be still to come
-        job.report_missing_optimizer()
     have_stepped.add(id(optimizer))
     job.has_unreported_subgroup = False
 

@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
+from torch import Tensor
+
+from consensus_opt.transports.tensors import local
 from consensus_opt.transports.transport import Transport
 
 if TYPE_CHECKING:
@@ -27,9 +30,12 @@ class Route:
     Attributes:
         transport: Reaches the other workers.
         watch: Finds the DistributedDataParallel around the parameters, if there may be one.
+        averages_whole_model: Whether the plain library also averages the gradients of a model's
+            parameters that the optimizer does not hold.
     """
 
     watch: DDPWatch | None = None
+    averages_whole_model = False
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
@@ -52,6 +58,14 @@ class Route:
         """Describe what has to be equal in all workers before they can share an exchange."""
         return {}
 
+    def broadcasts_buffers(self) -> bool | None:
+        """Tell whether the script has asked for rank 0's buffers; None if its library cannot."""
+        return None
+
+    def obstacle(self) -> str:
+        """Return why the workers cannot go on with local steps; all ranks get the same answer."""
+        return ""
+
     def settle(self) -> None:
         """Open the connections that the setting needs, and close the others; collective."""
 
@@ -60,6 +74,18 @@ class Route:
     def no_sync(self) -> AbstractContextManager[Any]:
         """Return a block for backward passes that only accumulate, where there is no DDP."""
         return nullcontext()
+
+    def gradients(self, parameters: Iterable[Tensor]) -> list[Tensor]:
+        """Return the values from which this rank would compute the update of these parameters."""
+        found = (local(each.grad) for each in parameters if each.grad is not None)
+        return [each._values() if each.is_sparse else each for each in found]
+
+    def after_clearing(self) -> None:
+        """Take note that those values may have been set to zero, because they were not finite."""
+
+    def skip_update(self) -> bool:
+        """Let the engine treat the coming step as an overflow; False if the caller has to skip."""
+        return False
 
     def mark_rank_local(self) -> None:
         """Tell the inventory which parameters this route leaves to each rank."""

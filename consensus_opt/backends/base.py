@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -82,6 +83,7 @@ class BackendTransport(PointToPoint):
     """For each of its ranks, the rank in the whole job, by which users find a log."""
     beside_nccl = False
     """Whether torch's NCCL may be using the GPU: a second library there could deadlock with it."""
+    _liveness: Any = None
 
     def __init__(self, timeout: float | None, bucket_bytes: int) -> None:
         super().__init__()
@@ -102,6 +104,14 @@ class BackendTransport(PointToPoint):
         Wait for it only once all have started it. Most backends count their timeout from there.
         """
         return self.start_gather(values, out)
+
+    @property
+    def store(self) -> Any:
+        """A store that all ranks reach while a call of theirs is stuck, if there is one."""
+        return None if self._liveness is None else self._liveness.store
+
+    def drop_messages(self) -> None:
+        """Give up the operations in flight, if this backend would wait for them at exit."""
 
     def split(self, groups: Sequence[Sequence[int]]) -> BackendTransport:
         """Return a transport over this rank's group in a partition of the ranks; collective."""

@@ -78,6 +78,11 @@ class LivenessCheck:
         self._absent: list[int] | None = None if keeper is None else [keeper]
         self.statuses: dict[int, str] = {}
 
+    @property
+    def store(self) -> StatusStore:
+        """The store; others may use the keys that are no numbers."""
+        return self._store
+
     def note(self, cause: Exception) -> None:
         """Remember why this rank's call has failed; later failures only follow from the first."""
         self.statuses.setdefault(self._rank, _status(cause))

@@ -99,6 +99,11 @@ def make(
     return group, own
 
 
+def is_own(group: Any) -> bool:
+    """Tell whether :func:`make` has created a group; torch's own names have no slash."""
+    return "/" in group.group_name
+
+
 def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
     """Return :func:`of_worker` for workers of ``size`` consecutive ranks; collective."""
     if (local_size() or 1) % size == 0 and (dist.get_rank() - local_rank()) % size:

@@ -64,6 +64,8 @@ class TorchTransport(BackendTransport):
         over the same ranks. ``started`` holds the asynchronous operations that may be in flight.
     """
 
+    _only_gloo = False
+
     def __init__(
         self,
         group: dist.ProcessGroup | None = None,
@@ -74,7 +76,7 @@ class TorchTransport(BackendTransport):
         timeout = process_groups.job_timeout(group) if timeout is None else timeout
         super().__init__(timeout, bucket_bytes)
         self.group = group or dist.group.WORLD
-        backend = dist.get_backend_config(group)
+        backend = "cpu:gloo,cuda:gloo" if self._only_gloo else dist.get_backend_config(group)
         self.job_ranks: list[int] = dist.get_process_group_ranks(self.group)
         if "cpu:" not in backend:  # control messages are CPU tensors, which NCCL cannot send
             backend = f"cpu:gloo,{backend}"
@@ -216,6 +218,14 @@ class TorchTransport(BackendTransport):
         if idle and self._finalizer.alive and os.getpid() == self._pid:
             self.abandon()
 
+    def drop_messages(self) -> None:
+        """Close the group without waiting for operations whose results nobody needs."""
+        if os.getpid() != self._pid or self._group is None:
+            return
+        if not all(each.is_complete() for each in self.started):
+            process_groups.disconnect(self._group)
+        self.abandon()
+
     def abandon(self) -> None:
         """Close the transport's own group, so that ranks that wait for this one stop waiting."""
         for work in self.started:
@@ -225,6 +235,12 @@ class TorchTransport(BackendTransport):
         if group is not None:
             with suppress(Exception):
                 process_groups.abort(group)
+
+
+class HostTransport(TorchTransport):
+    """Reaches all ranks over gloo, so that it never waits for the job's own calls of NCCL."""
+
+    _only_gloo = True
 
 
 class Works:

@@ -41,6 +41,8 @@ _MODELS: WeakKeyDictionary[nn.Module, _OfModel] = WeakKeyDictionary()
 class FSDPRoute(Route):
     """Adds a ``ShardAverager`` to a sharded model, and removes it."""
 
+    averages_whole_model = True
+
     def __init__(self, engine: Engine, model: nn.Module, transport: Transport) -> None:
         super().__init__(transport)
         self._engine = engine

@@ -251,6 +251,7 @@ class ConsensusOptimizer(MethodChanges):
 
     def log_summary(self) -> None:
         """Print the summary that rank 0 otherwise prints at exit."""
+        self._keeper.monitor.log.is_muted = False
         self._keeper.monitor.log.finish()
 
     def __repr__(self) -> str:
@@ -315,6 +316,8 @@ class ConsensusOptimizer(MethodChanges):
         self._overwritten.values.clear()
         step = self._scaled or Step(self._inner.step)
         vars(self)["_last"] = step
+        if self.workers.take_skip():
+            step.skip()
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
         self._keeper.before_update(step)

@@ -8,7 +8,7 @@ again, which must change nothing.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -71,10 +71,12 @@ class Loads:
         return self._weights is not None and self._weights != self._checksums()
 
     def _checksums(self) -> list[int]:
-        return checksums(self._engine.weights() or self._engine.parameters())
+        weights = self._engine.weights() or self._engine.parameters()
+        return checksums(weights, self._mean_model.set_aside)
 
 
-def checksums(tensors: Iterable[Tensor]) -> list[int]:
-    """Return a checksum of this rank's shard of each tensor that trains."""
+def checksums(tensors: Iterable[Tensor], own: Mapping[int, Tensor] | None = None) -> list[int]:
+    """Return a checksum of this rank's shard of each trained tensor, or of its ``own`` copy."""
     held = (getattr(each, "ds_tensor", each) for each in tensors if each.requires_grad)
-    return [int(checksum(each.detach())) for each in held if each.numel()]
+    values = ((own or {}).get(id(each), each) for each in held)
+    return [int(checksum(each.detach())) for each in values if each.numel()]

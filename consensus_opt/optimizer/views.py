@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, SupportsIndex
 from weakref import WeakMethod
@@ -12,6 +13,9 @@ from torch import nn
 from consensus_opt.backends._route import Route
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.rounds._agreement.handshake import Agreement, Call
+from consensus_opt.rounds._common import CommonValues
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import Result
 from consensus_opt.rounds.keeper import Keeper
@@ -59,6 +63,7 @@ class Workers:
 
     def __init__(self, keeper: Keeper) -> None:
         self._keeper = keeper
+        self._skips_update = False
 
     def follow(self, keeper: Keeper) -> None:
         """Use the keeper of a new method."""
@@ -122,6 +127,20 @@ class Workers:
         """Take note that all workers have the same gradients in the next step, and rightly so."""
         self._keeper.expect_averaged_gradients()
 
+    def skip_update(self) -> None:
+        """Let the coming step leave out the inner optimizer's update; its round still runs."""
+        self._skips_update = True
+
+    def take_skip(self) -> bool:
+        """Tell whether ``skip_update`` was called since the last step."""
+        skips_update = self._skips_update
+        self._skips_update = False
+        return skips_update
+
+    def declare_identical(self) -> None:
+        """Take note that nothing has to be averaged before the workers can stay identical."""
+        self._keeper.are_identical = True
+
     def before_update(self, step: Step) -> None:
         """Begin a step that the inner optimizer takes by itself."""
         self._keeper.before_update(step)
@@ -137,3 +156,11 @@ class Workers:
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""
         return self._keeper.context.participants(self._keeper.state.moved).x
+
+    def common_values(self) -> CommonValues:
+        """Return what all workers have in common until the next step."""
+        return self._keeper.common_values()
+
+    def context_for(self, optimizer: Any) -> Context:
+        """Return a context in which these workers can compare another optimizer's state."""
+        return replace(self._keeper.context, engine=Engine(optimizer))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -20,6 +21,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
 from consensus_opt.rounds._agreement.agree import Deferred
+from consensus_opt.rounds._common import CommonValues, steps_behind
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.flight import Flight
@@ -99,6 +101,21 @@ class RoundKeeper(Keeper):
         """Tell the background round that ``averaged()`` has restored the parameters."""
         if self._flight is not None:
             self._flight.write_back.accept_writes()
+
+    def common_values(self) -> CommonValues:
+        context = self.context
+        method = context.method
+        x = context.participants(self.state.moved).x
+        compressor = self.state.model_compressor
+        if compressor is not None and method.topology is None:
+            # After a write, the ranks take one step to agree on a new reference copy.
+            lag = steps_behind(self.monitor.reading)
+            return CommonValues(x, partial(compressor.reference, x), age=1, lag=lag)
+        mean = context.latest_mean.of(method, x) if self._has_stepped else None
+        age = self.state.clock - context.latest_mean.clock
+        cycle = (method.cycle - 1) * getattr(method.timing, "period", 1)
+        rows = None if mean is None else mean.rows
+        return CommonValues(x, lambda: rows, age + cycle, lag=age + cycle / 2)
 
     # ------------------------------------------------------------------ other weights
 

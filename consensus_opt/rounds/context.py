@@ -14,6 +14,7 @@ from torch.nn.utils import parametrize
 from consensus_opt._advice import advice, as_flag
 from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.handshake import describe
+from consensus_opt.rounds._common import LatestMean
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring._job import JobDescription
@@ -69,6 +70,7 @@ class Context:
         shards: Reaches the other shards of this replica (contract C7).
         guard: Lets one collective call run at a time.
         diagnostics: Warns of misconfiguration; no result depends on it.
+        latest_mean: Keeps the mean of each round, if ``consensus-opt run`` asks for it.
         join: The policy for uneven inputs, "continue" or "stop"; None outside join().
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
@@ -92,6 +94,7 @@ class Context:
     is_elastic: bool = False
     shards_overlap: bool = False
     saves_method: bool = False
+    latest_mean: LatestMean = field(default_factory=LatestMean)
     _cache: _Cache = field(default_factory=_Cache, init=False)
 
     @cached_property

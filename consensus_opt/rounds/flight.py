@@ -23,6 +23,7 @@ from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import meter, parts
 from consensus_opt.rounds.write_back import Staging, WriteBack
+from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import Compressor
 from consensus_opt.transports.pipeline import Pipeline, Preamble, mixed, transfers, weighted
 from consensus_opt.transports.transport import Pending, Transport
@@ -65,6 +66,10 @@ class Flight:
         self._holds_result = write_back.in_background and holds_result
         self._only_sends = self._holds_result and not write_back.adds_differences
         self._stage(is_hard)
+        self._kept_mean = context.latest_mean.of(context.method, x)
+        self._mean = None if self.gives_average or write_back.adds_differences else self._kept_mean
+        if self._mean is not None and write_back.in_background:  # a script may read the kept one
+            self._mean = write_back.scratch.get("mean", x)
         self._compressors_before = plan.compressors  # a ModelCompressor changes only in apply()
         if self._of_buckets and write_back.in_background and not self._holds_result:
             self._buffers = {n: write_back.scratch.copy_of(n, b) for n, b in self._buffers.items()}
@@ -102,7 +107,8 @@ class Flight:
         self._pipeline = Pipeline(buckets, transport.window, self._count_bytes)
         with record_function("consensus_opt::launch"):
             if self.write_back.in_background:
-                rows = (row for each in self._buffers.values() for row in each.rows)
+                written = filter(None, [*self._buffers.values(), self._mean])
+                rows = (row for each in written for row in each.rows)
                 used = chain(self.write_back.tensors(), rows)
                 device = self.write_back.x.device
                 self._pipeline.run_in_background(transport, device, used, check, self._avoids_nccl)
@@ -189,6 +195,8 @@ class Flight:
         plan = self.plan
         pushes = plan.spread.pushes if plan.spread else _NO_PUSH.expand(transport.size)
         strengths = plan.pull, self.context.own(pushes)
+        if self._mean is not None:
+            self._mean.write(bucket, mean)
         if self._buffers:
             average: Any = self.context.method.average
             state = [each.read(bucket) for each in self._buffers.values()]
@@ -225,8 +233,18 @@ class Flight:
         self.bytes_sent -= self.context.traffic()[0]
         with self.write_back.applying(parameters, self._finish):
             yield
+            self._keep_mean(parameters)
         self._count_bytes()
         parameters.store()
+
+    def _keep_mean(self, parameters: Buckets) -> None:
+        if self._kept_mean is None:
+            return
+        self.context.latest_mean.clock = self.plan.clock - self.context.method.mix_first
+        if self._mean is None:
+            self.write_back.copy_mean(parameters, self._kept_mean)
+        elif self._mean is not self._kept_mean:
+            self._kept_mean.copy_(self._mean)
 
     def gather_in_node(self) -> None:
         """Give all ranks of this node the whole result and one gate; they call it after ``wait``.

@@ -22,6 +22,7 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.agree import Checks
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds._broadcast import Broadcast
+from consensus_opt.rounds._common import CommonValues
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
@@ -152,6 +153,7 @@ class Keeper(ABC):
         If ``is_named``, saved state names the method from now on.
         """
         old.context.transport.agreed = None
+        old.context.latest_mean.reset(old.state.clock)
         own = self.context
         own.diagnostics.rescaled = old.context.diagnostics.rescaled
         self.context = replace(
@@ -195,6 +197,10 @@ class Keeper(ABC):
     def expect_averaged_gradients(self) -> None:
         """Take note that all workers have the same gradients in the next step, and rightly so."""
         self.context.diagnostics.gradients.skip_next()
+
+    def common_values(self) -> CommonValues:
+        """Return what all workers have in common while their own parameters differ."""
+        return CommonValues(self.context.participants(self.state.moved).x, lambda: None)
 
     def accept_writes(self) -> None:
         """Take note that ``averaged()`` has restored the parameters."""

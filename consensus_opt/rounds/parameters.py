@@ -33,6 +33,16 @@ _LISTENERS: WeakSet[Announcer] = WeakSet()
 _LOCK = threading.Lock()
 
 
+def is_statistic(module: nn.Module, name: str) -> bool:
+    """Tell whether a buffer follows the weights of its worker, and is needed to evaluate them.
+
+    These are the running statistics of norms, the vectors of spectral norm, and torch's observers.
+    """
+    is_spectral = name in ("_u", "_v") or hasattr(module, f"{name[:-2]}_orig")
+    is_observer = type(module).__module__.startswith("torch.ao.")
+    return is_spectral or is_observer or name.endswith(("running_mean", "running_var"))
+
+
 class Announcer:
     """Lets the optimizers and hooks of a process tell each other which parameters they average.
 

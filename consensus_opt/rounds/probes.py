@@ -9,9 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.transports.tensors import norms, searched_views
+from consensus_opt.transports.tensors import bits_of, norms, searched_views
 
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 _SMALL = 8192
 """On a CPU, copying this many values costs less than an operation of their own."""
 
@@ -47,12 +46,9 @@ class Searched:
         for views, positions, starts in zip(
             self._small, self._positions, self._starts, strict=True
         ):
-            bits = _bits(torch.cat(views)).numpy()
+            bits = bits_of(torch.cat(views)).numpy()
             sums[positions] = np.add.reduceat(bits, starts, dtype=bits.dtype)
         for i, view in self._large.items():
-            sums[i] = _bits(view).sum(dtype=_INTEGERS[view.itemsize]).item()
+            integers = bits_of(view)
+            sums[i] = integers.sum(dtype=integers.dtype).item()
         return torch.from_numpy(sums)
-
-
-def _bits(values: Tensor) -> Tensor:
-    return values.view(_INTEGERS[values.itemsize])

@@ -154,9 +154,11 @@ class Rounds(RoundKeeper):
         self.monitor.start(context, self.state)
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(self.state.moved).x.rows)
-        if method.keeps and context.has_rounds:
+        context.latest_mean.reset(self.state.clock)
+        if (method.keeps or context.latest_mean.is_wanted) and context.has_rounds:
             x = context.participants(self.state.moved).x
             x.load()
+            context.latest_mean.of(method, x)
             for name in method.keeps:
                 self.state.buffers.get(name, x)
 

@@ -109,6 +109,10 @@ class WriteBack:
         yield
         self._update(parameters)
 
+    def copy_mean(self, parameters: Buckets, out: Buckets) -> None:
+        """Inside of ``applying``, copy the mean that the round has computed."""
+        out.copy_(self.x)
+
     def _update(self, parameters: Buckets) -> None:
         """Write the result, unless it was computed in place."""
 

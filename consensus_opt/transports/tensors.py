@@ -17,6 +17,7 @@ from consensus_opt.transports._cpu import SWITCH, call, is_array, is_built
 
 _CHECKSUM_SOURCE = Path(__file__).with_name("_cpu_checksum.c")
 _KERNEL_DTYPES = torch.float32, torch.int64
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _CPU_CHUNK = 1 << 16
 _SEARCHED_BYTES = 32 << 20
 _AUTOCAST_DEVICES = "cpu", "cuda", "mps", "xpu"
@@ -190,6 +191,27 @@ def norms(tensors: Sequence[Tensor], order: float = 2) -> Tensor:
     found += torch._foreach_norm(halves, order, dtype=torch.float32) if halves else []
     device = next((each.device for each in found if not each.is_cpu), found[0].device)
     return torch.stack([each if each.device == device else each.to(device) for each in found])
+
+
+def clear_unless(is_kept: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Set tensors to zero unless a flag on their device is set, which the host does not wait for.
+
+    Multiplying a NaN by 0 would keep it, so this multiplies the bits.
+    """
+    if is_kept.is_cpu and is_kept:
+        return
+    kinds: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+    for tensor in tensors:
+        bits = bits_of(tensor.detach())
+        kinds.setdefault((bits.device, bits.dtype), []).append(bits)
+    for (device, dtype), views in kinds.items():
+        torch._foreach_mul_(views, is_kept.to(device, dtype))
+
+
+def bits_of(tensor: Tensor) -> Tensor:
+    """Return a view of a tensor's values as integers."""
+    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    return real.view(_INTEGERS[real.itemsize])
 
 
 def distinct(tensors: Iterable[Tensor]) -> list[Tensor]:

@@ -132,9 +132,7 @@ class Masters:
             optimizer.checkpoint_event_prologue()  # releases gathered parameters
             for sub_group in range(len(optimizer.fp16_groups)):
                 optimizer._reassign_or_swap_out_partitioned_parameters(sub_group)
-            optimizer.checkpoint_event_epilogue()  # gathers persistent parameters, and waits
-            if not optimizer.persistent_parameters and torch.cuda.is_available():
-                torch.cuda.current_stream().synchronize()  # the next all-gathers use another stream
+            self.regather()
         elif hasattr(optimizer, "update_lp_params"):
             optimizer.update_lp_params()
         elif hasattr(optimizer, "fp16_groups"):
@@ -142,6 +140,14 @@ class Masters:
             for weights, group in groups:
                 _copy(group["params"], weights)
         self.written.note_rebuilt()
+
+    def regather(self) -> None:
+        """At stage 3, replace the gathered parameters, because their shards have changed."""
+        optimizer = self.engine.optimizer
+        optimizer.checkpoint_event_prologue()
+        optimizer.checkpoint_event_epilogue()  # gathers persistent parameters, and waits
+        if not optimizer.persistent_parameters and torch.cuda.is_available():
+            torch.cuda.current_stream().synchronize()  # the next all-gathers use another stream
 
     def _norm_before(self) -> Callable[[], float]:
         """Return a function that gives this step's gradient norm once the step is over.

@@ -7,10 +7,12 @@ communicates when it is set: DeepSpeed loads on all ranks together.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from consensus_opt.backends._route import Route
 from consensus_opt.backends.gradients.autograd import after_node
@@ -68,6 +70,36 @@ class DeepSpeedRoute(Route):
         """Complete ZeRO's shard, inside ``engine.step()``."""
         if isinstance(self._averager, ZeROAverager):
             self._averager.before_update()
+
+    def gradients(self, parameters: Iterable[Tensor]) -> list[Tensor]:
+        """Return the gradients wherever the stage keeps them; ``parameters`` are the masters."""
+        zero = self._engine.optimizer
+        found = super().gradients([*self._engine.module.parameters(), *parameters])
+        if hasattr(zero, "grad_partitions_flat_buffer"):  # of stage 3
+            return [*found, zero.grad_partitions_flat_buffer]
+        shards = filter(None, getattr(zero, "averaged_gradients", {}).values())
+        found += [each for shard in shards for each in shard if each is not None]
+        return [*found, *getattr(zero, "fp32_groups_gradients_flat", ())]
+
+    def after_clearing(self) -> None:
+        """Correct what an offloading optimizer has noted of the gradients in the backward pass."""
+        zero = self._engine.optimizer
+        norms = getattr(zero, "norm_for_param_grads", {})
+        if norms:
+            finite = torch.stack(list(norms.values())).nan_to_num_(0.0, 0.0, 0.0)
+            norms.update(zip(norms, finite.unbind(), strict=True))
+            zero.local_overflow = False
+
+    def skip_update(self) -> bool:
+        """Cause an overflow. An engine that looks for none takes its step without gradients."""
+        zero = self._engine.optimizer
+        checks_overflow = self._engine.fp16_enabled() or getattr(zero, "check_grad_overflow", False)
+        for gradient in self.gradients(p for group in zero.param_groups for p in group["params"]):
+            gradient.detach().fill_(torch.nan if checks_overflow else 0.0)
+        self.after_clearing()
+        if checks_overflow and hasattr(zero, "local_overflow"):
+            zero.local_overflow = True
+        return True
 
     def end_first_step(self) -> bool:
         return self._averager is None or self._averager.has_run

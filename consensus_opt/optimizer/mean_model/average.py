@@ -8,10 +8,10 @@ alone elsewhere, so that a frozen base is never sent.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from itertools import chain
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +25,7 @@ from consensus_opt.optimizer.mean_model.buffers import (
     warn_of_learning,
     without_mean,
     without_nan,
+    without_statistics,
 )
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
@@ -48,6 +49,10 @@ class MeanModel:
         in_place: The ``buffers`` policy while the mean model is swapped in, else None.
         around: Returns a context manager for each use of the mean model, given whether the swap is
             permanent. An engine with master weights updates them there.
+        other_buffers: Whether the buffers that are no running statistics get their "mean", the
+            values of "rank 0", or stay "local".
+        set_aside: By ``id``, this worker's own values of the tensors that hold the common model
+            of ``consensus-opt run`` at present.
     """
 
     _may_estimate = True
@@ -61,6 +66,13 @@ class MeanModel:
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
+        self.other_buffers: Literal["mean", "rank 0", "local"] = "mean"
+        self.set_aside: Mapping[int, Tensor] = {}
+
+    @property
+    def has_modes(self) -> bool:
+        """Whether the inner optimizer itself writes other weights for an evaluation."""
+        return self._has_modes
 
     def follow(self, keeper: Keeper) -> None:
         """Use the keeper of a new method."""
@@ -274,11 +286,15 @@ class MeanModel:
                 parameters = [each for each in parameters if id(each) not in estimated]
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
+            others = set() if self.other_buffers == "mean" else without_statistics(self.models)
+            if self.other_buffers == "local":
+                found = [each for each in found if id(each) not in others]
             unequal = self._differing(found, ranks)
             unequal = without_nan(context, unequal, ranks)
-            if self._keeper.state.clock:
+            if self._keeper.state.clock and not others:
                 warn_of_learning(context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
+            of_worker_0 |= {id(each): each for each in unequal if id(each) in others}
             self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)
             for level in ranks:
                 broadcast(level, context.cut(list(of_worker_0.values())))

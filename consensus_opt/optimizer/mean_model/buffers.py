@@ -14,6 +14,7 @@ from consensus_opt._advice import advice
 from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import unaveraged
+from consensus_opt.rounds.parameters import is_statistic
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast
 from consensus_opt.transports.transport import Transport
@@ -41,6 +42,17 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
             + advice("; if it is a cache, write register_buffer(..., persistent=False)"),
         )
     return matching
+
+
+def without_statistics(models: Sequence[nn.Module]) -> set[int]:
+    """Return the ``id`` of each buffer that is no running statistic."""
+    return {
+        id(buffer)
+        for model in models
+        for module in model.modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if not is_statistic(module, name)
+    }
 
 
 def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from consensus_opt.rounds.context import Context
@@ -32,6 +33,16 @@ class Step:
 
     def __init__(self, update: Callable[..., Any]) -> None:
         self.update = update
+
+    def skip(self) -> None:
+        """Leave the update out. A closure still runs, because it holds the script's own code."""
+        self.is_applied = False
+        self.update = _only_closure
+
+
+def _only_closure(closure: Callable[[], Any] | None = None, *_: Any, **__: Any) -> Any:
+    with torch.enable_grad():
+        return closure() if callable(closure) else None
 
 
 class Extension:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from multiprocessing.util import Finalize
 
 from consensus_opt.methods.control import KeepBelow
+from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.monitoring import (
@@ -36,6 +37,8 @@ class Monitor:
         saves: Warns if the script saves a worker's own model.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
+        reading: What the latest streamed round has measured.
+        checks_unaveraged: Whether it warns of tensors that change and are in no round.
     """
 
     def __init__(self) -> None:
@@ -44,6 +47,8 @@ class Monitor:
         self.saves = OwnSaves()
         self.waited = 0.0
         self.expected_steps: int | None = None
+        self.reading: Reading | None = None
+        self.checks_unaveraged = True
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
@@ -53,7 +58,7 @@ class Monitor:
 
     def start(self, context: Context, state: State) -> None:
         """Check the settings in the first step, and in the first one after a load."""
-        self._norms = unaveraged.norms(context)
+        self._norms = unaveraged.norms(context) if self.checks_unaveraged else Named()
         self.log.rescaled = context.diagnostics.rescaled
         self._limited = state.steering.limited
         self.start_log(context, state)
@@ -116,9 +121,10 @@ class Monitor:
         limit = _limit(flight, state.steering.limited > self._limited)
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
-        if self._heterogeneity and flight.plan.measured and context.is_rank_0:
-            reading = flight.plan.measured.reading
-            if (found := self._heterogeneity.find(reading.updates)) is not None:
+        self.reading = flight.plan.measured.reading if flight.plan.measured else None
+        if self._heterogeneity and self.reading and context.is_rank_0:
+            found = self._heterogeneity.find(self.reading.updates)
+            if found is not None:
                 text = heterogeneity.warning(found, state.clock)
                 context.diagnostics.warn_once("heterogeneity", text)
         if self._first is not None and self._first.step == record.step:
@@ -131,7 +137,8 @@ class Monitor:
             context.diagnostics.warn_once("limited", _above_target(context, record))
         for sink in self.sinks:
             tell(sink, record)
-        if state.rounds <= 2 or state.rounds % 32 == 0:  # it walks the whole model
+        is_due = state.rounds <= 2 or state.rounds % 32 == 0  # the check walks the whole model
+        if is_due and self.checks_unaveraged:
             self._norms = unaveraged.check(context, self._norms)
         if self.log.has_formed_mean:
             self.saves.stop()

@@ -52,6 +52,7 @@ class RunLog:
     comparison of identical workers that is in flight, so that the summary can still report it.
     ``missing_mean`` returns the final warning if the script has not got the mean model.
     ``consensus-opt run`` sets it, because its user cannot follow the usual advice.
+    It also sets ``is_muted``, which holds back the start line and the summary.
     """
 
     _mean_formed_at = 0.0
@@ -60,6 +61,7 @@ class RunLog:
     def __init__(self) -> None:
         # The job.
         self.start_note = ""  # what consensus-opt run adds to the start line
+        self.is_muted = False
         self._trainer = ""
         self._total_steps_example = ""
         self._workers = 0
@@ -148,7 +150,8 @@ class RunLog:
         self._total_steps_example = total_steps_example
         self._trainer = trainer
         sentences = [start_line(job), self.start_note, advice]
-        self._print(logging.INFO, " ".join(filter(None, sentences)))
+        if not self.is_muted:
+            self._print(logging.INFO, " ".join(filter(None, sentences)))
 
     def _follow(self, job: JobDescription) -> None:
         self._awaits_push = job.method.pushes and job.total_steps is None
@@ -333,7 +336,7 @@ class RunLog:
         """Print the final summary; warn if there was no round, no push or no mean model."""
         for check in list(self.unread_checks):
             self.read_check(check)
-        if self._steps == self._finished_at:
+        if self._steps == self._finished_at or self.is_muted:
             return
         self._finished_at = self._steps
         ending = f"Training with {self._trainer} ended at step {self._clock}."

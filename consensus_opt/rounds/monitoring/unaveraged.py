@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from itertools import compress
 
 import torch
-from torch import nn
 
 from consensus_opt._advice import advice
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.parameters import Named
+from consensus_opt.rounds.parameters import Named, is_statistic
 from consensus_opt.transports.tensors import checksum, has_mean, local
 
 
@@ -32,20 +31,13 @@ def other_buffers(context: Context) -> Named:
         buffer
         for model in context.inventory.models[:1]
         for module in model.modules()
-        if not type(module).__module__.startswith("torch.ao.")
         for name, buffer in module.named_buffers(recurse=False)
         if name not in getattr(module, "_non_persistent_buffers_set", ())
-        and not _is_handled(module, name)
+        and not is_statistic(module, name)
     ]
     batch = context.transport.batch
     found = [b for b in found if has_mean(b) and b.shape[len(batch) :].numel() > 1]
     return context.inventory.named(found) if found else {}
-
-
-def _is_handled(module: nn.Module, name: str) -> bool:
-    """Tell whether the mean model gets a buffer right: norm statistics, spectral norm's vectors."""
-    is_spectral = name in ("_u", "_v") or hasattr(module, f"{name[:-2]}_orig")
-    return is_spectral or name.endswith(("running_mean", "running_var"))
 
 
 def check(context: Context, before: Named) -> Named:

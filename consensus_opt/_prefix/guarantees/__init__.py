@@ -1,0 +1,18 @@
+"""Gives an unedited script with local steps what DistributedDataParallel guarantees to it.
+
+Such a script relies on equal weights, gradients and buffers. Two classes connect the parts, for all
+engines: ``ScriptHooks`` sees what the script does, and a ``Supervisor`` surrounds each step.
+
+===========================================  ====================================================
+guarantee                                    files
+===========================================  ====================================================
+All ranks evaluate and save one model.       ``common_model.py``, ``passes.py``, ``writes.py``,
+                                             ``statistics.py``, ``memory.py``
+All ranks skip a bad step together.          ``bad_steps.py``
+Buffers get rank 0's values.                 ``buffers.py``
+What needs averaged gradients gets them.     ``obstacles.py``, ``collectives.py``
+Ranks do not wait for each other for ever.   ``watchdog.py``
+===========================================  ====================================================
+
+The ranks agree through ``channel.py``, whose messages no healthy step waits for.
+"""

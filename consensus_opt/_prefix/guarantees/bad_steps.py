@@ -1,0 +1,115 @@
+"""Lets all ranks skip a step together, after one of them has had a gradient that is not finite.
+
+Under DDP all ranks see such a gradient, and their scripts and loss scalers react alike. Here only
+one rank has it. That rank replaces it by zeros before its script can see it, and tells the others
+in the background. A few steps later all ranks get NaN gradients in the same step, and react alike.
+If a script does not react, the update of that step is left out.
+
+Until a step is healthy again the ranks wait for each other's word, as they do in the first step. So
+a scaler that has to halve its scale several times loses only two steps for each.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from consensus_opt.transports.tensors import clear_unless, norms
+
+
+class BadSteps:
+    """The gradients of one optimizer on this rank.
+
+    Attributes:
+        is_due: Whether all ranks are about to skip a step.
+        is_alert: Whether no step was healthy on all ranks since the last bad one, or the start.
+        dropped: The steps that the script has skipped without a call of ``step()``.
+    """
+
+    def __init__(self, workers: Any) -> None:
+        self.is_due = False
+        self.is_alert = True
+        self.dropped = 0
+        self._workers = workers
+        self._is_healthy: Tensor | bool = True  # since the last message
+        self._passes = 0  # the backward passes since the last step
+        self._usual_passes = 1
+        self._has_shown = False
+
+    def _gradients(self) -> list[Tensor]:
+        found: list[Tensor] = self._workers.route.gradients(self._workers.engine.parameters())
+        return [each.detach() for each in found if each.numel()]
+
+    def _are_finite(self, gradients: list[Tensor]) -> Tensor:
+        """Judge them by their norm as scripts do, which may overflow where no value does."""
+        norm: Tensor = torch.linalg.vector_norm(norms(gradients))
+        return norm.isfinite()
+
+    # ------------------------------------------------------------------ a backward pass
+
+    def before_backward(self) -> None:
+        """Find out whether the script has skipped the step, or is still accumulating for it."""
+        if not self._has_shown or self._passes < self._usual_passes:
+            return
+        gradients = self._gradients()
+        if not gradients or self._are_finite(gradients):
+            self.dropped += 1
+            self._end_skip()
+
+    def after_backward(self) -> None:
+        """Hide a bad gradient from the script, or show one to the scripts of all ranks."""
+        self._passes += 1
+        if not self.is_due:
+            self.clear(is_reported=True)
+            return
+        for gradient in self._gradients():
+            gradient.fill_(torch.nan)
+            self._has_shown = True
+
+    def clear(self, is_reported: bool) -> None:
+        """Replace the gradients by zeros unless all are finite."""
+        gradients = self._gradients()
+        if not gradients:
+            return
+        are_finite = self._are_finite(gradients)
+        clear_unless(are_finite, gradients)
+        self._workers.route.after_clearing()
+        if is_reported:
+            self._is_healthy = are_finite & self._is_healthy
+
+    # ------------------------------------------------------------------ a step
+
+    @property
+    def has_seen_backward(self) -> bool:
+        """Whether the gradients of the coming step have been checked."""
+        return self._passes > 0
+
+    def skip_update(self) -> bool:
+        """Leave out the coming update; tell whether the engine's own loss scaler learns of it."""
+        if self._workers.route.skip_update():
+            return True
+        self.clear(is_reported=False)
+        self._workers.skip_update()
+        return False
+
+    def after_step(self, ends_skip: bool) -> None:
+        """Begin the next step."""
+        if ends_skip:
+            self.clear(is_reported=False)
+            self._end_skip()
+        else:
+            self._usual_passes = max(1, self._passes)
+            self._passes = 0
+
+    def _end_skip(self) -> None:
+        self.is_due = False
+        self._has_shown = False
+        self._passes = 0
+
+    def take_report(self) -> Tensor | int:
+        """Return whether this rank has had a bad gradient since the last call."""
+        is_healthy = self._is_healthy
+        self._is_healthy = True
+        return ~is_healthy if isinstance(is_healthy, Tensor) else 0

@@ -1,0 +1,58 @@
+"""Counts the collective calls that the script makes on each of its groups of ranks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from consensus_opt.backends import process_groups
+from consensus_opt.patching import patched
+
+
+class Calls(NamedTuple):
+    """The ranks of a group, and the number of calls that this rank has begun on it."""
+
+    ranks: Collection[int]
+    begun: int
+
+
+class ScriptCollectives:
+    """torch counts the calls on a process group itself; those of Horovod are reported here.
+
+    Attributes:
+        is_in_horovod: Whether the script waits in a call of Horovod.
+    """
+
+    def __init__(self) -> None:
+        self.is_in_horovod = False
+        self._of_horovod = Counter[tuple[int, ...]]()
+
+    @contextmanager
+    def in_horovod(self, ranks: Sequence[int] = ()) -> Iterator[None]:
+        """Surround a call of Horovod over these ranks; without any, a wait for an earlier one."""
+        if ranks:
+            self._of_horovod[tuple(ranks)] += 1
+        with patched(self, is_in_horovod=True):
+            yield
+
+    def counts(self) -> dict[str, Calls]:
+        """Return the calls so far, under names that are the same on all ranks of a group."""
+        of_horovod = list(self._of_horovod.items())
+        found = {f"Horovod {ranks}": Calls(ranks, count) for ranks, count in of_horovod}
+        world: Any = dist.distributed_c10d._world
+        for group, ranks in list(world.pg_group_ranks.items()):
+            if isinstance(group, dist.ProcessGroup) and not process_groups.is_own(group):
+                found[group.group_name] = Calls(ranks, _count(group))
+        return found
+
+
+def _count(group: Any) -> int:
+    total = 0
+    for device in group._device_types:
+        with suppress(RuntimeError):  # torch's backend for MPI keeps no count
+            total += group._get_backend(device)._get_sequence_number_for_group()
+    return total

@@ -1,0 +1,292 @@
+"""Puts the workers' common model in the place of this worker's own, while a script looks at it.
+
+That needs no message, so one rank may do it alone. The worker's own weights return before the next
+training pass, bitwise. A tensor that the script has changed in the meantime keeps its new values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from weakref import ref
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt._prefix.guarantees.statistics import Statistics
+from consensus_opt._prefix.guarantees.weights import Weights, storage_of
+from consensus_opt._prefix.guarantees.writes import ScriptWrites, Write, constrained
+from consensus_opt._prefix.notices import say_on_rank_0
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.patching import WeakHook
+from consensus_opt.rounds._common import CommonValues
+from consensus_opt.transports.tensors import bits_of, overwrite, without_autocast
+
+MEAN = "the workers' mean"
+COMMON = "the workers' common model"
+OWN = "worker 0's model"
+LARGE_LAG = 0.1
+"""A lag of this share of the steps so far is reported; ``benchmarks.guarantees`` judges it."""
+_LEAST_LAG = 4.0
+
+
+@dataclass
+class Saves:
+    """What the log has to know of the script's model; it holds no tensor.
+
+    Attributes:
+        usual: Which model a script gets before the last step.
+        last_step: The step after which the script has last read the whole model, as to save it.
+        last_model: Which model it got then.
+    """
+
+    usual: str = OWN
+    last_step: int | None = None
+    last_model: str = OWN
+
+
+class _Swapped(NamedTuple):
+    """A tensor that holds its common values, and the copy of this worker's own."""
+
+    tensor: Tensor
+    common: Tensor
+    own: Tensor
+
+
+class CommonModel:
+    """The common model of one optimizer's parameters. It outlives the optimizer, in the model.
+
+    Attributes:
+        is_enabled: Whether it ever takes the worker's place; otherwise it only fills ``saves``.
+        is_current: False once a later optimizer has taken over the parameters.
+    """
+
+    def __init__(
+        self, optimizer: ConsensusOptimizer, weights: Weights, statistics: Statistics
+    ) -> None:
+        self.is_enabled = False
+        self.is_current = True
+        self.weights = weights
+        self.statistics = statistics
+        self.saves = Saves()
+        self._optimizer = ref(optimizer)
+        self._models = list(optimizer.models)
+        self._modules = {id(each): each for model in self._models for each in model.modules()}
+        self._writes = ScriptWrites()
+        self._source: CommonValues | None = None
+        self._values: list[Tensor] | None = None  # converted ahead, or the true mean
+        self._values_age = 0
+        self._kind = OWN
+        self._clock = 0
+        self._step = 0
+        self._swapped: list[_Swapped] | None = None
+        self._has_new_writes = False
+        self._set_aside: dict[int, Tensor] = {}
+        optimizer.mean_model.set_aside = self._set_aside
+        self._hooks = ExitStack()
+
+    def enable(self) -> None:
+        """Begin to serve evaluations, for as long as the model lives."""
+        self.is_enabled = True
+        layers = (m for m in self._modules.values() if list(m.parameters(recurse=False)))
+        holder: Any = next((m for m in layers if not isinstance(m, torch.jit.ScriptModule)), None)
+        if holder is not None:
+            self._hooks.enter_context(holder.register_state_dict_pre_hook(_Holder(self)))
+
+    def retire(self) -> None:
+        """Free the common model, because the weights no longer follow from it."""
+        self.hide()
+        self.is_current = False
+        self._source = None
+        self._values = None
+        self._hooks.close()
+
+    def retire_if_within(self, parameters: Iterable[Tensor]) -> None:
+        """Retire if another optimizer trains all of its parameters."""
+        held = set(map(id, parameters))
+        if self._source is None or held.issuperset(map(id, self._source.x.tensors)):
+            self.retire()
+
+    @property
+    def lacks_mean(self) -> bool:
+        """Whether the true mean would be another model than the present one."""
+        return self._source is not None and self._kind != MEAN
+
+    @property
+    def has_values(self) -> bool:
+        """Whether the method has common values at present."""
+        return self._source is not None and self._source.rows() is not None
+
+    def holds(self, module: nn.Module) -> bool:
+        """Tell whether this module is a part of the model."""
+        return id(module) in self._modules
+
+    # ------------------------------------------------------------------ around a step
+
+    def before_step(self) -> None:
+        """Give the step the worker's own weights."""
+        self.hide()
+        self._writes.count()
+
+    def after_step(self, source: CommonValues, clock: int, step: int, is_due: bool) -> None:
+        """Follow the new values; a collective conversion of them happens only if it ``is_due``."""
+        self._clock = clock
+        self._step = step
+        self._has_new_writes = False
+        was_retired = not self.is_current
+        self.is_current = True
+        if not self.is_enabled:
+            self._kind = OWN
+            return
+        if was_retired:
+            self.enable()
+        is_stale = is_due or self._kind == MEAN  # the true mean serves for one step only
+        self._source = source
+        self._kind = self.saves.usual
+        self._writes.note(self.weights.tensors(source.x))
+        self._values_age += 1
+        if not self.weights.needs_all_shards:
+            self._values = None
+        elif is_stale or self._values is None:
+            self._values = None  # so that only one of them takes memory at a time
+            self._values = self._converted(source.rows())
+            self._values_age = 0
+
+    def use_mean(self, rows: list[Tensor]) -> None:
+        """Let the true mean serve until the next step; collective over a worker's ranks."""
+        self.hide()
+        if self._source is not None:
+            values = self._converted(rows)
+            self._values = values and [each.cpu() for each in values]
+            self._values_age = 0
+            self._source = self._source._replace(age=0, lag=0.0)
+            self._kind = MEAN
+
+    def note_equal(self) -> None:
+        """Take note that all workers hold their mean, so that nothing has to be put in place."""
+        self.forget()
+        self._kind = MEAN
+
+    def forget(self) -> None:
+        """Keep the weights that are in place, and show no others before the next step."""
+        self._swapped = None
+        self._set_aside.clear()
+        self._source = None
+        self._values = None
+        self._writes.note([])
+
+    def _converted(self, rows: list[Tensor] | None) -> list[Tensor] | None:
+        assert self._source is not None
+        with torch.inference_mode(False), torch.no_grad(), without_autocast():
+            return rows and self.weights.convert(self._source.x, rows)
+
+    # ------------------------------------------------------------------ the swap
+
+    def note_save(self) -> None:
+        """Remember that the script reads the whole model."""
+        self.saves.last_step = self._clock
+        is_hidden = self._swapped is None and self._source is not None
+        self.saves.last_model = OWN if is_hidden else self._kind
+
+    def show(self) -> None:
+        """Put the common model in place, unless it is there already."""
+        source = self._source
+        if source is None or self._swapped is not None or not self._may_swap():
+            return
+        is_converted = self._values is not None or self.weights.needs_all_shards
+        values = self._values if is_converted else self._converted(source.rows())
+        if not values:
+            return
+        age = source.age + (self._values_age if is_converted else 0)
+        self._swapped = []
+        with self._writing():
+            for tensor, common in self._unwritten(source, values, age):
+                self._swap(tensor, common)
+        self._report_lag(source.lag + age - source.age)
+
+    def _may_swap(self) -> bool:
+        """Refuse inside a step, and while PEFT has merged this worker's adapters into a weight."""
+        if getattr(self._optimizer(), "_is_stepping", False):
+            return False
+        return not any(vars(each).get("merged_adapters") for each in self._modules.values())
+
+    def _unwritten(
+        self, source: CommonValues, values: list[Tensor], age: int
+    ) -> list[tuple[Tensor, Tensor]]:
+        """Return the tensors whose common values hide no write of the script, with those values."""
+        writes = self._writes.find(age)
+        found = []
+        for tensor, row in zip(self.weights.tensors(source.x), values, strict=True):
+            own = storage_of(tensor)
+            write = writes.get(id(tensor), Write.NEW)
+            if own.numel() != row.numel() or write is Write.NEW:
+                continue
+            common: Tensor | None = row.view(own.shape)
+            if write is Write.ROUTINE:
+                common = None if self._has_new_writes else constrained(row.view(own.shape), own)
+            if common is not None:
+                found.append((tensor, common))
+        if Write.NEW not in self._writes.find(self.statistics.age(self._step)).values():
+            found += self.statistics.common_values()
+        return found
+
+    def _swap(self, tensor: Tensor, common: Tensor) -> None:
+        assert self._swapped is not None
+        place = storage_of(tensor)
+        own = place.clone()
+        if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
+            common = torch.where(own.isfinite(), common.to(own), own)
+        overwrite(place, common)
+        self._swapped.append(_Swapped(tensor, common, own))
+        self._set_aside[id(tensor)] = own
+
+    def hide(self) -> None:
+        """Restore this worker's own values, except where the script has written others."""
+        if self._swapped is None:
+            return
+        with self._writing():
+            for tensor, common, own in self._swapped:
+                place = storage_of(tensor)
+                if place.shape == own.shape and _are_identical(place, common.to(place)):
+                    overwrite(place, own)
+                else:
+                    self._has_new_writes |= isinstance(tensor, nn.Parameter)
+        self._swapped = None
+        self._set_aside.clear()
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """Change weights in training mode, because some layers merge them in ``eval()``."""
+        modes = Modes(self._models)
+        in_training_mode: Callable[[], Any] = modes.training if modes.written else nullcontext
+        with torch.inference_mode(False), torch.no_grad(), without_autocast(), in_training_mode():
+            yield
+            self.weights.refresh()
+
+    def _report_lag(self, steps: float) -> None:
+        if steps > max(_LEAST_LAG, LARGE_LAG * self._clock):
+            say_on_rank_0(
+                f"After step {self._clock}, the common model that the script evaluates and saves "
+                f"is about {steps:.0f} steps behind the workers, so it looks worse than they are. "
+                "That matters less as training goes on, and a method that sends more lags less.",
+                topic="lag",
+            )
+
+
+class _Holder(WeakHook):
+    """A hook that does nothing, and by which a model keeps its common model alive."""
+
+    __slots__ = ("_common_model",)
+
+    def __init__(self, common_model: CommonModel) -> None:
+        self._common_model = common_model
+
+    def __call__(self, *_: Any) -> None:
+        """Do nothing."""
+
+
+def _are_identical(first: Tensor, second: Tensor) -> bool:
+    return torch.equal(bits_of(first), bits_of(second))

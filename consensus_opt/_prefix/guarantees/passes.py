@@ -1,0 +1,140 @@
+"""Tells a script's evaluations from the forward passes that belong to its training.
+
+Only outermost calls of a module count, so frozen layers inside a training pass do not. A pass
+without gradients is an evaluation, unless each step has one like it: that is a teacher's or a
+generator's, and has to see the worker's own weights. A step is a cycle of all optimizers here.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from consensus_opt.rounds.parameters import WRAPPERS
+
+_ROUTINE = 3
+"""After this many steps in a row, a kind of pass belongs to the training."""
+
+
+class Purpose(Enum):
+    """What a forward pass is for."""
+
+    TRAINING = auto()
+    TEACHING = auto()
+    EVALUATION = auto()
+    OTHER = auto()
+    """It concerns no trained parameter, as the call of a loss or of a transform."""
+
+
+class _Kind(NamedTuple):
+    """What passes of one purpose have in common."""
+
+    module: int
+    is_in_training_mode: bool
+    has_gradients: bool
+    is_inference: bool
+    awaits_backward: bool
+
+
+class Passes:
+    """Remembers the kinds of passes in the latest steps.
+
+    Attributes:
+        awaits_backward: Whether a training pass has come since the last backward pass.
+    """
+
+    def __init__(self) -> None:
+        self.awaits_backward = False
+        self._age = 0  # the steps since the latest optimizer began
+        self._stepped: set[int] = set()
+        self._streaks: dict[_Kind, int] = {}  # of the steps before this one
+        self._seen: dict[_Kind, int] = {}  # in this step, each with its batch size
+        self._teachers_sizes: dict[_Kind, int] = {}
+        self._batch_size = 0  # the largest of a training pass
+        self._has_training = False
+        self._had_training = False
+        self._is_evaluating = False
+        self._evaluates_with_gradients = True  # until the script shows otherwise
+
+    @property
+    def sees_training(self) -> bool:
+        """Whether hooks run in the training pass; they do not if all of it is compiled."""
+        return self._has_training or self._had_training
+
+    def classify(self, module: nn.Module, arguments: Any) -> Purpose:
+        """Return the purpose of an outermost pass that begins now."""
+        has_gradients = torch.is_grad_enabled()
+        if not any(each.requires_grad or not has_gradients for each in module.parameters()):
+            return Purpose.OTHER
+        size = _batch_size(arguments)
+        is_training = _unwrapped(module).training
+        is_inference = torch.is_inference_mode_enabled()
+        kind = _Kind(id(module), is_training, has_gradients, is_inference, self.awaits_backward)
+        if has_gradients and (is_training or self._may_train_in_eval_mode()):
+            return self._train(size)
+        is_teaching = self._is_teaching(kind, size)
+        self._seen[kind] = size
+        self._is_evaluating = not is_teaching
+        if is_teaching:
+            return self._train(size) if has_gradients else Purpose.TEACHING
+        self._evaluates_with_gradients &= has_gradients
+        return Purpose.EVALUATION
+
+    def _may_train_in_eval_mode(self) -> bool:
+        return self.awaits_backward or not self._evaluates_with_gradients
+
+    def _train(self, size: int) -> Purpose:
+        self.awaits_backward = True
+        self._has_training = True
+        self._is_evaluating = False
+        self._batch_size = max(self._batch_size, size)
+        return Purpose.TRAINING
+
+    def _is_teaching(self, kind: _Kind, size: int) -> bool:
+        """Judge a pass by the earlier ones; a teacher gets no larger batch than the student."""
+        is_like_training = kind.is_in_training_mode or size == self._batch_size
+        if kind.awaits_backward and is_like_training:
+            return True
+        if self._streaks.get(kind, 0) < min(_ROUTINE, self._age - 1):
+            return False
+        if self._is_evaluating and size != self._teachers_sizes.get(kind):
+            return False  # the last batch of an evaluation is smaller than the others
+        return kind.is_in_training_mode or size <= self._batch_size or not self._batch_size
+
+    def note_backward(self) -> None:
+        """Take note that the latest passes were for training, whatever they looked like."""
+        if not self.awaits_backward and self._is_evaluating:
+            self._evaluates_with_gradients = False
+        self.awaits_backward = False
+
+    def note_step(self, optimizer: int, is_first: bool) -> None:
+        """End a step of the optimizer with this number."""
+        self.awaits_backward = False
+        if is_first or optimizer in self._stepped:
+            self._streaks = {kind: self._streaks.get(kind, 0) + 1 for kind in self._seen}
+            self._teachers_sizes = self._seen
+            self._seen = {}
+            self._stepped = set()
+            self._age = 1 if is_first else self._age + 1
+            self._had_training = self._has_training or (is_first and self._had_training)
+            self._has_training = False
+        self._stepped.add(optimizer)
+
+
+def _unwrapped(module: nn.Module) -> nn.Module:
+    """Return the model inside DDP, an engine or ``torch.compile``; scripts set its mode alone."""
+    for name in WRAPPERS:
+        inner = module._modules.get(name)
+        if inner is not None:
+            return _unwrapped(inner)
+    return module
+
+
+def _batch_size(arguments: Any) -> int:
+    """Return the length of the first input, or 0: torch shows a global hook no keywords."""
+    tensors = (each for each in tree_leaves(arguments) if isinstance(each, Tensor))
+    return next((each.size(0) for each in tensors if each.dim()), 0)

@@ -1,0 +1,150 @@
+"""Running statistics, such as BatchNorm's: their common values, and their repair after a NaN.
+
+Training does not read them, so each rank keeps its own. Their mean travels in the background, as a
+difference from the last mean. So statistics that never change, as of a frozen layer, stay exact.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt._prefix.guarantees.channel import Channel, Connect, Message
+from consensus_opt.rounds._agreement.handshake import common
+from consensus_opt.rounds.parameters import Inventory, is_statistic
+from consensus_opt.transports.tensors import bits_of, has_mean, layout
+from consensus_opt.transports.transport import Transport
+
+
+class _Slot(NamedTuple):
+    """The place of a buffer, which ``module.to()`` and scripts may fill with another tensor."""
+
+    module: Any
+    name: str
+    size: int
+
+    @property
+    def is_mean(self) -> bool:
+        """Whether the workers' mean is valid, which that of unit vectors or of scales is not."""
+        return self.name.endswith(("running_mean", "running_var"))
+
+    def buffer(self) -> Tensor | None:
+        """Return the buffer, unless it has changed its size or cannot be written."""
+        found: Tensor | None = getattr(self.module, self.name, None)
+        is_usable = found is not None and found.numel() == self.size and not found.is_inference()
+        return found if is_usable else None
+
+
+def find_slots(inventory: Inventory, ranks: Transport) -> list[_Slot]:
+    """Return the statistics that all ranks have, in one order; collective."""
+    names = {id(buffer): name for name, buffer in inventory.buffers().items()}
+    modules: list[nn.Module] = [each for model in inventory.models for each in model.modules()]
+    own = {
+        f"{names[id(buffer)]}: {layout(buffer)}": _Slot(module, name, buffer.numel())
+        for module in modules
+        for name, buffer in module.named_buffers(recurse=False)
+        if id(buffer) in names and is_statistic(module, name) and has_mean(buffer)
+    }
+    return [own[text] for text in common([ranks], own) if own[text].size]
+
+
+class Statistics:
+    """The running statistics of one optimizer's models; making it is collective."""
+
+    def __init__(self, slots: list[_Slot], connect: Connect, are_shared: bool) -> None:
+        self._slots = slots
+        self._sizes = [each.size for each in slots]
+        self._connect = connect
+        self._channel = Channel(connect) if slots and are_shared else None
+        self._message: Message | None = None
+        self._common: Tensor | None = None
+        self._noted: Tensor | None = None
+        self._sent_at = 0
+        self._common_at = 0
+        if slots:
+            own = self._read()
+            neutral = [own.new_full([each.size], each.name.endswith("var")) for each in slots]
+            self._healthy = torch.where(own.isfinite(), own, torch.cat(neutral))
+
+    def _read(self) -> Tensor:
+        """Return all values in one vector, in fp32 or wider; a missing buffer counts as zeros."""
+        buffers = [slot.buffer() for slot in self._slots]
+        device = next((each.device for each in buffers if each is not None), torch.device("cpu"))
+        parts = [
+            torch.zeros(size, device=device) if each is None else each.data.to(device).reshape(-1)
+            for each, size in zip(buffers, self._sizes, strict=True)
+        ]
+        values = torch.cat(parts)
+        return values.to(torch.promote_types(values.dtype, torch.float32))
+
+    def note(self) -> None:
+        """Take the present values as those of the training, and not of the script's writing."""
+        if self._channel is not None:
+            self._noted = self._read()
+
+    def repair(self) -> None:
+        """Replace each value that is not finite by the one that it had in the last call."""
+        if not self._slots:
+            return
+        own = self._read()
+        is_finite = own.isfinite()
+        self._healthy = torch.where(is_finite, own, self._healthy.to(own))
+        if own.is_cpu and is_finite.all():
+            return
+        found = zip(self._slots, self._healthy.split_with_sizes(self._sizes), strict=True)
+        pairs = [(b.data, part) for slot, part in found if (b := slot.buffer()) is not None]
+        if pairs:
+            torch._foreach_copy_([b for b, _ in pairs], [part.view(b.shape) for b, part in pairs])
+        self.note()
+
+    def send(self, step: int) -> None:
+        """Receive the last mean, and start the next one; collective."""
+        self.receive()
+        self.repair()
+        if self._channel is None:
+            return
+        self._sent_at = step
+        self._message = self._channel.start_sum(self._healthy, self._own_share)
+
+    def _own_share(self, own: Tensor) -> Tensor:
+        assert self._channel is not None
+        rank, size = self._channel.place
+        difference = own.clone() if self._common is None else own - self._common.to(own)
+        for slot, part in zip(self._slots, difference.split_with_sizes(self._sizes), strict=True):
+            part.mul_(1 / size if slot.is_mean else rank == 0)
+        return difference.nan_to_num_(0.0, 0.0, 0.0)
+
+    def receive(self) -> None:
+        """Wait for the mean in flight, if there is one."""
+        if self._message is not None:
+            change = self._message()
+            self._message = None
+            self._common = change if self._common is None else self._common + change
+            self._common_at = self._sent_at
+
+    def restart(self) -> None:
+        """Begin anew, because the ranks have sent different numbers of messages; collective."""
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = Channel(self._connect)
+        self._message = None
+        self._common = None
+
+    def age(self, step: int) -> int:
+        """Return the steps since the common values were those of the workers."""
+        return step - self._common_at
+
+    def common_values(self) -> list[tuple[Tensor, Tensor]]:
+        """Return each buffer that the script has not written, with its common values."""
+        if self._common is None or self._noted is None:
+            return []
+        own = self._read()
+        is_same = (bits_of(own) == bits_of(self._noted.to(own))).cpu().split_with_sizes(self._sizes)
+        found = zip(self._slots, self._common.split_with_sizes(self._sizes), is_same, strict=True)
+        return [
+            (buffer, values.view(buffer.shape))
+            for slot, values, same in found
+            if (buffer := slot.buffer()) is not None and buffer.is_contiguous() and same.all()
+        ]

@@ -1,0 +1,402 @@
+"""Surrounds the steps of an optimizer with local steps, for a script that knows nothing of them.
+
+Every few steps each rank sends a ``Report`` in the background, and reads those of two messages
+before. All that the ranks must do together follows from reports: skipping a step, broadcasting
+buffers, and falling back on identical workers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from consensus_opt._prefix.guarantees import obstacles
+from consensus_opt._prefix.guarantees.bad_steps import BadSteps
+from consensus_opt._prefix.guarantees.buffers import BroadcastBuffers
+from consensus_opt._prefix.guarantees.channel import Channel, Connect, Message
+from consensus_opt._prefix.guarantees.common_model import CommonModel
+from consensus_opt._prefix.guarantees.script import ScriptHooks
+from consensus_opt._prefix.guarantees.setup import start_common_model
+from consensus_opt._prefix.guarantees.weights import Weights
+from consensus_opt._prefix.notices import say_on_rank_0
+from consensus_opt._prefix.options import Options
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.patching import patched
+from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.transports.pipeline import Pipeline, transfers
+from consensus_opt.transports.tensors import without_autocast
+
+_IN_FLIGHT = 2
+"""So many reports travel at once, which leaves each of them more than a round's time."""
+_LONGEST_INTERVAL = 8
+"""The steps between reports, at most. A loss scale that is too high is found out only by them."""
+_STALE_SHARE = 1 / 16
+"""Early in training, what is refreshed only at times may be this share of the steps old."""
+_NUMBERS = count()
+
+
+class Job(Protocol):
+    """What a supervisor needs of ``PrefixedJob``."""
+
+    options: Options
+    script: ScriptHooks
+
+    def fall_back(self, reason: str) -> None: ...
+
+
+class Report(NamedTuple):
+    """What a rank tells all others; when they are read, each field has a value for each rank."""
+
+    is_present: Any = 1
+    has_bad_gradient: Any = 0
+    has_communicated: Any = 0
+    trains_unaveraged: Any = 0
+    buffers: Any = 0
+
+
+class Supervisor:
+    """Keeps the guarantees for one optimizer, whose hooks keep it alive; making it is collective.
+
+    Attributes:
+        number: Identifies it among those of the job.
+        may_skip: Tells whether the script can skip the next step, and still reach its last one.
+    """
+
+    def __init__(
+        self, job: Job, optimizer: ConsensusOptimizer, connect: Connect, weights: Weights
+    ) -> None:
+        self.number = next(_NUMBERS)
+        self.optimizer = optimizer
+        self.may_skip: Callable[[], bool] = lambda: True
+        self._job = job
+        self._script = job.script
+        self._workers = workers = optimizer.workers
+        self._connect = connect
+        self._channel = Channel(connect)
+        self._reports: deque[Message] = deque()
+        period = getattr(optimizer.method.timing, "period", 1)
+        self._interval = min(math.ceil(period / _IN_FLIGHT), _LONGEST_INTERVAL)
+        self._steps = 0
+        self._refreshed_at = 0
+        self._is_reading = False
+        self._is_stepping = False
+        self._is_superseded = False
+        self._is_paused = False
+        self._ends_skip = False
+        self._obstacle = ""
+        self.bad_steps = BadSteps(workers)
+        self._buffers = BroadcastBuffers(workers.inventory)
+        self._update = obstacles.UpdateWatch(
+            workers.engine.base_optimizer, job.script.collectives, _ranks_of_worker(workers)
+        )
+        self._unaveraged = obstacles.UnaveragedParameters()
+        self._master_copies: obstacles.MasterCopies | None = None
+        self._held: object = None
+        self._known_trained = 0
+        self.common_model: CommonModel = start_common_model(
+            optimizer, weights, self._channel.transport, connect, job.options.has_common_model
+        )
+        workers.monitor.checks_unaveraged = False
+        self._script.listeners[self] = None
+        self._script.common_models[self.common_model] = None
+        device = workers.parameters().device
+        self._script.watchdog.watch(self._channel.transport.store, *self._channel.place, device)
+        self._add_hooks(optimizer)
+
+    def _add_hooks(self, optimizer: Any) -> None:
+        hook = optimizer.register_step_pre_hook(self._before_step)
+        optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # before any reader
+        optimizer.register_step_post_hook(self._after_step)
+        optimizer.register_load_state_dict_post_hook(lambda _: self.common_model.forget())
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the optimizer takes local steps, and no other has taken over its parameters."""
+        return self._workers.has_rounds and not (self._is_superseded or Connection.is_in_use)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this rank is in a call that waits for the other workers."""
+        return self._is_reading or self._workers.guard.held_since is not None
+
+    # ------------------------------------------------------------------ a backward pass
+
+    def before_backward(self) -> None:
+        self.bad_steps.before_backward()
+
+    @without_autocast()
+    def after_backward(self) -> None:
+        self.bad_steps.after_backward()
+        self._script.has_shown_nan |= self.bad_steps.is_due
+        self._unaveraged.compare()
+
+    # ------------------------------------------------------------------ a step
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._is_stepping = self._workers.engine.begin_step()
+        if not self._is_stepping:
+            return
+        self._script.watchdog.steps += 1
+        self._script.hide()
+        if self._master_copies is not None:
+            with self._between_steps():
+                self._master_copies.make_identical(optimizer, self._script.trained)
+            self._master_copies = None
+        if not self._workers.has_rounds:
+            return
+        self._claim_parameters()
+        self._update.begin_step()
+        self.common_model.before_step()
+        has_closure = any(map(callable, (*args[1:], *kwargs.values())))
+        self._ends_skip = self.bad_steps.is_due
+        if self._ends_skip:
+            self.bad_steps.skip_update()
+        elif not has_closure:
+            self._check_gradients()
+
+    def _check_gradients(self) -> None:
+        """Check what no backward pass has, and after a bad step wait for the other ranks' word."""
+        bad_steps = self.bad_steps
+        is_known = False
+        if not bad_steps.has_seen_backward:
+            is_known = bool(vars(self.optimizer).get("found_inf"))  # to the scalers of all ranks
+            bad_steps.clear(is_reported=not is_known)
+        elif self._script.has_shown_nan:  # clipping may have spread it from another optimizer
+            bad_steps.clear(is_reported=False)
+        if bad_steps.is_alert and not is_known:
+            self._report(waits=True)
+            self._ends_skip = bad_steps.is_due and bad_steps.skip_update()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def _after_step(self, *_: Any) -> None:
+        if not self._is_stepping:
+            return
+        self._steps += 1
+        self._script.note_step(self.number, is_first=self._steps == 1)
+        if not self._workers.has_rounds:
+            self.common_model.note_equal()
+            return
+        has_waited = self._ends_skip or not self.bad_steps.is_alert
+        self.bad_steps.after_step(self._ends_skip)
+        if self._steps == 1 or not (has_waited or self.bad_steps.is_due):
+            self._report(waits=True)
+        elif self._steps % self._interval == 0 and not self.bad_steps.is_alert:
+            self._report(waits=False)
+        self._follow_buffer_rule()
+        self._obstacle = self._obstacle or self._workers.route.obstacle()
+        if self._obstacle or not self._job.options.has_local_steps:
+            self._fall_back()
+        else:
+            self._refresh_common_model()
+
+    def _claim_parameters(self) -> None:
+        """Tell the others which parameters this optimizer trains, and find those that none does."""
+        script = self._script
+        held = self._workers.inventory.shared()
+        if held is not self._held or self._is_superseded:
+            self._held = held
+            self._is_superseded = False
+            script.trained.update(dict.fromkeys(held.values()))
+            for other in list(script.listeners):
+                if other is not self:
+                    other.yield_parameters(set(map(id, held.values())))
+            for common_model in list(script.common_models):
+                if common_model is not self.common_model:
+                    common_model.retire_if_within(held.values())
+        if self._known_trained != len(script.trained):
+            self._known_trained = len(script.trained)
+            candidates = [p for p in self._averaged_parameters() if p not in script.trained]
+            self._unaveraged = obstacles.UnaveragedParameters(candidates)
+
+    def _averaged_parameters(self) -> list[Tensor]:
+        """Return the other parameters that the plain library would keep equal on all ranks."""
+        workers = self._workers
+        if workers.route.averages_whole_model:
+            return list(workers.inventory.untrained().values())
+        if any(True for model in self.optimizer.models for _ in model.parameters()):
+            return []
+        # The optimizer holds no parameter of any module, so it may hold their master copies.
+        return [p for module in self._script.trained_modules for p in module.parameters()]
+
+    def yield_parameters(self, held: set[int]) -> None:
+        """Stop checking gradients, if a later optimizer holds all parameters of this one."""
+        self._is_superseded |= held.issuperset(map(id, self._workers.parameters().tensors))
+
+    # ------------------------------------------------------------------ reports
+
+    def _report(self, waits: bool) -> None:
+        """Send this rank's report, and read the oldest; if it ``waits``, read all of them."""
+        if self._is_paused:
+            return
+        follows_ddp = self._workers.route.broadcasts_buffers()
+        report = Report(
+            has_bad_gradient=self.bad_steps.take_report(),
+            has_communicated=self._update.has_communicated,
+            trains_unaveraged=self._unaveraged.are_trained,
+            buffers=self._buffers.checksum() if follows_ddp else 0,
+        )
+        self._reports.append(self._channel.start_gather(report))
+        is_bad = False
+        while len(self._reports) > (0 if waits or is_bad else _IN_FLIGHT) and not self._is_paused:
+            is_bad |= self._read(self._reports.popleft())
+        if waits or is_bad:
+            self.bad_steps.is_alert = is_bad
+        if is_bad:
+            self.common_model.statistics.repair()
+            self.bad_steps.is_due = self.may_skip()
+
+    def _read(self, message: Message) -> bool:
+        """Draw the conclusions from all ranks' reports; tell whether one had a bad gradient."""
+        with self._reading():
+            reports = Report(*message().T.tolist())
+        if not all(reports.is_present):
+            self._is_paused = True
+            return False
+        self._buffers.may_differ = len(set(reports.buffers)) > 1 or self._steps <= 1
+        if any(reports.has_communicated):
+            self._obstacle = obstacles.COMMUNICATES
+        elif any(reports.trains_unaveraged):
+            self._obstacle = obstacles.UNAVERAGED
+        if any(reports.has_bad_gradient):
+            say_on_rank_0(
+                f"By step {self._workers.clock}, rank {reports.has_bad_gradient.index(1)} had a "
+                "gradient that was not finite, and has dropped it. All ranks skip one of the next "
+                "steps in its place, whose gradients are NaN. Further ones are not reported.",
+                topic="bad step",
+            )
+        return any(reports.has_bad_gradient)
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        with patched(self, _is_reading=True):
+            yield
+
+    def _follow_buffer_rule(self) -> None:
+        rule = self._workers.route.broadcasts_buffers()
+        self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
+        if rule and self._buffers.may_differ:
+            with self._reading():
+                self._buffers.broadcast(self._channel.transport)
+
+    # ------------------------------------------------------------------ the common model
+
+    def _refresh_common_model(self) -> None:
+        """Give it the values of this step; what takes a message is refreshed only at times."""
+        statistics = self.common_model.statistics
+        shortest = _IN_FLIGHT * self._interval
+        interval = max(shortest, min(self._steps * _STALE_SHARE, _LONGEST_INTERVAL))
+        is_due = self._steps == 1 or self._steps >= self._refreshed_at + interval
+        if is_due:
+            self._refreshed_at = self._steps
+        if is_due and not self._is_paused:
+            with self._reading():
+                statistics.send(self._steps)
+                if self._steps == 1:
+                    statistics.receive()
+        self._follow_weights(is_due)
+
+    def after_loading_workers(self) -> None:
+        """Follow a checkpoint with the weights of all workers, as the best one; collective."""
+        if self.is_active and self._steps:
+            self.common_model.forget()
+            self._follow_weights(is_due=True)
+            if not self.common_model.has_values:
+                self.use_true_mean()
+
+    def _follow_weights(self, is_due: bool) -> None:
+        workers = self._workers
+        self.common_model.after_step(workers.common_values(), workers.clock, self._steps, is_due)
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def use_true_mean(self) -> None:
+        """Let the true mean be the common model until the next step; collective."""
+        workers = self._workers
+        common_model = self.common_model
+        is_wanted = self.is_active and workers.method.exact_mean and not self._is_paused
+        if not (is_wanted and common_model.lacks_mean):
+            return
+        self._script.watchdog.steps += 1
+        common_model.hide()
+        workers.handshake(Call.AVERAGED)
+        with workers.guard.hold():
+            x = workers.parameters()
+            x.load()
+            mean = x.like([row.clone() for row in x.rows])
+            Pipeline(transfers(workers.transport, mean, None), workers.transport.window).wait()
+            common_model.statistics.send(self._steps)
+            common_model.statistics.receive()
+        common_model.use_mean(mean.rows)
+
+    # ------------------------------------------------------------------ identical workers
+
+    def _fall_back(self) -> None:
+        """Go on with the identical workers of quantized gradients; collective."""
+        workers = self._workers
+        self._job.fall_back(self._obstacle)
+        self.common_model.statistics.repair()
+        shares_work = self._obstacle == obstacles.COMMUNICATES and workers.engine.lr() > 0
+        if shares_work and not obstacles.workers_differ(workers):
+            workers.declare_identical()  # a rank's state is that of its share, and has no mean
+        with self._between_steps():
+            self.optimizer.set_method(self._job.options.method)
+        if self._obstacle == obstacles.UNAVERAGED:
+            self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
+        self._obstacle = ""
+        self.common_model.note_equal()
+
+    def _between_steps(self) -> Any:
+        """Return a block for calls that refuse to run in a step hook, where ours are safe."""
+        return patched(self.optimizer, _is_stepping=False)
+
+    # ------------------------------------------------------------------ hvd.join()
+
+    def before_join(self) -> None:
+        """Tell the ranks that still have data to send no more reports."""
+        self.common_model.statistics.repair()
+        if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
+            self._drain()
+        elif not self._is_paused:
+            self._reports.append(self._channel.start_gather(Report(is_present=0)))
+
+    def after_join(self, steps: list[int]) -> None:
+        """Go on together, given the ``steps_taken`` of all ranks; collective."""
+        if len(set(steps)) == 1:
+            self._drain()
+        else:
+            self._channel.close()
+            self._channel = Channel(self._connect)
+            self._reports.clear()
+            self.common_model.statistics.restart()
+            self._steps = max(steps)
+            self._refreshed_at = 0
+            self.bad_steps.after_step(ends_skip=True)
+            self.bad_steps.is_alert = False
+        self._is_paused = False
+
+    @property
+    def steps_taken(self) -> int:
+        """The steps that this rank has taken with the optimizer."""
+        return self._steps
+
+    def _drain(self) -> None:
+        while self._reports:
+            self._reports.popleft()()
+        self.common_model.statistics.receive()
+
+
+def _ranks_of_worker(workers: Any) -> set[int]:
+    *inside, across = workers.transport.levels()
+    parts = [each for each in (*inside, workers.shards) if each.size > 1]
+    return {across.job_ranks[across.rank], *(rank for each in parts for rank in each.job_ranks)}

@@ -1,0 +1,72 @@
+"""The common model: values that all workers hold between two steps, without a further message.
+
+One-bit streaming has its reference copy. Any other method that averages over all workers can keep
+the mean that its rounds compute anyway. Gossip has neither.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from torch import Tensor
+
+from consensus_opt.methods import Method
+from consensus_opt.methods.steering_state import Reading
+from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import model_compressor
+
+
+class CommonValues(NamedTuple):
+    """The common model after one step; it is valid until the next one.
+
+    Attributes:
+        x: The parameters.
+        rows: Returns their common values, or None if the method has none at present.
+        age: The number of latest steps of which the values know nothing, not even a write.
+        lag: About how many steps of training they are behind the workers' mean.
+    """
+
+    x: Buckets
+    rows: Callable[[], list[Tensor] | None]
+    age: int = 0
+    lag: float = 0.0
+
+
+def keeps_mean(method: Method) -> bool:
+    """Tell whether a method's common model is the mean of its latest round, which takes a copy."""
+    return method.topology is None and model_compressor(method.compress) is None
+
+
+class LatestMean:
+    """The mean of the latest round, and before the first round the workers' starting point.
+
+    It is not saved, because no step depends on it.
+
+    Attributes:
+        is_wanted: Whether rounds keep it.
+        clock: The step of that round.
+    """
+
+    def __init__(self) -> None:
+        self.is_wanted = False
+        self.clock = 0
+        self._store = BufferStore()
+
+    def of(self, method: Method, x: Buckets) -> Buckets | None:
+        """Return the mean of these parameters if it is kept; a new one has their own values."""
+        return self._store.get("mean", x) if self.is_wanted and keeps_mean(method) else None
+
+    def reset(self, clock: int) -> None:
+        """Free the mean, which does not belong to the weights of this step."""
+        self.clock = clock
+        self._store = BufferStore()
+
+
+def steps_behind(reading: Reading | None) -> float:
+    """Return the distance of the reference copy from the workers' mean, in lengths of an update."""
+    if reading is None or not reading.step:
+        return 0.0
+    return math.sqrt(max(0.0, reading.lag**2 - reading.distance**2)) / reading.step
