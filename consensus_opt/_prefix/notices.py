@@ -81,8 +81,8 @@ class Logs:
         if others:
             sent = Quantity(sum(each.figures()["bytes_sent"] for each in others), "B")
             say_on_rank_0(
-                f"The script made {len(others)} further optimizers before its last one, with which "
-                f"this process sent {sent.render(prec=2)}."
+                f"The log leaves out {len(others)} of the script's optimizers, with which this "
+                f"process sent {sent.render(prec=2)}."
             )
         last.is_muted = False
         last.finish()

@@ -1,7 +1,8 @@
 """DDP's rule for the buffers that are no running statistics: all ranks get rank 0's values.
 
 DDP broadcasts them in every forward pass. Here the ranks compare a checksum in the background, and
-send buffers only while they differ. Each checksum covers another section of a large buffer.
+send buffers only while they differ. Each checksum covers another section of a large buffer. A rank
+that has written a buffer waits for the next checksums, so a write on all ranks has no such delay.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ class BroadcastBuffers:
         self._modules: list[Any] = []
         self._is_shared: dict[tuple[int, str], bool] = {}  # by module and name
         self._turn = 0
+        self._versions: list[tuple[int, int]] = []
+        self._was_written = True
 
     def _slots(self) -> Iterator[tuple[tuple[int, str], Tensor]]:
         """Yield the buffers anew each time, because modules replace them and register more."""
@@ -52,6 +55,17 @@ class BroadcastBuffers:
                     self._is_shared[key] = not (is_counter or is_statistic(module, name))
                 if self._is_shared[key] and buffer is not None:
                     yield key, buffer
+
+    def take_new_write(self) -> bool:
+        """Tell whether the script has written a buffer since the last call, but not before that."""
+        versions = [
+            (id(each), 0 if each.is_inference() else each._version) for _, each in self._slots()
+        ]
+        is_written = versions != self._versions
+        is_new = is_written and not self._was_written
+        self._versions = versions
+        self._was_written = is_written
+        return is_new
 
     def checksum(self) -> Tensor | int:
         """Return a checksum of the next section of each buffer, on their device."""

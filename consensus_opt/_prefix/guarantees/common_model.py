@@ -227,8 +227,11 @@ class CommonModel:
             common: Tensor | None = row.view(own.shape)
             if write is Write.ROUTINE:
                 common = None if self._has_new_writes else constrained(row.view(own.shape), own)
-            if common is not None:
-                found.append((tensor, common))
+            if common is None:
+                continue
+            if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
+                common = torch.where(own.isfinite(), common.to(own), own)
+            found.append((tensor, common))
         if Write.NEW not in self._writes.find(self.statistics.age(self._step)).values():
             found += self.statistics.common_values()
         return found
@@ -237,8 +240,6 @@ class CommonModel:
         assert self._swapped is not None
         place = storage_of(tensor)
         own = place.clone()
-        if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
-            common = torch.where(own.isfinite(), common.to(own), own)
         overwrite(place, common)
         self._swapped.append(_Swapped(tensor, common, own))
         self._set_aside[id(tensor)] = own

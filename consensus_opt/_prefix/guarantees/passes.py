@@ -103,7 +103,10 @@ class Passes:
             return False
         if self._is_evaluating and size != self._teachers_sizes.get(kind):
             return False  # the last batch of an evaluation is smaller than the others
-        return kind.is_in_training_mode or size <= self._batch_size or not self._batch_size
+        if kind.is_in_training_mode:  # a generator's batch may be larger, and all batches may vary
+            usual = self._teachers_sizes.get(kind, size)
+            return size <= max(usual, self._batch_size) or usual < self._batch_size
+        return size <= self._batch_size or not self._batch_size
 
     def note_backward(self) -> None:
         """Take note that the latest passes were for training, whatever they looked like."""

@@ -127,7 +127,7 @@ class ScriptHooks:
                 each.retire()
             elif self.passes.sees_training:
                 each.show()
-            elif each.is_enabled:
+            elif each.has_values:
                 say_on_rank_0(_UNSEEN)
 
     # ------------------------------------------------------------------ forward passes

@@ -59,6 +59,7 @@ class Report(NamedTuple):
     has_bad_gradient: Any = 0
     has_communicated: Any = 0
     trains_unaveraged: Any = 0
+    has_written_buffer: Any = 0
     buffers: Any = 0
 
 
@@ -244,12 +245,16 @@ class Supervisor:
             has_bad_gradient=self.bad_steps.take_report(),
             has_communicated=self._update.has_communicated,
             trains_unaveraged=self._unaveraged.are_trained,
+            has_written_buffer=follows_ddp and self._buffers.take_new_write(),
             buffers=self._buffers.checksum() if follows_ddp else 0,
         )
-        self._reports.append(self._channel.start_gather(report))
+        message = self._channel.start_gather(report)
+        self._reports.append(message)
         is_bad = False
         while len(self._reports) > (0 if waits or is_bad else _IN_FLIGHT) and not self._is_paused:
             is_bad |= self._read(self._reports.popleft())
+        if report.has_written_buffer:  # only if all ranks have, do all of them read this one now
+            self._buffers.may_differ |= all(self._wait_for(message).has_written_buffer)
         if waits or is_bad:
             self.bad_steps.is_alert = is_bad
         if is_bad:
@@ -258,8 +263,7 @@ class Supervisor:
 
     def _read(self, message: Message) -> bool:
         """Draw the conclusions from all ranks' reports; tell whether one had a bad gradient."""
-        with self._reading():
-            reports = Report(*message().T.tolist())
+        reports = self._wait_for(message)
         if not all(reports.is_present):
             self._is_paused = True
             return False
@@ -276,6 +280,10 @@ class Supervisor:
                 topic="bad step",
             )
         return any(reports.has_bad_gradient)
+
+    def _wait_for(self, message: Message) -> Report:
+        with self._reading():
+            return Report(*message().T.tolist())
 
     @contextmanager
     def _reading(self) -> Iterator[None]:

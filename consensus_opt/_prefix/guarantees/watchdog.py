@@ -3,7 +3,8 @@
 A thread looks at the training thread every few seconds. A rank that stays in one of these two
 places says so in the job's store, and reads what the others have said. Two ranks are in a deadlock
 if the first has begun more steps than the second, and the second more calls on a group of both.
-A rank that evaluates, saves or sleeps says nothing, however long that takes.
+So is a job whose ranks all wait in the script's next call, if that is a barrier on one rank and an
+all-reduce on another. A rank that evaluates, saves or sleeps says nothing, however long that takes.
 """
 
 from __future__ import annotations
@@ -34,8 +35,15 @@ _CONFIRMING_POLLS = 6
 """A deadlock has to be found so many times in a row: the store may hold an earlier state."""
 _TORCH = str(Path(torch.__file__).parent)
 _DISTRIBUTED = os.path.join(_TORCH, "distributed")
+_COLLECTIVES = os.path.join(_DISTRIBUTED, "distributed_c10d.py")
+_PAIRED = ("send", "recv")
 _PACKAGE = str(Path(__file__).parents[2])
 _LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_ADVICE = (
+    "The script has decided differently on these ranks, by something that differs under local "
+    "steps, such as the norm of its gradients or its moving average of the weights. Identical "
+    "workers decide alike: write consensus-opt run --method quantized_gradients"
+)
 
 
 class Wait(NamedTuple):
@@ -46,12 +54,14 @@ class Wait(NamedTuple):
         steps: The calls of this package that it has begun.
         calls: The script's calls that it has begun, by group.
         place: The line of the script.
+        collective: The name of torch's collective call in which it waits, if there is one.
     """
 
     is_ours: bool
     steps: int
     calls: dict[str, int]
     place: str
+    collective: str = ""
 
 
 class Watchdog:
@@ -109,7 +119,8 @@ class Watchdog:
         if not (is_ours or self._is_in_scripts_call(stack)):
             return None
         calls = {name: each.begun for name, each in self._collectives.counts().items()}
-        return Wait(is_ours, self.steps, calls, _place(stack))
+        name = frame.f_code.co_name if frame.f_code.co_filename == _COLLECTIVES else ""
+        return Wait(is_ours, self.steps, calls, _place(stack), "" if name in _PAIRED else name)
 
     def _is_in_scripts_call(self, stack: list[tuple[str, int]]) -> bool:
         """A call of NCCL returns at once, and the script then waits anywhere for its GPU."""
@@ -124,22 +135,42 @@ class Watchdog:
         self._store.set(self._keys[self._rank], json.dumps(own))
         if not self._store.check(self._keys):
             return ""
-        for rank, text in enumerate(self._store.multi_get(self._keys)):
-            if text and rank != self._rank:
-                pair = [(self._rank, own), (rank, Wait(*json.loads(text)))]
-                ours, scripts = sorted(pair, key=lambda each: not each[1].is_ours)
-                if are_in_deadlock(ours[1], scripts[1]):
-                    return _describe(*ours, *scripts)
-        return ""
+        texts = self._store.multi_get(self._keys)
+        return find_deadlock(self._rank, [Wait(*json.loads(t)) if t else None for t in texts])
 
 
-def are_in_deadlock(ours: Wait, scripts: Wait) -> bool:
+def find_deadlock(rank: int, waits: list[Wait | None]) -> str:
+    """Describe a deadlock of this rank, given where each rank waits; empty if there is none."""
+    own = waits[rank]
+    for other, wait in enumerate(waits):
+        if own is None or wait is None:
+            continue
+        if _wait_for_each_other(own, wait):
+            return _describe_step(rank, own, other, wait)
+        if _wait_for_each_other(wait, own):
+            return _describe_step(other, wait, rank, own)
+        if all(waits) and _are_mismatched(own, wait):
+            return (
+                f"rank {rank} waits in {own.collective}, at {own.place}, and rank {other} waits in "
+                f"{wait.collective}, at {wait.place}. {_ADVICE}"
+            )
+    return ""
+
+
+def _wait_for_each_other(ours: Wait, scripts: Wait) -> bool:
     """Tell whether each of two ranks waits in a call that the other has not entered."""
     if not ours.is_ours or scripts.is_ours or ours.steps <= scripts.steps:
         return False
     return any(
         count > ours.calls.get(group, _unknown(group)) for group, count in scripts.calls.items()
     )
+
+
+def _are_mismatched(first: Wait, second: Wait) -> bool:
+    """Tell whether the same call of the script is another collective on each of two ranks."""
+    if first.is_ours or second.is_ours or first.calls != second.calls:
+        return False
+    return bool(first.collective and second.collective) and first.collective != second.collective
 
 
 def _unknown(group: str) -> float:
@@ -155,14 +186,11 @@ def _place(stack: list[tuple[str, int]]) -> str:
     return f"{file}:{line} ({linecache.getline(file, line).strip()})"
 
 
-def _describe(first: int, ours: Wait, second: int, scripts: Wait) -> str:
+def _describe_step(first: int, ours: Wait, second: int, scripts: Wait) -> str:
     return (
         f"rank {first} waits for the other workers in the optimizer's step, at {ours.place}, and "
         f"rank {second} waits in a collective call that rank {first} has not entered, at "
-        f"{scripts.place}. The script has decided differently on these ranks, by something that "
-        "differs under local steps, such as the norm of its gradients or its moving average of the "
-        "weights. Identical workers decide alike: write consensus-opt run --method "
-        "quantized_gradients"
+        f"{scripts.place}. {_ADVICE}"
     )
 
 
