@@ -54,14 +54,21 @@ class Wrapper(torch.optim.Optimizer):
                 own["_is_stepping"] = True
                 if "found_inf" in own and own["_scaled"] is None:  # subclasses come here twice
                     own["_scaled"] = ScaledStep(self, self._inner)
-                return hooked(self, *arguments, **keywords)
+                result = hooked(self, *arguments, **keywords)
             except BaseException:
                 forget(self)
                 raise
             finally:
                 own.update(_scaled=None, _is_stepping=False)
+            if "_deferred" in own:
+                own.pop("_deferred")()
+            return result
 
         return step
+
+    def _defer(self, action: Callable[[], None]) -> None:
+        """Run this after the present step and all of its hooks, so that it may add hooks."""
+        vars(self)["_deferred"] = action
 
     @property
     def inner(self) -> torch.optim.Optimizer:

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from consensus_opt._prefix.guarantees.statistics import Statistics
 from consensus_opt._prefix.guarantees.weights import Weights, storage_of
-from consensus_opt._prefix.guarantees.writes import ScriptWrites, Write, constrained
+from consensus_opt._prefix.guarantees.writes import ScriptWrites, Written, constrained
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.modes import Modes
@@ -217,22 +217,26 @@ class CommonModel:
         self, source: CommonValues, values: list[Tensor], age: int
     ) -> list[tuple[Tensor, Tensor]]:
         """Return the tensors whose common values hide no write of the script, with those values."""
-        writes = self._writes.find(age)
+        writes = self._writes.find()
+        latest = min((each.steps for each in writes.values()), default=0)
+        # Behind a routine write another may hide, as when a script copies in its moving average.
+        has_other_write = self._has_new_writes or latest == 0
+        are_all_routine = all(each.is_routine for each in writes.values())
         found = []
         for tensor, row in zip(self.weights.tensors(source.x), values, strict=True):
             own = storage_of(tensor)
-            write = writes.get(id(tensor), Write.NEW)
-            if own.numel() != row.numel() or write is Write.NEW:
+            written = writes.get(id(tensor), Written())
+            if own.numel() != row.numel() or written.steps <= age:
                 continue
-            common: Tensor | None = row.view(own.shape)
-            if write is Write.ROUTINE:
-                common = None if self._has_new_writes else constrained(row.view(own.shape), own)
-            if common is None:
-                continue
+            common = unconstrained = row.view(own.shape)
+            if written.is_routine:
+                common = constrained(unconstrained, own)
+                if has_other_write or (are_all_routine and common is unconstrained):
+                    continue
             if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
                 common = torch.where(own.isfinite(), common.to(own), own)
             found.append((tensor, common))
-        if Write.NEW not in self._writes.find(self.statistics.age(self._step)).values():
+        if latest > self.statistics.age(self._step):
             found += self.statistics.common_values()
         return found
 

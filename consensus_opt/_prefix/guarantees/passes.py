@@ -81,7 +81,7 @@ class Passes:
         self._is_evaluating = not is_teaching
         if is_teaching:
             return self._train(size) if has_gradients else Purpose.TEACHING
-        self._evaluates_with_gradients &= has_gradients
+        self._evaluates_with_gradients &= has_gradients or is_training
         return Purpose.EVALUATION
 
     def _may_train_in_eval_mode(self) -> bool:

@@ -150,7 +150,7 @@ class Supervisor:
         self._script.watchdog.steps += 1
         self._script.hide()
         if self._master_copies is not None:
-            with self._between_steps():
+            with patched(optimizer, _is_stepping=False):  # no other hook has run yet
                 self._master_copies.make_identical(optimizer, self._script.trained)
             self._master_copies = None
         if not self._workers.has_rounds:
@@ -197,7 +197,7 @@ class Supervisor:
         self._follow_buffer_rule()
         self._obstacle = self._obstacle or self._workers.route.obstacle()
         if self._obstacle or not self._job.options.has_local_steps:
-            self._fall_back()
+            self.optimizer._defer(self._fall_back)
         else:
             self._refresh_common_model()
 
@@ -240,7 +240,7 @@ class Supervisor:
         """Send this rank's report, and read the oldest; if it ``waits``, read all of them."""
         if self._is_paused:
             return
-        follows_ddp = self._workers.route.broadcasts_buffers()
+        follows_ddp = bool(self._workers.route.broadcasts_buffers())
         report = Report(
             has_bad_gradient=self.bad_steps.take_report(),
             has_communicated=self._update.has_communicated,
@@ -349,6 +349,8 @@ class Supervisor:
 
     # ------------------------------------------------------------------ identical workers
 
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
     def _fall_back(self) -> None:
         """Go on with the identical workers of quantized gradients; collective."""
         workers = self._workers
@@ -357,16 +359,11 @@ class Supervisor:
         shares_work = self._obstacle == obstacles.COMMUNICATES and workers.engine.lr() > 0
         if shares_work and not obstacles.workers_differ(workers):
             workers.declare_identical()  # a rank's state is that of its share, and has no mean
-        with self._between_steps():
-            self.optimizer.set_method(self._job.options.method)
+        self.optimizer.set_method(self._job.options.method)
         if self._obstacle == obstacles.UNAVERAGED:
             self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
         self._obstacle = ""
         self.common_model.note_equal()
-
-    def _between_steps(self) -> Any:
-        """Return a block for calls that refuse to run in a step hook, where ours are safe."""
-        return patched(self.optimizer, _is_stepping=False)
 
     # ------------------------------------------------------------------ hvd.join()
 

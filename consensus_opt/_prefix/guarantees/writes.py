@@ -10,9 +10,9 @@ The checksums are those of ``rounds/probes.py``. They stay on the device until a
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import Enum, auto
 from itertools import islice
 from operator import is_
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -25,16 +25,24 @@ _SCALAR = 16
 """A tensor of at most so many values, such as a temperature, may reach its bound only at times."""
 _MEMORY = 6
 _SCALARS_MEMORY = 200
-"""A write is routine if another one came at most so many steps before it."""
+"""Writes belong to one series if at most so many steps lie between them."""
+_ROUTINE = 2
+"""A write is routine after so many earlier ones in its series."""
+_BEYOND_BOUND = 16
+"""If so many common values exceed a bound, then each worker has some at it, and so knows it."""
 _NEVER = 1e6
 
 
-class Write(Enum):
-    """What the script has done to a tensor."""
+class Written(NamedTuple):
+    """What the script has done to a tensor; by default, it has just written it.
 
-    NONE = auto()
-    ROUTINE = auto()
-    NEW = auto()
+    Attributes:
+        is_routine: Whether it writes the tensor again and again.
+        steps: The steps since its last write that was not routine.
+    """
+
+    is_routine: bool = False
+    steps: float = 0
 
 
 class ScriptWrites:
@@ -45,6 +53,7 @@ class ScriptWrites:
         self._addresses: list[int] = []
         self._searched = Searched([])
         self._sums: Tensor | None = None
+        self._versions: list[int] = []
 
     def note(self, tensors: Sequence[Tensor]) -> None:
         """Take the present values as those to compare with."""
@@ -55,6 +64,7 @@ class ScriptWrites:
             self._sums = None
             return
         self._sums = self._checksums()
+        self._versions = [each._version for each in ordered]
         if not are_same or self._since_any.shape != self._sums.shape:
             self._forget_writes(self._sums)
 
@@ -68,6 +78,7 @@ class ScriptWrites:
     def _forget_writes(self, sums: Tensor) -> None:
         self._since_any = torch.full_like(sums, _NEVER)  # in steps, for each searched view
         self._since_new = torch.full_like(sums, _NEVER)
+        self._series = torch.zeros_like(sums)  # the writes so far in the present one
         memory = [_SCALARS_MEMORY if each.numel() <= _SCALAR else _MEMORY for each in self._tensors]
         self._memory = start_copy_to_device(np.repeat(memory, self._views()), sums.device)
 
@@ -90,38 +101,44 @@ class ScriptWrites:
         if self._sums is None:
             return
         is_changed = self._changed()
-        is_new = is_changed & (self._since_any >= self._memory)
+        self._since_new.add_(1).masked_fill_(is_changed & (self._series < _ROUTINE), 1)
+        # A clamp seldom changes a tensor, but raises its version each time.
+        has_new_version = [t._version != v for t, v in zip(self._tensors, self._versions, strict=True)]
+        if any(has_new_version):
+            of_views = np.repeat(has_new_version, self._views())
+            is_changed |= start_copy_to_device(of_views, is_changed.device)
         self._since_any.add_(1).masked_fill_(is_changed, 0)
-        self._since_new.add_(1).masked_fill_(is_new, 0)
+        self._series.add_(is_changed).masked_fill_(self._since_any >= self._memory, 0)
         self._sums = None
 
-    def find(self, age: int) -> dict[int, Write]:
-        """Return by ``id`` what was written since the last step, or ``age`` steps before it."""
+    def find(self) -> dict[int, Written]:
+        """Return what has happened to each tensor, by its ``id``."""
         if self._sums is None:
-            return dict.fromkeys(map(id, self._tensors), Write.NEW)
-        counts = self._views()
-        is_changed = self._changed()
-        is_new = (is_changed & (self._since_any >= self._memory)) | (self._since_new < age)
-        levels = iter(torch.where(is_new, 2, is_changed.long()).tolist())
-        found = (max(islice(levels, count), default=2) for count in counts)
-        kinds = list(Write)
-        return {id(each): kinds[level] for each, level in zip(self._tensors, found, strict=True)}
+            return dict.fromkeys(map(id, self._tensors), Written())
+        is_routine = self._series >= _ROUTINE
+        steps = self._since_new.masked_fill(self._changed() & ~is_routine, 0)
+        of_views = iter(torch.stack([is_routine.to(steps), steps], dim=1).tolist())
+        found = {}
+        for tensor, count in zip(self._tensors, self._views(), strict=True):
+            are_routine, all_steps = zip(*islice(of_views, count), strict=True)
+            found[id(tensor)] = Written(any(are_routine), min(all_steps))
+        return found
 
 
-def constrained(common: Tensor, own: Tensor) -> Tensor | None:
-    """Return the common values of a tensor with a routine write, or None if that is no constraint.
+def constrained(common: Tensor, own: Tensor) -> Tensor:
+    """Return the common values of a tensor with a routine write, within its constraint.
 
-    A mask leaves zeros, and a clamp leaves several values at a bound.
+    A mask leaves zeros, and a clamp leaves several values at a bound. Without a sign of either,
+    the result is ``common`` itself.
     """
     if not own.numel() or own.is_complex():
-        return None
-    is_scalar = own.numel() <= _SCALAR
+        return common
     lowest, highest = own.aminmax()
-    is_zero = own == 0
-    has_floor = bool((own == lowest).sum() > 1)
-    has_ceiling = bool((own == highest).sum() > 1)
-    if not (is_scalar or has_floor or has_ceiling or is_zero.any()):
-        return None
-    values = common.to(own).masked_fill(is_zero, 0)
-    values = values.clamp_(min=lowest) if has_floor else values
-    return values.clamp_(max=highest) if has_ceiling else values
+    values = common
+    if lowest < 0 < highest and (own == 0).any():
+        values = values.to(own).masked_fill(own == 0, 0)
+    if (own == lowest).sum() > 1 and (common.to(own) < lowest).sum() >= _BEYOND_BOUND:
+        values = values.to(own).clamp(min=lowest)
+    if (own == highest).sum() > 1 and (common.to(own) > highest).sum() >= _BEYOND_BOUND:
+        values = values.to(own).clamp(max=highest)
+    return values

@@ -1,0 +1,95 @@
+"""Unedited scripts with drawn habits, each run plain and under ``consensus-opt run --method``.
+
+``CONSENSUS_OPT_LONG=1`` draws many more.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from tests.differential.habits.scripts import FALLBACKS, Outcome, Script, draw
+from tests.support.launchers import launch
+from tests.support.thoroughness import LONG, time_limit
+
+JOBS: dict[str, tuple[str, dict[str, int]]] = {
+    "torch": ("torchrun", {"DDP": 9, "FSDP2": 4}),
+    "horovod": ("horovodrun-gloo", {"Horovod": 7}),
+    "deepspeed": ("torchrun", {f"ZeRO {stage}": 2 for stage in range(4)}),
+    "frameworks": ("torchrun", {"Accelerate": 3, "Trainer": 4, "Lightning": 4}),
+}
+"""For each job its launcher, and the number of scripts for each engine in it."""
+CASES = [
+    pytest.param(
+        job,
+        engine,
+        seed,
+        marks=[getattr(pytest.mark, job)] if job in ("horovod", "deepspeed") else [],
+        id=f"{engine}-{seed}",
+    )
+    for job, (_, engines) in JOBS.items()
+    for engine, count in engines.items()
+    for seed in range(count + 12 * LONG)
+]
+
+
+@pytest.fixture(scope="module")
+def reports(request: pytest.FixtureRequest) -> Any:
+    """Return a function that runs the selected cases of a job, once."""
+    tests = [each for each in request.session.items if each.path == request.path]
+    chosen = [each.callspec.params for each in tests if hasattr(each, "callspec")]
+
+    @cache
+    def run(job: str) -> list[Any] | AssertionError:
+        cases = [f"{each['engine']}:{each['seed']}" for each in chosen if each["job"] == job]
+        env = {"HOROVOD_GLOO_TIMEOUT_SECONDS": "240", "TORCHDYNAMO_DISABLE": "1"}
+        with TemporaryDirectory() as folder:
+            worker = "tests.differential.habits.worker"
+            try:
+                return launch(JOBS[job][0], 4, worker, [folder, *cases], time_limit(540), env)
+            except AssertionError as error:
+                return error
+
+    return run
+
+
+@pytest.mark.parametrize(("job", "engine", "seed"), CASES)
+def test_a_script_ends_with_equal_decisions_and_near_its_plain_loss(
+    reports: Any, job: str, engine: str, seed: int
+) -> None:
+    if isinstance(found := reports(job), AssertionError):
+        raise found
+    script = draw(engine, seed)
+    plain, _ = found[0][f"{engine}:{seed}"][0]
+    ranks, fallbacks = zip(*(each[f"{engine}:{seed}"][1] for each in found), strict=True)
+    assert_are_as_expected(script, plain, list(ranks), set(fallbacks))
+
+
+def assert_are_as_expected(
+    script: Script, plain: Outcome, ranks: list[Outcome], fallbacks: set[bool]
+) -> None:
+    first = ranks[0]
+    stops_early = script.evaluator.endswith("early")
+    if script.update != "shares work late" or not stops_early:
+        assert fallbacks == {script.update in FALLBACKS}, script
+    # Identical workers keep their own statistics, as under the plain library.
+    has_one_model = not (script.has_batch_norm and True in fallbacks)
+    for other in ranks[1:]:
+        assert other.decisions == first.decisions, script
+        assert other.values == first.values, script
+        assert other.buffer == first.buffer, script
+        assert other.moving_average == pytest.approx(first.moving_average, rel=0.01), script
+        if has_one_model:
+            assert other.final == first.final, script
+        if has_one_model and script.evaluator != "rank 0":
+            assert other.results == first.results, script
+    if len(first.results) == len(plain.results):
+        assert first.buffer == plain.buffer, script
+    evaluated, loaded = first.best
+    assert loaded == pytest.approx(evaluated, rel=1e-6), script
+    tolerance = 0.1 if stops_early else 0.03  # it may stop at another step
+    assert first.final == pytest.approx(plain.final, rel=tolerance), script
+    assert first.moving_average == pytest.approx(plain.moving_average, rel=tolerance), script
