@@ -163,7 +163,7 @@ class PrefixedJob:
             if self.options.total_steps is not None:
                 optimizer.total_steps = self.options.total_steps
             return None
-        self._logs.add(optimizer.workers.monitor.log)
+        self._logs.add(optimizer.workers.monitor.log, optimizer.workers.diagnostics)
         supervisor = Supervisor(self, optimizer, connect, weights or Weights(optimizer.models))
         self.training.follow(optimizer, supervisor)
         return supervisor

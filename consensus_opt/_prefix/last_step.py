@@ -97,6 +97,11 @@ class _Progress:
 
     def _earlier_save(self) -> str:
         saves = self.saves
+        if saves.has_loaded and saves.other_model:
+            return (
+                f"The script loaded other weights after step {self.clock}. If it had saved them "
+                f"itself before that step, they are {saves.other_model} of that time, not the mean."
+            )
         if saves.last_step is None or saves.last_model == MEAN:
             return ""
         text = (

@@ -16,7 +16,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import model_compressor
+from consensus_opt.transports.compressors import ModelCompressor, model_compressor
 
 
 class CommonValues(NamedTuple):
@@ -48,20 +48,30 @@ class LatestMean:
     Attributes:
         is_wanted: Whether rounds keep it.
         clock: The step of that round.
+        dropped_reference: The reference copy that streaming has dropped at ``clock``, after a write.
+            It stays the common model until a round has made a new one.
     """
 
     def __init__(self) -> None:
         self.is_wanted = False
         self.clock = 0
+        self.dropped_reference: list[Tensor] | None = None
         self._store = BufferStore()
 
     def of(self, method: Method, x: Buckets) -> Buckets | None:
         """Return the mean of these parameters if it is kept; a new one has their own values."""
         return self._store.get("mean", x) if self.is_wanted and keeps_mean(method) else None
 
+    def keep_reference(self, compressor: ModelCompressor, x: Buckets, clock: int) -> None:
+        """Keep the reference copy that this compressor is about to drop, if it is wanted."""
+        if self.is_wanted and (rows := compressor.reference(x)) is not None:
+            self.dropped_reference = rows
+            self.clock = clock
+
     def reset(self, clock: int) -> None:
         """Free the mean, which does not belong to the weights of this step."""
         self.clock = clock
+        self.dropped_reference = None
         self._store = BufferStore()
 
 

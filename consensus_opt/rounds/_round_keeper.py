@@ -36,6 +36,9 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
 
+_AGREEMENT = 1
+"""After a write, the ranks take so many steps to agree on a new reference copy."""
+
 
 class _Replaced(NamedTuple):
     """What a load or a reset has replaced, and the other ranks of the node may still have."""
@@ -107,12 +110,16 @@ class RoundKeeper(Keeper):
         method = context.method
         x = context.participants(self.state.moved).x
         compressor = self.state.model_compressor
+        latest = context.latest_mean
+        age = self.state.clock - latest.clock
+        lag = steps_behind(self.monitor.reading)
+        if (dropped := latest.dropped_reference) is not None:
+            if compressor is None or compressor.reference(x) is None:
+                return CommonValues(x, lambda: dropped, age + _AGREEMENT + 1, lag)
+            latest.dropped_reference = None
         if compressor is not None and method.topology is None:
-            # After a write, the ranks take one step to agree on a new reference copy.
-            lag = steps_behind(self.monitor.reading)
-            return CommonValues(x, partial(compressor.reference, x), age=1, lag=lag)
-        mean = context.latest_mean.of(method, x) if self._has_stepped else None
-        age = self.state.clock - context.latest_mean.clock
+            return CommonValues(x, partial(compressor.reference, x), _AGREEMENT, lag)
+        mean = latest.of(method, x) if self._has_stepped else None
         cycle = (method.cycle - 1) * getattr(method.timing, "period", 1)
         rows = None if mean is None else mean.rows
         return CommonValues(x, lambda: rows, age + cycle, lag=age + cycle / 2)

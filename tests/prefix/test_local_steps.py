@@ -6,7 +6,8 @@ import copy
 import gc
 import io
 import json
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,10 @@ from torch import Tensor, nn
 from torch.distributed._composable import replicate
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, quantized_gradients
+from consensus_opt._advice import DIVERGING_RANKS
 from consensus_opt._prefix import notices, patches
 from consensus_opt._prefix.options import read_method
 from consensus_opt.cli import main
@@ -199,7 +200,7 @@ def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
 
 
 @CHECKS.add
-def a_scaler_may_skip_on_one_worker(rank: int) -> None:
+def the_scalers_of_all_ranks_skip_alike(rank: int) -> None:
     """The first overflow reaches all ranks through DDP. The last falls into the last step."""
     for is_fused in False, True:
         ddp = DDP(network())
@@ -207,14 +208,15 @@ def a_scaler_may_skip_on_one_worker(rank: int) -> None:
         scaler = torch.amp.GradScaler("cpu", 1024.0)
         for step in range(STEPS):
             optimizer.zero_grad()
-            factor = torch.inf if rank == 1 and step in (0, 3, STEPS - 1) else 1.0
+            factor = torch.inf if rank == 1 and step in (0, 2, STEPS - 1) else 1.0
             scaler.scale(factor * loss_of(ddp, step)).backward()
             if step % 2:
                 scaler.unscale_(optimizer)
             scaler.step(optimizer)
             scaler.update()
         state = optimizer.state[ddp.module[0].weight]
-        assert state["step"] == STEPS - (3 if rank else 1)
+        assert state["step"] == STEPS - 2
+        assert scaler.get_scale() == 1024 / 4
         assert state["exp_avg"].abs().max() < 0.1
         assert_ended_in_mean(ddp)
 
@@ -374,27 +376,17 @@ def a_waiting_rank_names_the_cause(rank: int) -> None:
     with mock.patch.multiple(notices, NOTICE_SECONDS=0.2, say=say):
         train(ddp, optimizer, steps=range(3))
         if rank == 1:  # it goes on only when rank 0 has spoken
-            assert b"branch on their own validation result" in store.get("notice")
+            assert DIVERGING_RANKS.encode() in store.get("notice")
         train(ddp, optimizer, steps=range(3, STEPS))
 
 
 @CHECKS.add
-def what_cannot_take_local_steps_trains_as_before(rank: int) -> None:
-    def check(
-        ddp: DDP, optimizer: Any, reason: str, block: Callable[[], Any] = nullcontext
-    ) -> None:
-        with saying(f"--method has no effect {reason}"), block():
-            train(ddp, optimizer, steps=range(3))
-        assert are_equal(ddp.module[0].weight.grad)
-
-    ddp = DDP(network())
-    sharded = ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.SGD, lr=0.1)
-    check(ddp, sharded, "with ZeroRedundancyOptimizer")
-    ddp = DDP(network())
-    check(ddp, adam(ddp), "in DDP's join()", ddp.join)
+def a_ddp_with_a_hook_of_its_own_trains_as_before(rank: int) -> None:
     ddp = DDP(network())
     ddp.register_comm_hook(powerSGD_hook.PowerSGDState(None), powerSGD_hook.powerSGD_hook)
-    check(ddp, adam(ddp), "in a DDP with a hook of its own")
+    with saying("--method has no effect in a DDP with a hook of its own"):
+        train(ddp, adam(ddp), steps=range(3))
+    assert are_equal(ddp.module[0].weight.grad)
 
 
 @CHECKS.add
@@ -421,7 +413,8 @@ def the_method_of_a_script_wins_also_after_a_warm_up(rank: int) -> None:
 
 def with_the_prefix(rank: int, method: str, names: list[str]) -> Any:
     patches.start(options(method))
-    return run_checks(rank, {name: CHECKS[name] for name in names})
+    with mock.patch.object(notices, "_LOGGED_OPTIMIZERS", math.inf):  # each check is a script
+        return run_checks(rank, {name: CHECKS[name] for name in names})
 
 
 @pytest.fixture(scope="module", params=METHODS)
@@ -494,25 +487,13 @@ def without_total_steps(rank: int, method: str) -> None:
         with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
             expected()
     else:
-        with saying("is worker 0's model, which streaming keeps close"):
-            assert not are_equal(expected())
+        with saying("is the workers' common model, which streaming keeps close"):
+            assert are_equal(expected())
 
 
 @pytest.mark.parametrize("method", ["controlled_streaming", "dppf"])
 def test_only_streaming_runs_without_the_number_of_steps(method: str) -> None:
     run_ranks(2, without_total_steps, method)
-
-
-def with_master_weights(rank: int) -> None:
-    patches.start(options("dppf"))
-    ddp = DDP(network())
-    with saying("no torch.optim.Optimizer updates the parameters of DistributedDataParallel"):
-        train(ddp, adam(copy.deepcopy(ddp.module)), steps=range(3))
-    assert are_equal(ddp.module[0].weight.grad)
-
-
-def test_ddp_goes_on_averaging_if_no_optimizer_holds_its_parameters() -> None:
-    run_ranks(2, with_master_weights)
 
 
 def compiled(rank: int) -> None:

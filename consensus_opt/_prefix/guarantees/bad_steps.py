@@ -91,6 +91,7 @@ class BadSteps:
         if self._workers.route.skip_update():
             return True
         self.clear(is_reported=False)
+        self._has_shown = False  # the backward pass of a closure is no sign of a skip
         self._workers.skip_update()
         return False
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from consensus_opt._prefix.guarantees.statistics import Statistics
 from consensus_opt._prefix.guarantees.weights import Weights, storage_of
-from consensus_opt._prefix.guarantees.writes import ScriptWrites, Written, constrained
+from consensus_opt._prefix.guarantees.writes import ScriptWrites, unwritten
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.modes import Modes
@@ -41,11 +41,15 @@ class Saves:
         usual: Which model a script gets before the last step.
         last_step: The step after which the script has last read the whole model, as to save it.
         last_model: Which model it got then.
+        other_model: The latest one that it got which was not the mean; empty if there was none.
+        has_loaded: Whether it has loaded weights since the last step.
     """
 
     usual: str = OWN
     last_step: int | None = None
     last_model: str = OWN
+    other_model: str = ""
+    has_loaded: bool = False
 
 
 class _Swapped(NamedTuple):
@@ -83,6 +87,7 @@ class CommonModel:
         self._clock = 0
         self._step = 0
         self._swapped: list[_Swapped] | None = None
+        self._shows_weights = False  # and not only statistics
         self._has_new_writes = False
         self._set_aside: dict[int, Tensor] = {}
         optimizer.mean_model.set_aside = self._set_aside
@@ -130,6 +135,7 @@ class CommonModel:
         """Give the step the worker's own weights."""
         self.hide()
         self._writes.count()
+        self.saves.has_loaded = False
 
     def after_step(self, source: CommonValues, clock: int, step: int, is_due: bool) -> None:
         """Follow the new values; a collective conversion of them happens only if it ``is_due``."""
@@ -180,7 +186,12 @@ class CommonModel:
 
     def _converted(self, rows: list[Tensor] | None) -> list[Tensor] | None:
         assert self._source is not None
-        with torch.inference_mode(False), torch.no_grad(), without_autocast():
+        with (
+            torch.inference_mode(False),
+            torch.no_grad(),
+            without_autocast(),
+            self._writes.unnoticed(),
+        ):
             return rows and self.weights.convert(self._source.x, rows)
 
     # ------------------------------------------------------------------ the swap
@@ -188,8 +199,10 @@ class CommonModel:
     def note_save(self) -> None:
         """Remember that the script reads the whole model."""
         self.saves.last_step = self._clock
-        is_hidden = self._swapped is None and self._source is not None
-        self.saves.last_model = OWN if is_hidden else self._kind
+        is_shown = self._swapped is not None and self._shows_weights
+        self.saves.last_model = self._kind if is_shown or self._source is None else OWN
+        if self.saves.last_model != MEAN and self._step:
+            self.saves.other_model = self.saves.last_model
 
     def show(self) -> None:
         """Put the common model in place, unless it is there already."""
@@ -198,47 +211,25 @@ class CommonModel:
             return
         is_converted = self._values is not None or self.weights.needs_all_shards
         values = self._values if is_converted else self._converted(source.rows())
-        if not values:
-            return
         age = source.age + (self._values_age if is_converted else 0)
         self._swapped = []
+        self._shows_weights = bool(values)
         with self._writing():
-            for tensor, common in self._unwritten(source, values, age):
+            writes = self._writes.find()
+            weights = zip(self.weights.tensors(source.x), values, strict=True) if values else ()
+            pairs = unwritten(weights, writes, age, self._has_new_writes)
+            if all(each.steps > self.statistics.age(self._step) for each in writes.values()):
+                pairs += self.statistics.common_values()
+            for tensor, common in pairs:
                 self._swap(tensor, common)
-        self._report_lag(source.lag + age - source.age)
+        if values:
+            self._report_lag(source.lag + age - source.age)
 
     def _may_swap(self) -> bool:
         """Refuse inside a step, and while PEFT has merged this worker's adapters into a weight."""
         if getattr(self._optimizer(), "_is_stepping", False):
             return False
         return not any(vars(each).get("merged_adapters") for each in self._modules.values())
-
-    def _unwritten(
-        self, source: CommonValues, values: list[Tensor], age: int
-    ) -> list[tuple[Tensor, Tensor]]:
-        """Return the tensors whose common values hide no write of the script, with those values."""
-        writes = self._writes.find()
-        latest = min((each.steps for each in writes.values()), default=0)
-        # Behind a routine write another may hide, as when a script copies in its moving average.
-        has_other_write = self._has_new_writes or latest == 0
-        are_all_routine = all(each.is_routine for each in writes.values())
-        found = []
-        for tensor, row in zip(self.weights.tensors(source.x), values, strict=True):
-            own = storage_of(tensor)
-            written = writes.get(id(tensor), Written())
-            if own.numel() != row.numel() or written.steps <= age:
-                continue
-            common = unconstrained = row.view(own.shape)
-            if written.is_routine:
-                common = constrained(unconstrained, own)
-                if has_other_write or (are_all_routine and common is unconstrained):
-                    continue
-            if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
-                common = torch.where(own.isfinite(), common.to(own), own)
-            found.append((tensor, common))
-        if latest > self.statistics.age(self._step):
-            found += self.statistics.common_values()
-        return found
 
     def _swap(self, tensor: Tensor, common: Tensor) -> None:
         assert self._swapped is not None

@@ -104,7 +104,7 @@ class Passes:
         if self._is_evaluating and size != self._teachers_sizes.get(kind):
             return False  # the last batch of an evaluation is smaller than the others
         if kind.is_in_training_mode:  # a generator's batch may be larger, and all batches may vary
-            usual = self._teachers_sizes.get(kind, size)
+            usual = self._teachers_sizes.get(kind, self._batch_size)
             return size <= max(usual, self._batch_size) or usual < self._batch_size
         return size <= self._batch_size or not self._batch_size
 

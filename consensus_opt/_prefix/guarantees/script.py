@@ -230,6 +230,8 @@ class ScriptHooks:
         """Load over the common model. If the script loads just that, training goes on unchanged."""
         if not is_dynamo_compiling():
             self.show(lambda each: _is_in(each, module) and _is_readable(each))
+            for each in list(self.common_models):
+                each.saves.has_loaded |= _is_in(each, module)
         return original(module, *args, **kwargs)
 
 

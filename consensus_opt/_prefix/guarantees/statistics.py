@@ -67,6 +67,7 @@ class Statistics:
             own = self._read()
             neutral = [own.new_full([each.size], each.name.endswith("var")) for each in slots]
             self._healthy = torch.where(own.isfinite(), own, torch.cat(neutral))
+            self._noted = own  # under DDP, the first training pass has come already
 
     def _read(self) -> Tensor:
         """Return all values in one vector, in fp32 or wider; a missing buffer counts as zeros."""

@@ -77,6 +77,7 @@ class Watchdog:
         self._is_waiting = is_waiting
         self._store: Any = None
         self._has_started = False
+        self._last_look: object = None
 
     def watch(self, store: Any, rank: int, size: int, device: torch.device) -> None:
         """Watch the calling thread, and meet the other ranks in this store from now on."""
@@ -129,7 +130,11 @@ class Watchdog:
             return True
         if ".wait(" in linecache.getline(file, line) and "threading" not in file:
             return True
-        return self._device.type == "cuda" and not torch.cuda.default_stream(self._device).query()
+        # A query would spoil the capture of a CUDA graph, which never stays at one line for long.
+        is_same_place = (self.steps, stack) == self._last_look
+        self._last_look = self.steps, stack
+        is_on_gpu = is_same_place and self._device.type == "cuda"
+        return is_on_gpu and not torch.cuda.default_stream(self._device).query()
 
     def _find_deadlock(self, own: Wait) -> str:
         self._store.set(self._keys[self._rank], json.dumps(own))

@@ -9,7 +9,8 @@ The checksums are those of ``rounds/probes.py``. They stay on the device until a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from operator import is_
 from typing import NamedTuple
@@ -18,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt._prefix.guarantees.weights import storage_of
 from consensus_opt.rounds.probes import Searched
 from consensus_opt.transports.tensors import addresses, local, start_copy_to_device
 
@@ -38,10 +40,12 @@ class Written(NamedTuple):
 
     Attributes:
         is_routine: Whether it writes the tensor again and again.
+        is_changed: Whether the tensor has changed since the last step.
         steps: The steps since its last write that was not routine.
     """
 
     is_routine: bool = False
+    is_changed: bool = True
     steps: float = 0
 
 
@@ -60,11 +64,11 @@ class ScriptWrites:
         ordered = sorted(tensors, key=lambda each: each.itemsize == 2)  # as norms() orders them
         are_same = len(ordered) == len(self._tensors) and all(map(is_, ordered, self._tensors))
         self._tensors = ordered
+        self._versions = [each._version for each in ordered]
         if not ordered:
             self._sums = None
             return
         self._sums = self._checksums()
-        self._versions = [each._version for each in ordered]
         if not are_same or self._since_any.shape != self._sums.shape:
             self._forget_writes(self._sums)
 
@@ -96,6 +100,16 @@ class ScriptWrites:
             return torch.ones_like(self._sums, dtype=torch.bool)
         return now != self._sums
 
+    @contextmanager
+    def unnoticed(self) -> Iterator[None]:
+        """Return a block for writes of our own, which restore the values but raise the versions."""
+        before = [each._version for each in self._tensors]
+        yield
+        self._versions = [
+            noted + tensor._version - earlier
+            for noted, tensor, earlier in zip(self._versions, self._tensors, before, strict=True)
+        ]
+
     def count(self) -> None:
         """Remember the writes since the last step, just before the next one."""
         if self._sums is None:
@@ -103,7 +117,9 @@ class ScriptWrites:
         is_changed = self._changed()
         self._since_new.add_(1).masked_fill_(is_changed & (self._series < _ROUTINE), 1)
         # A clamp seldom changes a tensor, but raises its version each time.
-        has_new_version = [t._version != v for t, v in zip(self._tensors, self._versions, strict=True)]
+        has_new_version = [
+            t._version != v for t, v in zip(self._tensors, self._versions, strict=True)
+        ]
         if any(has_new_version):
             of_views = np.repeat(has_new_version, self._views())
             is_changed |= start_copy_to_device(of_views, is_changed.device)
@@ -116,16 +132,52 @@ class ScriptWrites:
         if self._sums is None:
             return dict.fromkeys(map(id, self._tensors), Written())
         is_routine = self._series >= _ROUTINE
-        steps = self._since_new.masked_fill(self._changed() & ~is_routine, 0)
-        of_views = iter(torch.stack([is_routine.to(steps), steps], dim=1).tolist())
+        is_changed = self._changed()
+        steps = self._since_new.masked_fill(is_changed & ~is_routine, 0)
+        of_views = iter(torch.stack([is_routine, is_changed, steps], dim=1).tolist())
         found = {}
         for tensor, count in zip(self._tensors, self._views(), strict=True):
-            are_routine, all_steps = zip(*islice(of_views, count), strict=True)
-            found[id(tensor)] = Written(any(are_routine), min(all_steps))
+            are_routine, are_changed, all_steps = zip(*islice(of_views, count), strict=True)
+            found[id(tensor)] = Written(any(are_routine), any(are_changed), min(all_steps))
         return found
 
 
-def constrained(common: Tensor, own: Tensor) -> Tensor:
+def unwritten(
+    weights: Iterable[tuple[Tensor, Tensor]],
+    writes: dict[int, Written],
+    age: int,
+    has_other_write: bool,
+) -> list[tuple[Tensor, Tensor]]:
+    """Return the weights whose common values hide no write of the script, with those values.
+
+    Behind a routine write another may hide, as when a script copies in its moving average. That is
+    assumed if there is a new write beside it, or if all tensors have changed without a constraint.
+
+    Args:
+        weights: Each tensor with its common values.
+        writes: What ``find`` has returned.
+        age: The number of latest steps of which the common values know nothing.
+        has_other_write: Whether the script has written since the last step, unseen by ``find``.
+    """
+    has_other_write |= any(each.steps == 0 for each in writes.values())
+    may_be_replaced = all(each.is_changed for each in writes.values())
+    found = []
+    for tensor, row in weights:
+        own = storage_of(tensor)
+        written = writes.get(id(tensor), Written())
+        is_hidden = written.steps <= age or (written.is_routine and has_other_write)
+        if is_hidden or own.numel() != row.numel():
+            continue
+        plain = row.view(own.shape)
+        common = _constrained(plain, own) if written.is_routine else plain
+        may_be_replaced &= common is plain
+        if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
+            common = torch.where(own.isfinite(), common.to(own), own)
+        found.append((tensor, common))
+    return [] if may_be_replaced else found
+
+
+def _constrained(common: Tensor, own: Tensor) -> Tensor:
     """Return the common values of a tensor with a routine write, within its constraint.
 
     A mask leaves zeros, and a clamp leaves several values at a bound. Without a sign of either,

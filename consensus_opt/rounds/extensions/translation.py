@@ -79,7 +79,7 @@ class Translation(Extension):
                 name = type(context.engine.base_optimizer).__name__
                 is_kept = self.factors(context, state, step.is_compiled) is None
                 may_end_worse = is_kept and parts.normalizes(context, state)
-                level = logging.INFO if may_end_worse else logging.DEBUG
+                level = context.diagnostics.routine_level if may_end_worse else logging.DEBUG
                 LOG.log(level, "consensus_opt: %s %s", name, self.describe(context, state))
 
     def log_changes(self, context: Context, state: State) -> None:
@@ -99,7 +99,8 @@ class Translation(Extension):
             rescaled.raised |= _raised_settings(optimizer, context.transport.size, factors)
         self._noted = factors
         if new := [text for name, text in rescaled.changes().items() if name not in earlier]:
-            LOG.info(
+            LOG.log(
+                context.diagnostics.routine_level,
                 "consensus_opt: In step %d, rescaling %s. Later steps may differ; %s's "
                 "param_groups keep your values, and %s turns this off.",
                 state.clock + (not context.method.mix_first),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import Any
@@ -47,9 +48,11 @@ class Diagnostics:
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
         rescaled: How the optimizer's settings have been changed so far.
+        routine_level: The level of the lines that each optimizer with these settings would log.
     """
 
     def __init__(self) -> None:
+        self.routine_level = logging.INFO
         self.watched: int | None = None
         self.gradients = GradientSample()
         self.are_averaged: bool | None = None

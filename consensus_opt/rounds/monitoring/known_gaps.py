@@ -31,9 +31,10 @@ def check(context: Context, tolerance: float) -> None:
             "workers identical, or form fewer workers of several ranks, "
             f"with {context.spell('replica_size', 'node')}{advice(' or a number')}",
         )
-    LOG.info(
+    LOG.log(
+        context.diagnostics.routine_level,
         "consensus_opt: This method can end at a lower accuracy than DDP, above all if the workers "
-        "have different kinds of data. Compare both in a short run."
+        "have different kinds of data. Compare both in a short run.",
     )
 
 

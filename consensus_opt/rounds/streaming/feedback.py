@@ -50,6 +50,8 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         if is_written and context.is_rank_0:
             context.diagnostics.count_rebuild()
         if state.model_compressor is not None:
+            x = context.participants(state.moved).x
+            context.latest_mean.keep_reference(state.model_compressor, x, state.clock)
             state.model_compressor.reset()
         return state._replace(compressors=()), torch.tensor(False, device="cpu")
     if state.writes.is_new is None or plan.part.is_awaited:

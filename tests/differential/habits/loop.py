@@ -39,7 +39,7 @@ class Loop:
         with self.library.training():
             for step in range(STEPS):
                 self.train(step)
-                if (step + 1) % INTERVAL == 0 and self.validate(step):
+                if (step == 0 or (step + 1) % INTERVAL == 0) and self.validate(step):
                     break
         return self.finish()
 
@@ -61,7 +61,9 @@ class Loop:
             library.own.clamp()
         if self.script.extra == "moving average":
             for name, values in library.own.state_dict().items():
-                self.average[name] = self.average.get(name, values).float().lerp(values.float(), 0.3)
+                self.average[name] = (
+                    self.average.get(name, values).float().lerp(values.float(), 0.3)
+                )
 
     def evaluate(self, model: nn.Module) -> float:
         inputs, targets = VALIDATION
@@ -77,7 +79,9 @@ class Loop:
     def shared(self, result: float) -> float:
         """Only a pass through DDP has the same statistics on all ranks; other scripts average."""
         is_ddp = isinstance(self.library, DDP | Accelerate)
-        if self.script.has_batch_norm and (not is_ddp or self.script.evaluation == "with gradients"):
+        if self.script.has_batch_norm and (
+            not is_ddp or self.script.evaluation == "with gradients"
+        ):
             return self.library.mean(torch.tensor(result)).item()
         return result
 

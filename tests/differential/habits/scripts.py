@@ -94,7 +94,7 @@ _CHOICES: dict[str, dict[str, tuple[Any, ...]]] = {
     "Accelerate": _OF_DDP | {"guard": ("norm", "loss")},
     "Horovod": {"bad_batch": ("nothing", "gradient")},
     "FSDP2": _OF_SHARDS | {"guard": ("norm", "loss")},
-    "ZeRO 0": _OF_ZERO,
+    "ZeRO 0": _OF_ZERO | {"update": ("adam",)},  # in fp16, the plain one hardly trains with SGD
     "ZeRO 1": _OF_ZERO,
     "ZeRO 2": _OF_ZERO,
     "ZeRO 3": _OF_SHARDS | _OF_ZERO,

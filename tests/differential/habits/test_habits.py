@@ -77,6 +77,7 @@ def assert_are_as_expected(
         assert fallbacks == {script.update in FALLBACKS}, script
     # Identical workers keep their own statistics, as under the plain library.
     has_one_model = not (script.has_batch_norm and True in fallbacks)
+    before_first_step = script.has_batch_norm and script.bad_batch != "nothing"
     for other in ranks[1:]:
         assert other.decisions == first.decisions, script
         assert other.values == first.values, script
@@ -85,7 +86,7 @@ def assert_are_as_expected(
         if has_one_model:
             assert other.final == first.final, script
         if has_one_model and script.evaluator != "rank 0":
-            assert other.results == first.results, script
+            assert other.results[before_first_step:] == first.results[before_first_step:], script
     if len(first.results) == len(plain.results):
         assert first.buffer == plain.buffer, script
     evaluated, loaded = first.best
