@@ -48,8 +48,8 @@ class LatestMean:
     Attributes:
         is_wanted: Whether rounds keep it.
         clock: The step of that round.
-        dropped_reference: The reference copy that streaming has dropped at ``clock``, after a write.
-            It stays the common model until a round has made a new one.
+        dropped_reference: The reference copy that streaming has dropped at ``clock``, after a
+            write. It stays the common model until a round has made a new one.
     """
 
     def __init__(self) -> None:

@@ -37,7 +37,7 @@ def start(engine: str) -> tuple[int, Callable[[], Any]]:
     if engine == "Horovod":
         hvd = import_module("horovod.torch")
         hvd.init()
-        return hvd.rank(), lambda: hvd.barrier()  # noqa: PLW0108 (the prefix replaces it later)
+        return hvd.rank(), lambda: hvd.barrier()  # the prefix replaces that function
     if engine.startswith("ZeRO"):
         deepspeed = import_module("deepspeed")
         deepspeed.get_accelerator().is_fp16_supported = lambda: True  # also on an older CPU
