@@ -23,6 +23,7 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 STEPS = 16
 """The value of ``--total-steps``."""
+FLAGS = f"--method controlled_streaming --total-steps {STEPS}"
 _DYNAMIC = "HOROVOD_DYNAMIC_PROCESS_SETS"
 _COMMAND = "import runpy, sys; runpy.run_path(sys.argv[1])['run'](sys.argv[2:])"
 """Like the installed command, this does not import torch."""
@@ -49,7 +50,7 @@ def check_command(job: VerifyJob) -> str:
 def _try_command(job: VerifyJob, uses_horovod: bool) -> tuple[str, str]:
     """Return the options with which a script's patches start, and what has gone wrong."""
     start = "import horovod.torch" if uses_horovod else "torch.optim.SGD([torch.zeros(1)])"
-    flags = f"--method controlled_streaming --total-steps {STEPS} --replica-size {job.replica_size}"
+    flags = f"{FLAGS} --replica-size {job.replica_size}"
     script = [sys.executable, "-c", _SCRIPT.format(start, _DYNAMIC)]
     line = [sys.executable, "-c", _COMMAND, _run.__file__, *flags.split(), "--", *script]
     variables = {name: value for name, value in os.environ.items() if name != _DYNAMIC}

@@ -64,3 +64,10 @@ def compare_tensors(job: VerifyJob, tensors: Mapping[tuple[str, int], Tensor], s
                 odd = [rank for rank, each in enumerate(block, first) if each == rarest]
                 return f"{name} differs between {name_ranks(odd)} and {others} after step {step}"
     return ""
+
+
+def mean_of_ranks(job: VerifyJob, values: Tensor) -> Tensor:
+    """Return the mean of all ranks' values, on the CPU; collective."""
+    mean = values.flatten().to(job.device, copy=True)
+    job.world.mean(mean)
+    return mean.cpu().view_as(values)

@@ -16,6 +16,7 @@ import torch
 
 from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
 from consensus_opt.cli._verify import (
+    common_model,
     engines,
     gradients,
     local_steps,
@@ -115,6 +116,9 @@ def _between_ranks() -> Iterator[Row]:
         ("Horovod", scripts.HorovodScript, needs_horovod),
     ):
         yield Row(f"consensus-opt run --method: {name}", _unedited(script), [*needs, _is_under_run])
+        looks = {"evaluations and exports": partial(common_model.check, kind=script)}
+        checks = {"the command": prefix.check_command, **looks}
+        yield Row(f"the common model: {name}", checks, [*needs, _is_under_run])
 
 
 def _unedited(script: type[scripts.Script]) -> dict[str, Check]:

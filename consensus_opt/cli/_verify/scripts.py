@@ -1,13 +1,14 @@
 """Training scripts that do not know this package, for ``consensus-opt run --method``.
 
 Each has a loss scale, buffers and a checkpoint, as its library's manual shows them. None needs a
-shared file system. All calls are collective.
+shared file system. Their calls are collective, but see ``may_look_alone``.
 """
 
 from __future__ import annotations
 
 import io
 import json
+import math
 import tempfile
 from contextlib import nullcontext
 from typing import Any
@@ -18,29 +19,40 @@ from torch import Tensor, nn
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli._verify import engines, zero
 from consensus_opt.cli._verify.job import VerifyJob
-from consensus_opt.cli._verify.model import LOSS_SCALE, PASSES, Model, Task
+from consensus_opt.cli._verify.model import CPU, LOSS_SCALE, PASSES, Model, Task
 from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import consensus_of
 from consensus_opt.patching import patched
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
+_WRITTEN_STEP = 7
+
 
 class ModelWithBuffers(Model):
-    """Also has the statistics of BatchNorm, which depend on the rank and the step."""
+    """Also has the statistics of BatchNorm, which depend on the rank and the step.
+
+    An overflow spoils them too. Into ``table``, which is no statistic, each rank writes once.
+    """
+
+    table: Tensor
 
     def __init__(self, task: Task, job: VerifyJob) -> None:
         super().__init__(task, job)
         self.norm = nn.BatchNorm1d(4, affine=False, device=job.device, dtype=task.dtype)
         inputs = torch.arange(8, device=job.device).view(2, 4) * (1 + job.rank / job.world.size)
         self._inputs = inputs.to(task.dtype)
+        self._rank = job.rank
+        self.register_buffer("table", self._inputs.new_zeros(4))
 
     def forward(self, step: int, number: int) -> Tensor:
-        self.norm(self._inputs + step)
+        self.norm(self._inputs + (math.inf if step in self._overflows else step))
+        if self.training and step == _WRITTEN_STEP:
+            self.table.fill_(1 + self._rank)
         return super().forward(step, number)
 
     def statistics(self) -> Tensor:
-        """Return a copy of the buffers."""
-        return torch.cat([each.flatten().float() for each in self.buffers()])
+        """Return a copy of BatchNorm's buffers."""
+        return torch.cat([each.flatten().float() for each in self.norm.buffers()])
 
 
 class Script:
@@ -56,6 +68,10 @@ class Script:
     averages_first_step = True
     """Whether the prefix takes over only in the first step, after its gradients are averaged."""
     saves_all_workers = False
+    broadcasts_buffers = True
+    """Whether the library gives all ranks rank 0's buffers while they train."""
+    may_look_alone = True
+    """Whether one rank can evaluate and export the model without the others."""
 
     def __init__(self, job: VerifyJob, task: Task) -> None:
         self._job = job
@@ -81,6 +97,21 @@ class Script:
         """Return the current one."""
         return self._scaler.get_scale()
 
+    def evaluate(self, step: int) -> list[Tensor]:
+        """Return each layer's flattened weights, as a validation before this step sees them."""
+        self.model.eval()
+        with torch.no_grad():
+            self.model(step, 0)
+        self.model.train()
+        return [seen[step].clone() for seen in self.model.history()]
+
+    def export(self) -> dict[str, Tensor]:
+        """Return a copy of the model's state dict."""
+        return {name: each.to(CPU, copy=True) for name, each in self._state_dict().items()}
+
+    def _state_dict(self) -> dict[str, Any]:
+        return self.model.state_dict()
+
     def save(self) -> Any:
         """Return what ``load`` needs."""
         return from_rank_0(self._job, [each.state_dict() for each in self._saved()])
@@ -100,6 +131,9 @@ class Script:
 class FullyShardedScript(Script):
     """Shards the model over all ranks with FSDP2, and saves full state dicts."""
 
+    broadcasts_buffers = False
+    may_look_alone = False
+
     def _distribute(self) -> nn.Module:
         from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard
@@ -108,6 +142,11 @@ class FullyShardedScript(Script):
         for module in *self.model.layers, self.model:
             fully_shard(module, mesh=mesh)
         return self.model
+
+    def _state_dict(self) -> dict[str, Any]:
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+
+        return get_model_state_dict(self.model, options=StateDictOptions(full_state_dict=True))
 
     def save(self) -> Any:
         from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
@@ -134,6 +173,7 @@ class HorovodScript(Script):
     """Rank 0 loads the checkpoint, and Horovod broadcasts it."""
 
     averages_first_step = False
+    broadcasts_buffers = False
 
     def __init__(self, job: VerifyJob, task: Task) -> None:
         import horovod.torch as hvd
@@ -168,6 +208,7 @@ class DeepSpeedScript(Script):
     dtype = torch.float16
     averages_first_step = False
     saves_all_workers = True
+    broadcasts_buffers = False
 
     def __init__(self, job: VerifyJob, task: Task) -> None:
         super().__init__(job, task)

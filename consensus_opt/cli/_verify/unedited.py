@@ -3,6 +3,9 @@
 The reference is each worker training alone with a plain optimizer, whose updates do not depend on
 the weights. Rounds must leave the mean of those trainings as it is, and keep the workers much
 closer to it. That holds whatever the controller decides, and however an engine cuts the model.
+
+The worker that overflows takes that step with a gradient of zero. In its place all workers skip a
+later step, and halve their loss scales.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from consensus_opt import controlled_streaming
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU, LOSS_SCALE, Data, Task, difference, peaks, rounding
 from consensus_opt.cli._verify.prefix import STEPS, as_under_run
-from consensus_opt.cli._verify.ranks import compare_histories, compare_tensors
+from consensus_opt.cli._verify.ranks import compare_histories, compare_tensors, mean_of_ranks
 from consensus_opt.cli._verify.scripts import Script, from_rank_0
 from consensus_opt.methods.tuning import AWAITED_PLATEAU
 
@@ -30,8 +33,10 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "fused AdamW": partial(torch.optim.AdamW, lr=0.25, eps=0.01, weight_decay=0.0, fused=True),
 }
 _SHAPES = (48, 256), (33, 257), (4_001,), (16, 8, 3, 3)
-_SAVED_STEP = 4
-_OVERFLOWS = 2, 9
+_SAVED_STEP = 5
+_OVERFLOWS = 1, 9
+_SKIP_DELAY = 3
+"""All ranks skip the step that comes so many after an overflow."""
 _MOST_DISTANCE = 0.75
 """Of the distance that a worker would have from the mean without rounds."""
 _LARGEST_LAG = 16.0
@@ -48,22 +53,31 @@ class _Run(NamedTuple):
     Attributes:
         first_step: The number of steps that its checkpoint had taken.
         history: For each layer, its flattened weights after 0, 1, ... steps.
-        statistics: The buffers before and after the last update.
+        saved: The weights that it has evaluated just before its checkpoint, if it has saved one.
+        statistics: BatchNorm's buffers before and after the last update.
+        tables: The other buffer, at the same times.
         settings: By step, those of Adam's settings that the method rescales.
         loss_scale: The one with which it has ended.
     """
 
     first_step: int
     history: list[Tensor]
+    saved: list[Tensor]
     statistics: tuple[Tensor, Tensor]
+    tables: tuple[Tensor, Tensor]
     settings: dict[int, dict[str, Any]]
     loss_scale: float
 
 
+def task_for(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> Task:
+    """Return what a script trains: workers with unequal data, of which the last one overflows."""
+    method = controlled_streaming()
+    return Task(method, kind.dtype, _SHAPES, STEPS, job.replica_size, inner, _OVERFLOWS, True)
+
+
 def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> str:
     """Train to the end, and again from a checkpoint; return this rank's first fault; collective."""
-    method = controlled_streaming()
-    task = Task(method, kind.dtype, _SHAPES, STEPS, job.replica_size, inner, _OVERFLOWS, True)
+    task = task_for(job, kind, inner)
     with as_under_run(job, has_method=True):
         whole, checkpoint = _train(kind(job, task))
         resumed, _ = _train(kind(job, task), checkpoint)
@@ -71,10 +85,12 @@ def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> st
 
     alone = _Alone(job, task, kind)
     expected = alone.train(whole)
-    saved = [seen[_SAVED_STEP].float() for seen in whole.history], *alone.saved
-    alone.load(*(saved if kind.saves_all_workers else from_rank_0(job, saved)))
-    at_first = _compare(job, task, whole, *expected)
-    after_resume = _compare(job, task, resumed, *alone.train(resumed))
+    if kind.saves_all_workers:
+        alone.load([seen[_SAVED_STEP] for seen in whole.history], *alone.saved)
+    else:
+        alone.load(*from_rank_0(job, [whole.saved, *alone.saved]))
+    at_first = _compare(job, task, kind, whole, *expected)
+    after_resume = _compare(job, task, kind, resumed, *alone.train(resumed))
     return at_first or (after_resume and f"after a resume, {after_resume}")
 
 
@@ -92,16 +108,21 @@ def _train(script: Script, checkpoint: Any = None) -> tuple[_Run, Any]:
             settings[step] = {"lr": min(float(group["lr"]), highest), "betas": group["betas"]}
 
     script.inner.register_step_pre_hook(note_settings)
+    saved = []
     for step in range(first_step, STEPS):
         if step == _SAVED_STEP and checkpoint is None:
+            saved = script.evaluate(step)
             checkpoint = script.save()
         script.backward(step)
-        before = script.model.statistics()
+        before, table = script.model.statistics(), script.model.table.clone()
         script.update()
     statistics = before.cpu(), script.model.statistics().cpu()
+    tables = table.cpu(), script.model.table.to(CPU, copy=True)
     with torch.no_grad():
         script.module(STEPS, 0)
-    run = _Run(first_step, script.model.history(), statistics, settings, script.loss_scale())
+    script.export()  # or the log would warn that the script has not saved its final model
+    history = script.model.history()
+    run = _Run(first_step, history, saved, statistics, tables, settings, script.loss_scale())
     script.close()
     return run, checkpoint
 
@@ -135,12 +156,14 @@ class _Alone:
         for step in range(run.first_step, STEPS):
             if step == _SAVED_STEP:
                 self.saved = deepcopy(self._optimizer.state_dict()), self._loss_scale
-            if step in self._task.overflows and job.worker == job.workers - 1:
+            if step - _SKIP_DELAY in self._task.overflows:
                 self._loss_scale /= 2
             else:
                 is_averaged = step == run.first_step and self._averages_first_step
                 size = job.world.size if is_averaged else job.replica_size
                 self._weights.grad = self._mean_gradient(step, size)
+                if step in self._task.overflows and job.worker == job.workers - 1:
+                    self._weights.grad.zero_()
                 self._optimizer.param_groups[0].update(run.settings.get(step, {}))
                 self._optimizer.step()
             history.append(self._weights.clone())
@@ -154,7 +177,9 @@ class _Alone:
         return total / size
 
 
-def _compare(job: VerifyJob, task: Task, run: _Run, alone: Tensor, loss_scale: float) -> str:
+def _compare(
+    job: VerifyJob, task: Task, kind: type[Script], run: _Run, alone: Tensor, loss_scale: float
+) -> str:
     """Return the first fault of a run; collective."""
     buffers = {("a buffer", STEPS): run.statistics[1]}
     faults = [
@@ -162,7 +187,8 @@ def _compare(job: VerifyJob, task: Task, run: _Run, alone: Tensor, loss_scale: f
         _compare_weights(job, task, run, alone),
         _unless_averaged(compare_histories(job, run.history, job.world.size, STEPS)),
         _unless_averaged(compare_tensors(job, buffers, job.world.size)),
-        _compare_buffers(job, task, *run.statistics),
+        _compare_statistics(job, task, *run.statistics),
+        _compare_tables(kind, *run.tables),
     ]
     if run.loss_scale != loss_scale:
         faults.append(f"the loss scale is {run.loss_scale:g}, and should be {loss_scale:g}")
@@ -177,7 +203,7 @@ def _compare_weights(job: VerifyJob, task: Task, run: _Run, alone: Tensor) -> st
     """Compare the workers' mean, and this one's distance from it, layer by layer; collective."""
     found = torch.cat(run.history, 1)[run.first_step :].float()
     own = torch.stack([found, alone])
-    means = _mean_of_ranks(job, own)
+    means = mean_of_ranks(job, own)
     layers = zip(torch.split(own, task.sizes, 2), torch.split(means, task.sizes, 2), strict=True)
     for layer, (weights, mean) in enumerate(layers):
         if fault := difference(weights[0, :1], weights[1, :1], first_step=run.first_step):
@@ -206,14 +232,16 @@ def _beyond_lag(
     return difference(found, expected, tolerance, first_step)
 
 
-def _compare_buffers(job: VerifyJob, task: Task, before: Tensor, after: Tensor) -> str:
-    expected = _mean_of_ranks(job, before)
+def _compare_statistics(job: VerifyJob, task: Task, before: Tensor, after: Tensor) -> str:
+    expected = mean_of_ranks(job, before)
     if torch.allclose(after, expected, rtol=rounding(task.dtype)):
         return ""
     return f"the final buffers are up to {float((after - expected).abs().max()):.3g} from the mean"
 
 
-def _mean_of_ranks(job: VerifyJob, values: Tensor) -> Tensor:
-    mean = values.flatten().to(job.device, copy=True)
-    job.world.mean(mean)
-    return mean.cpu().view_as(values)
+def _compare_tables(kind: type[Script], before: Tensor, after: Tensor) -> str:
+    """Require what rank 0 has written, in the end, and under DDP's rule also before it."""
+    for step, table in {STEPS - 1: before, STEPS: after}.items():
+        if (step == STEPS or kind.broadcasts_buffers) and not (table == 1).all():
+            return f"a buffer is {table[0]:g} after step {step}, and rank 0 has written 1"
+    return ""

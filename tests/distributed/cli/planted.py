@@ -15,6 +15,7 @@ import torch
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import main
+from consensus_opt.cli._verify import prefix
 from consensus_opt.optimizer.grad_scaler import ScaledStep
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.patching import wrap
@@ -101,6 +102,10 @@ def no_rounds() -> None:
 
 def no_mean_model() -> None:
     wrap(MeanModel, "_replace", lambda *_: None)
+
+
+def no_common_model() -> None:
+    prefix.FLAGS += " --no-common-model"
 
 
 def kept_loss_scale() -> None:

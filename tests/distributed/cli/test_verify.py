@@ -19,7 +19,11 @@ PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
 HOOK = "DDP: quantized_hook"
 GOSSIP = "DDP: gossip"
 METHOD = "consensus-opt run --method: DDP"
-NOTICES = "Step 16 averages the workers|With --replica-size|FSDP's replicas have different weights"
+COMMON = "the common model: DDP"
+NOTICES = (
+    "Step 16 averages the workers|With --replica-size|FSDP's replicas have different weights|"
+    r"By step 4, rank \d had a gradient that was not finite|The script made \d+ further optimizers"
+)
 """What the prefix tells every script that trains as those of the last rows do."""
 
 
@@ -41,10 +45,10 @@ def with_fault(fault: str, *options: str) -> str:
 @pytest.mark.parametrize(
     ("launcher", "ranks", "names", "passed", "not_run"),
     [
-        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 11, 5),
-        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 7, 0, marks=pytest.mark.deepspeed),
+        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 13, 5),
+        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 8, 0, marks=pytest.mark.deepspeed),
         pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 6, 1, marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 6, 2, marks=pytest.mark.horovod),
+        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 7, 2, marks=pytest.mark.horovod),
     ],
     ids=["torchrun", "deepspeed", "mpirun", "horovodrun"],
 )
@@ -87,6 +91,7 @@ FINDINGS = {
     "kept_loss_scale": {"DDP: streaming": "GradScaler: the weights differ from the simulation"},
     "no_rounds": {METHOD: "SGD: the rounds do not hold layer 0 together"},
     "no_mean_model": {METHOD: "SGD: the last step has not averaged the workers"},
+    "no_common_model": {COMMON: "the ranks evaluate different models: layers.0.weight .* step 3"},
     "common_error": {GOSSIP: "raised ZeroDivisionError.*seen on all ranks"},
 }
 
