@@ -151,7 +151,7 @@ def _echo_on_host() -> None:
     group: Any = dist.ProcessGroup
     targets = deque[Tensor]()
     real_post = TorchTransport.post
-    done = SimpleNamespace(wait=list, is_completed=lambda: True)
+    done = SimpleNamespace(wait=lambda *_: None, is_completed=lambda: True)
 
     def recv(_: Any, tensors: list[Tensor], *__: Any) -> Any:
         targets.append(tensors[0].zero_())

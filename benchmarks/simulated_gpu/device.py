@@ -40,6 +40,7 @@ from benchmarks.simulated_gpu.streams import (
     Timeline,
     check_capture,
 )
+from consensus_opt._prefix.guarantees import channel
 from consensus_opt.quantized import _fused as quantized_fused
 from consensus_opt.quantized import _self_check as quantized_check
 from consensus_opt.quantized import _stages as stages
@@ -124,6 +125,7 @@ class SimulatedGPU:
             "Stream": partial(Stream, self),
             "Event": partial(Event, self),
             "current_stream": self.current_stream,
+            "default_stream": lambda _: self.compute_stream,
             "set_stream": self.set_stream,
             "set_device": self.set_device,
             "is_initialized": lambda: True,
@@ -144,6 +146,7 @@ class SimulatedGPU:
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
         vars(stages)["ThreadPoolExecutor"] = self._one_thread
+        vars(channel)["ThreadPoolExecutor"] = self._one_thread
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
 
     def pause(self, seconds: float) -> None:

@@ -73,6 +73,10 @@ class Stream(Timeline):
     def record_event(self, event: Event | None = None) -> Event:
         return (event or Event(self._gpu)).record(self)
 
+    def query(self) -> bool:
+        check_capture(self._gpu, "a query", self)
+        return self.time <= self._gpu.host.time
+
     def synchronize(self) -> None:
         self._gpu.wait_for(self)
 
@@ -86,10 +90,6 @@ class Event(Stream):
         self.follow(stream)
         self.follow(self._gpu.host)
         return self
-
-    def query(self) -> bool:
-        check_capture(self._gpu, "a query", self)
-        return self.time <= self._gpu.host.time
 
     def elapsed_time(self, end: Event) -> float:
         check_capture(self._gpu, "the timing", self, end)
