@@ -204,7 +204,7 @@ def among(
             process = subprocess.Popen(
                 ["ip", "netns", "exec", machines[m // ranks], *program],
                 cwd=ROOT,
-                env=_environment(m, n * ranks),
+                env=environment(m, n * ranks),
                 stdin=subprocess.DEVNULL,
                 stdout=logs[m],
                 stderr=subprocess.STDOUT,
@@ -220,13 +220,14 @@ def among(
         return json.loads(file.read_text())
 
 
-def _environment(rank: int, size: int) -> dict[str, str]:
+def environment(rank: int, size: int, job: int = 0) -> dict[str, str]:
+    """Return the variables of a rank in a `cluster`, in which several jobs may run."""
     return {
         **os.environ,
         "RANK": str(rank),
         "WORLD_SIZE": str(size),
         "MASTER_ADDR": address(0),
-        "MASTER_PORT": str(_PORT),
+        "MASTER_PORT": str(_PORT + job),
         "GLOO_SOCKET_IFNAME": _LINK,
         "TP_SOCKET_IFNAME": _LINK,
         "OMP_NUM_THREADS": "1",

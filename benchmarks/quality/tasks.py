@@ -43,7 +43,7 @@ def _cnn(inner: Inner) -> Training:
     return _on(data.photos, model=models.cnn, optimizers=[inner], steps=600, batch=64, **_CIFAR)
 
 
-def _shared(task: common.Task, **settings: Any) -> Training:
+def shared(task: common.Task, **settings: Any) -> Training:
     """Return a task that other studies train too."""
     return Training(
         model=task.model,
@@ -73,7 +73,7 @@ _ADAMW = partial(optim.AdamW, **_ADAM)
 _LARS = partial(_third_party, "LARS", momentum=0.9, weight_decay=5e-4)
 _CNN_ADAMW = _cnn(Inner(_ADAMW, 0.005))
 _CNN_SGD = _cnn(Inner(partial(optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True), 0.05))
-_RESNET = _shared(common.CIFAR_RESNET, has_batch_norm=True, in_turn=True, **_CIFAR)
+_RESNET = shared(common.CIFAR_RESNET, has_batch_norm=True, in_turn=True, **_CIFAR)
 _NARROW = replace(
     common.CIFAR_RESNET, model=models.narrow_resnet18, lr=0.2, steps=400, batch=256, warm_up=0.1
 )
@@ -133,11 +133,11 @@ TASKS = {
     "cnn-adamw-sorted": replace(_CNN_ADAMW, is_sorted=True),
     "cnn-sgd-sorted": replace(_CNN_SGD, is_sorted=True),
     **HELD_OUT,
-    "language-model": _shared(common.LANGUAGE_MODEL),
-    "make-run": _shared(demo.TASK),
+    "language-model": shared(common.LANGUAGE_MODEL),
+    "make-run": shared(demo.TASK),
     "resnet": _RESNET,
-    "narrow-resnet18": _shared(_NARROW, has_batch_norm=True, **_CIFAR),
+    "narrow-resnet18": shared(_NARROW, has_batch_norm=True, **_CIFAR),
     "wide-resnet": replace(_RESNET, model=partial(resnet8, channels=3, width=32), steps=500),
-    "vit": _shared(common.CIFAR_VIT, **_CIFAR),
-    "distilgpt2": _shared(replace(common.DISTILGPT2, batch=4), in_turn=True),
+    "vit": shared(common.CIFAR_VIT, **_CIFAR),
+    "distilgpt2": shared(replace(common.DISTILGPT2, batch=4), in_turn=True),
 }
