@@ -21,7 +21,15 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - With local steps, ``Optimizer._patch_step_function`` wraps each class's ``step``, so that a hidden
   ConsensusOptimizer takes it. ``GradScaler._maybe_opt_step`` runs the round of a skipped step.
   Trainer's ``CallbackHandler.on_train_begin`` and Lightning's ``Strategy.on_train_start`` tell the
-  length of training, which holds until their ``on_train_end``.
+  length of training.
+- With local steps, ``torch.autograd.backward`` and a DeepSpeed engine's ``backward`` check the
+  gradients before the script sees them: no hook runs after an engine's own end of the pass.
+- For the common model, torch's global forward hooks tell evaluations from training. ``Module``'s
+  ``state_dict``, ``__getstate__``, ``load_state_dict`` and ``_apply`` put it in place, as does
+  ZeRO 3's ``GatheredParameters.__enter__``; hooks for these would stay in a script's copies.
+  ``torch.autograd.grad`` and an engine's ``save_checkpoint`` and ``load_checkpoint`` take it away.
+- Trainer's ``evaluation_loop`` and ``on_train_end``, and Lightning's ``on_validation_start`` and
+  ``_FitLoop.on_run_end``, make it the true mean, because all ranks call them.
 - FSDP2's ``FSDPState.init`` finds the sharded modules. From then on, ``FSDPParamGroup.__init__``
   applies ``--replica-size``, its ``lazy_init`` makes those replicas identical, ``foreach_reduce``
   counts its bytes and keeps the divide factor, and a global step hook finds the optimizers. A
@@ -77,6 +85,8 @@ Four places inspect the call stack, because the library offers no other way to k
 - ``Engine.begin_step``: is this the step by which ``torch.distributed.checkpoint`` creates state?
 - Horovod's ``state_dict``: does ``broadcast_optimizer_state`` ask? It would step ranks without one.
 - ``GatheredParameters``: is it DeepSpeed's own export, which passes a writer's arguments?
+
+The prefix's watchdog reads the training thread's stack, to name the lines of a deadlock.
 
 Where a library has dropped a name, its patch is skipped if nothing is lost by that. Otherwise
 :func:`require` fails when the job starts, and not hours later at a save or a restart.
