@@ -21,7 +21,7 @@ from consensus_opt.methods.schedules import Constant, LrPower
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync, Timing
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.transports.compressors import KINDS, ONE_BIT, model_compressor
+from consensus_opt.transports.compressors import KINDS, LOW_RANK, model_compressor
 
 _COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
 EXACT_BITS = 32
@@ -56,7 +56,8 @@ class Method:
         delay: Keep a round in flight for this many local steps, at most the period, and then add
             the change that it computed. Above 1, it takes the memory of two more models.
         compress: Send "bf16", "fp16", "int8" or, with ``parts``, "1bit" instead of fp32. Over a
-            graph, workers then agree only up to the rounding error.
+            graph, workers then agree only up to the rounding error. ``controlled_streaming()``
+            also takes "low_rank".
         outer: An optimizer that steps once per round, along the change of the average.
         parts: Split the parameters into parts, which rounds average in turn.
         translate: Rescale the optimizer's settings from the global batch to that of one worker.
@@ -225,6 +226,7 @@ class Method:
                 "local_sgd(4, compress='bf16')"
             )
         self._check_background()
+        self._check_low_rank()
         self._check_parts()
         self._check_gradient_bits()
         self._check_column_scales()
@@ -241,7 +243,9 @@ class Method:
 
     def _check_exact_mean(self) -> None:
         self._check_switch("exact_mean", recipe="controlled_streaming")
-        if not self.exact_mean and (self.compress != ONE_BIT or self.topology is not None):
+        if not self.exact_mean and (
+            not model_compressor(self.compress) or self.topology is not None
+        ):
             raise ValueError(
                 "exact_mean is False, which needs one-bit messages among all workers, and the "
                 f"method has compress={self.compress!r} and topology={self.topology}; leave it "
@@ -305,6 +309,21 @@ class Method:
             raise ValueError(
                 f"state is {self.state!r}, which local steps change while a round is in flight; "
                 "write state='local' with overlap or delay"
+            )
+
+    def _check_low_rank(self) -> None:
+        if self.compress != LOW_RANK:
+            return
+        if self.steering is None:
+            raise ValueError(
+                f"compress is {LOW_RANK!r}, whose rank consensus control sets, and the method has "
+                f"control={self.control}; write controlled_streaming(compress={LOW_RANK!r})"
+            )
+        if self.topology is not None:
+            raise ValueError(
+                f"compress is {LOW_RANK!r}, for which all workers have to share one reference "
+                f"copy, and with topology={self.topology} each has its own; leave the topology "
+                "out, or write compress='1bit'"
             )
 
     def _check_parts(self) -> None:

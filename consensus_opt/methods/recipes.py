@@ -33,6 +33,7 @@ from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.topology.graphs import Topology, Undirected
 from consensus_opt.topology.lookup import topology as _resolve
+from consensus_opt.transports.compressors import LOW_RANK, ONE_BIT
 
 AnyTopology: TypeAlias = str | nx.Graph | Topology
 """A topology, its name, or a networkx graph over the ranks."""
@@ -61,6 +62,7 @@ def controlled_streaming(
     wait: bool = False,
     tolerance: float = 1.0,
     exact_mean: bool = True,
+    compress: str = "1bit",
 ) -> Method:
     """Take local steps, and send just enough one-bit messages to keep the workers close.
 
@@ -81,7 +83,14 @@ def controlled_streaming(
         tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
         exact_mean: False sends the mean model of evaluations and checkpoints in 4 bits per
             parameter. The workers' own models do not change, and ``synchronize()`` stays exact.
+        compress: "1bit" sends signs. "low_rank" spends the same bytes on thin factors of each
+            matrix, which are applied after one step, whatever ``delay`` is. It takes no topology.
     """
+    if compress not in (ONE_BIT, LOW_RANK):
+        raise ValueError(
+            f"compress is {compress!r}; under control it must be {ONE_BIT!r} or {LOW_RANK!r}; "
+            "leave it out, or write streaming(compress='bf16') for another message"
+        )
     if tolerance == 0:
         raise ValueError(
             f"tolerance is {tolerance!r}; it must be above 0, and for identical workers there is "
@@ -91,7 +100,7 @@ def controlled_streaming(
     assert method.parts is not None
     control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance)
     parts = replace(method.parts, delay=delay)
-    return replace(method, control=control, parts=parts, exact_mean=exact_mean)
+    return replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
 
 
 def quantized_gradients(

@@ -86,7 +86,7 @@ def method_copies(method: Method, workers: int) -> float:
     if method.keeps_workers_identical:
         return 1 + 1 / workers if workers > 2 else 1
     copies = len(method.keeps) + (method.outer is not None)
-    if method.compress not in (None, "1bit"):
+    if method.compress not in (None, "1bit", "low_rank"):
         return copies + 3
     if method.adds_differences:
         return copies + (1 if method.topology is None else 2)

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from consensus_opt._advice import advice
 from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
+from consensus_opt.integrations.deepspeed._matrices import mark_masters
 from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights
 from consensus_opt.integrations.from_json.values import open_sinks
 from consensus_opt.methods import Method
@@ -47,6 +48,7 @@ class EngineOptimizer(ConsensusOptimizer):
         of_masters = DeepSpeedEngine(masters)
         of_masters.check_method(method)
         masters.clear_padding()
+        mark_masters(engine)
         super().__init__(
             masters,
             method,

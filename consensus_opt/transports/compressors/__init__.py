@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 from torch import Tensor
 
+from consensus_opt.transports.compressors._low_rank import LowRank
 from consensus_opt.transports.compressors.codecs import HALF
 from consensus_opt.transports.compressors.differences import HalfDifferences
 from consensus_opt.transports.compressors.error_feedback import ErrorFeedback
@@ -41,11 +42,13 @@ class Kind(NamedTuple):
 
 
 ONE_BIT = "1bit"
+LOW_RANK = "low_rank"
 KINDS = {
     "bf16": Kind(partial(ErrorFeedback, "bf16"), partial(HalfDifferences, "bf16")),
     "fp16": Kind(partial(ErrorFeedback, "fp16"), partial(HalfDifferences, "fp16")),
     "int8": Kind(partial(ErrorFeedback, "int8"), needs_fixed_graph=True),
     ONE_BIT: Kind(OneBit, needs_fixed_graph=True),
+    LOW_RANK: Kind(LowRank),
 }
 """The values of ``compress=``, other than None."""
 

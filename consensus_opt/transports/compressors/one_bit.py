@@ -70,6 +70,14 @@ class OneBit(ModelCompressor):
         self._transfers: list[Transfer] = []  # of the current round, the earlier ones first
         self._blocks: Blocks | None = None
 
+    @staticmethod
+    def starting_from(blocks: Blocks, reference: Tensor, residual: Tensor) -> OneBit:
+        """Return a compressor of these blocks that works in place on a given r and e."""
+        widths = torch.tensor(blocks.widths, dtype=torch.int64, device="cpu")
+        made = OneBit([reference, residual, widths])
+        made._blocks = blocks
+        return made
+
     @property
     def buffers(self) -> list[Tensor]:
         found = list(self._state)

@@ -1,0 +1,126 @@
+"""The arithmetic of low-rank messages. ``_low_rank.py`` has the formulas.
+
+Matrix products differ in their last bits between processors, libraries and numbers of threads. So
+whatever moves the reference copy multiplies only integers, whose sums are exact in any order. The
+other operations on that path are single additions, multiplications and divisions, which IEEE 754
+rounds alike everywhere. Integers up to 127 are exact in TF32 and bf16 too.
+
+A *factor* of a batch of matrices has the shape ``(..., matrices, rank, length)``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from consensus_opt.transports.tensors import start_copy_to_device
+
+LEVELS = 127
+MAX_RANK = 512
+"""Up to this rank, the sum of twice as many products of two levels is exact in fp32."""
+DITHER = 4
+"""Set: random signs of 3 % of the levels fill empty vectors of a basis, and separate equal ones."""
+ITERATIONS = 8
+"""Set: so many iterations raise a singular value by up to 25, and so reach the size of the dither."""
+_ONE = 2.0**20
+"""The number 1 in fixed point. Entries stay below 2^5, so products are exact in fp64."""
+_FINER = 2.0**12
+_TINY = 1e-30
+
+
+class Sides(NamedTuple):
+    """Two factors: ``left`` has the length of the matrices' columns, and ``right`` of their rows."""
+
+    left: Tensor
+    right: Tensor
+
+
+class Basis(NamedTuple):
+    """Nearly orthonormal vectors: a factor of integers in fp32, and the unit of each vector."""
+
+    integers: Tensor
+    units: Tensor
+
+
+class Bases(NamedTuple):
+    """The two bases of a batch of matrices."""
+
+    left: Basis
+    right: Basis
+
+    def project(self, matrices: Tensor) -> Sides:
+        """Return the factors that approximate the matrices. Their last bits may differ anywhere."""
+        u, v = (each.integers * each.units for each in self)
+        left = v @ matrices.mT
+        right = u @ matrices - (u @ left.mT) @ v
+        return Sides(left, right)
+
+    def expand(self, factors: Sides) -> Tensor:
+        """Return the matrices that the factors stand for, bitwise identical on all devices."""
+        scaled = factors.left * self.right.units, factors.right * self.left.units
+        integers, unit = to_integers(torch.cat(scaled, -1), dims=(-2, -1))
+        left, right = integers.split_with_sizes([each.shape[-1] for each in scaled], -1)
+        columns = torch.cat([left, self.left.integers.expand_as(left)], -2)
+        rows = torch.cat([self.right.integers.expand_as(right), right], -2)
+        return (columns.mT @ rows).mul_(unit)
+
+
+def to_integers(values: Tensor, dims: tuple[int, ...] = (-1,)) -> tuple[Tensor, Tensor]:
+    """Round to multiples of a unit, of which the largest value along ``dims`` has ``LEVELS``."""
+    unit = values.abs().amax(dims, keepdim=True).mul_(1 / LEVELS).clamp_(min=_TINY)
+    return values.div(unit).round_(), unit
+
+
+def orthonormal(factors: Sequence[Tensor]) -> list[Basis]:
+    """Return a basis for each factor of integers, bitwise identical on all devices.
+
+    It is the polar factor ``(A A^T)^(-1/2) A``. All factors share one batch of small matrices.
+    """
+    rank = max(each.shape[-2] for each in factors)
+    dithered = [each + _dither(each.shape[-2], each.shape[-1], each.device) for each in factors]
+    grams = [pad(each @ each.mT, (0, rank - each.shape[-2]) * 2) for each in dithered]
+    by_factor = _inverse_root(torch.cat(grams)).split_with_sizes([len(each) for each in factors])
+    bases = []
+    for weights, vectors in zip(by_factor, dithered, strict=True):
+        used = vectors.shape[-2]
+        basis = (weights[:, :used, :used] @ vectors).mul_(1 / (_ONE * _FINER))
+        bases.append(Basis(*to_integers(basis.float())))
+    return bases
+
+
+def _inverse_root(gram: Tensor) -> Tensor:
+    """Return W with ``W gram W^T = I``, in integers of which ``_ONE * _FINER`` stands for 1.
+
+    This is the Newton-Schulz iteration, after scaling the vectors to a length of 1. Square roots
+    are rounded to integers, which hides their last bit.
+    """
+    lengths = gram.diagonal(0, -2, -1).sqrt().round_().clamp_(min=1.0).unsqueeze(-2)
+    cosines = gram.mul(_ONE).div_(lengths * lengths.mT).round_()
+    largest = cosines.abs().sum(-1).amax(-1, keepdim=True)  # a bound on the eigenvalues
+    first = largest.mul_(_ONE).sqrt_().round_().reciprocal_().mul_(_ONE * _ONE).round_()
+    weights = torch.diag_embed(first.expand(-1, gram.shape[-1]))
+    for _ in range(ITERATIONS):
+        current = _product(_product(weights, cosines), weights.mT)
+        weights = weights.mul(3.0).sub_(_product(current, weights)).mul_(0.5).round_()
+    return weights.mul_(_FINER).div_(lengths).round_()
+
+
+def _product(first: Tensor, second: Tensor) -> Tensor:
+    return (first @ second).mul_(1 / _ONE).round_()
+
+
+def _dither(rank: int, length: int, device: torch.device) -> Tensor:
+    """Return fixed random signs in fp64; they are made anew only when the rank has doubled."""
+    return _signs(1 << (rank - 1).bit_length(), length, device)[:rank].double()
+
+
+@lru_cache(maxsize=256)
+def _signs(rank: int, length: int, device: torch.device) -> Tensor:
+    signs = np.random.RandomState(0).choice([-1, 1], (rank, length))  # NumPy never changes these
+    return start_copy_to_device((DITHER * signs).astype(np.int8), device)

@@ -1,0 +1,200 @@
+"""Low-rank messages on simulated workers, against plain loops, signs and linear algebra."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+from consensus_opt import controlled_streaming, local_sgd, streaming
+from consensus_opt.integrations.from_json import method_from_json
+from consensus_opt.rounds import _low_rank_reference as reference
+from consensus_opt.transports.compressors import _factors
+from tests.support.low_rank import SHAPES, Run, gradient, low_rank
+
+ADAM = partial(torch.optim.Adam, lr=0.01)
+
+
+@pytest.mark.parametrize(("workers", "rank"), [(2, 8), (3, 3)])
+def test_workers_follow_the_reference(workers: int, rank: int) -> None:
+    """The matrix has 64 blocks. An eighth holds rank 8 in one bit, or 3 in groups of two bits."""
+    shape, steps = (128, 128), 5
+    share = 1 / 8 if workers == 2 else 1 / 10
+    run = Run(low_rank(share=share), workers, [shape], partial(torch.optim.SGD, lr=1.0))
+    gradients = [[gradient(shape, m, step, 30) for m in range(workers)] for step in range(steps)]
+    for expected in reference.train(torch.stack(list(map(torch.stack, gradients))), rank):
+        found = run.train(1, rank=30).x[0].detach()
+        assert (found - expected).norm() < 1e-3 * expected.norm()
+
+
+@pytest.fixture(params=["highest", "medium"])
+def precision(request: pytest.FixtureRequest) -> Iterator[None]:
+    before = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision(request.param)
+    yield
+    torch.set_float32_matmul_precision(before)
+
+
+@pytest.mark.usefixtures("precision")
+@pytest.mark.parametrize("kind", ["random", "equal", "empty"])
+def test_bases_and_products_equal_those_in_int64(kind: str) -> None:
+    torch.manual_seed(0)
+    factors = [torch.randint(-127, 128, (40, length)) for length in (300, 77)]
+    factors = [{"random": f, "equal": f[:1].expand_as(f), "empty": 0 * f}[kind] for f in factors]
+    beside = torch.randint(-127, 128, (2, 64, 50))  # of a higher rank, in the same batch
+    *bases, _ = _factors.orthonormal([*(each[None].char() for each in factors), beside.char()])
+    expected = list(map(reference.orthonormal, factors))
+    for basis, (integers, units) in zip(bases, expected, strict=True):
+        assert torch.equal(basis.integers[0].long(), integers)
+        assert torch.equal(basis.units[0], units)
+    left, right = torch.randn(40, 300), torch.randn(40, 77)
+    product = _factors.Bases(*bases).expand(_factors.Sides(left[None], right[None]))
+    assert torch.equal(product[0], reference.expand(left, right, *expected))
+
+
+def test_a_basis_is_orthonormal_and_spans_its_factor() -> None:
+    torch.manual_seed(0)
+    factor, _ = _factors.to_integers(torch.randn(1, 12, 500) + 2 * torch.randn(500))
+    ((integers, units),) = _factors.orthonormal([factor.char()])
+    basis = integers * units
+    torch.testing.assert_close(basis @ basis.mT, torch.eye(12)[None], atol=0.01, rtol=0)
+    assert (factor - factor @ basis.mT @ basis).norm() < 0.15 * factor.norm()
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_updates_of_low_rank_need_less_than_half_the_bytes_of_signs(workers: int) -> None:
+    methods = low_rank(share=1 / 8), controlled_streaming(share=1 / 4)
+    factors, signs = (Run(each, workers).train(40, rank=1) for each in methods)
+    assert 1.9 * factors.optimizer.bytes_sent < signs.optimizer.bytes_sent
+    assert factors.distance() < signs.distance()
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_workers_and_their_reference_meet_at_the_mean(workers: int) -> None:
+    """The first updates have rank 1, after which all vectors of a basis are alike."""
+    methods = low_rank(share=0.5), local_sgd(999)
+    run, alone = (Run(each, workers).train(5, rank=1).train(5, rank=50) for each in methods)
+    run.optimizer.param_groups[0]["lr"] = 0.0
+    run.train(60, rank=1)
+    mean = alone.values().mean(0)
+    spread = (alone.values() - mean).norm()
+    assert (run.values() - run.reference()).norm() < 0.01 * spread
+    # Of more than two workers, the mean is rounded without error feedback.
+    assert (run.values() - mean).norm() < (0.01 if workers == 2 else 0.5) * spread
+
+
+def test_the_rounded_mean_of_many_workers_keeps_the_length_of_their_updates() -> None:
+    run, alone = (Run(each, 8).train(30, rank=20) for each in (low_rank(share=0.5), local_sgd(99)))
+    found, expected = run.values().mean(0), alone.values().mean(0)
+    assert float(found @ expected / (expected @ expected)) == pytest.approx(1, abs=0.05)
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_vectors_and_narrow_matrices_keep_their_signs(workers: int) -> None:
+    others = (300,), (5, 40)
+    run = Run(low_rank(share=0.25), workers, [*others, (512, 256)]).train(6)
+    signs = Run(controlled_streaming(share=1), workers, others).train(6)
+    assert torch.equal(run.values()[:, :500], signs.values())
+
+
+@pytest.mark.parametrize(
+    ("shapes", "share"),
+    [([(4000,), (16, 90)], 0.25), ([(4000,), (64, 64)], 0.25), (SHAPES, 0.75), (SHAPES, 2)],
+    ids=["no matrix", "few matrices", "large rounds", "blocking"],
+)
+def test_where_factors_gain_nothing_the_job_is_that_of_signs(shapes: list, share: float) -> None:
+    delay = 1 if shapes is SHAPES else 2
+    methods = low_rank(share=share, delay=delay), controlled_streaming(share=share, delay=delay)
+    found, signs = (Run(each, 3, shapes).train(8).values() for each in methods)
+    assert torch.equal(found, signs)
+
+
+@pytest.mark.parametrize("workers", [2, 3, 16])
+def test_a_step_sends_most_of_max_bytes_and_no_more(workers: int) -> None:
+    run = Run(low_rank(share=0.5, max_bytes=8000), workers, [(512, 512), (300,), (256, 512)])
+    sent = [record.bytes_sent / workers for record in run.train(6).records[1:]]
+    assert 0.6 * 8000 < min(sent) <= max(sent) <= 8000
+
+
+def test_control_lowers_the_rank_until_the_distance_is_at_its_target() -> None:
+    ranks, distances = [], []
+    for target in 1.5, 3.0:
+        run = Run(low_rank(target=target), 2, [(128, 128)]).train(80, rank=8)
+        ranks.append(int(run.optimizer.workers.compressors[0].buffers[0]))
+        distances.append(run.distance())
+    assert 0 < ranks[1] < ranks[0] < 32
+    assert distances[1] / distances[0] == pytest.approx(2, rel=0.35)
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_a_resumed_run_is_bitwise_identical(workers: int) -> None:
+    make = partial(Run, low_rank(tolerance=4), workers, inner=ADAM)
+    whole = make().train(9)
+    torch.save(whole.saved(), file := io.BytesIO())
+    resumed = make().load(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+    assert resumed.optimizer.workers.compressors[0].buffers[1].any(), "it has a basis"
+    assert torch.equal(resumed.train(6).values(), whole.train(6).values())
+
+
+def test_the_state_of_signs_loads_with_a_warning() -> None:
+    saved = Run(controlled_streaming(share=0.25)).train(4).saved()
+    with pytest.warns(UserWarning, match="compress= or the topology has changed"):
+        run = Run(low_rank(share=0.25)).load(saved)
+    assert run.train(20).distance() < 0.5 * Run(local_sgd(99)).train(24).distance()
+
+
+def test_an_estimated_mean_is_close_and_changes_no_step() -> None:
+    exact, estimating = (Run(low_rank(share=0.25, exact_mean=e)).train(8) for e in (True, False))
+    with estimating.optimizer.averaged():
+        error = (estimating.values()[0] - exact.values().mean(0)).norm()
+    assert 0 < error < 0.2 * exact.distance()
+    assert torch.equal(estimating.train(3).values(), exact.train(3).values())
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
+def test_other_dtypes_stay_close(dtype: torch.dtype) -> None:
+    run, alone = (Run(each, 3, dtype=dtype) for each in (low_rank(share=0.25), local_sgd(99)))
+    assert run.train(30).distance() < 0.4 * alone.train(30).distance()
+
+
+def test_values_that_are_not_finite_do_not_spread() -> None:
+    run = Run(low_rank(share=0.25))
+    run.x[0].data[:, 0, :3] = -torch.inf
+    assert run.train(8).values().isfinite().logical_not().sum() == 2 * 3
+    assert run.reference().isfinite().all()
+
+
+def test_the_round_in_flight_leaves_written_weights_alone() -> None:
+    run = Run(low_rank(share=0.25)).train(12)
+    run.optimizer.param_groups[0]["lr"] = 0.0
+    for p in run.x:
+        p.data.fill_(1.0)
+    assert (run.train(3).values() == 1).all()
+
+
+def test_parameters_may_get_new_memory_in_every_step() -> None:
+    moving, staying = Run(low_rank(share=0.25), 3), Run(low_rank(share=0.25), 3).train(5)
+    for _ in range(5):
+        for p in moving.train(1).x:
+            p.data = p.data.clone()
+    assert torch.equal(moving.values(), staying.values())
+
+
+def test_it_is_refused_with_advice_where_it_cannot_work() -> None:
+    with pytest.raises(ValueError, match=r"topology=Ring.*write compress='1bit'"):
+        low_rank(topology="ring")
+    with pytest.raises(ValueError, match=r"write controlled_streaming\(compress='low_rank'\)"):
+        streaming(compress="low_rank")
+    with pytest.raises(ValueError, match=r"write controlled_streaming\(compress='low_rank'\)"):
+        local_sgd(4, compress="low_rank")
+    with pytest.raises(ValueError, match="compress is 'fp16'; under control it must be '1bit' or"):
+        controlled_streaming(compress="fp16")
+
+
+def test_json_names_it() -> None:
+    method = method_from_json({"method": "controlled_streaming", "compress": "low_rank"})
+    assert method == replace(controlled_streaming(), compress="low_rank")
