@@ -1,0 +1,1 @@
+"""Low-rank messages against signs, on simulated workers."""
