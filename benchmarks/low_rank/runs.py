@@ -16,33 +16,41 @@ from benchmarks.real_size.jobs import TASKS
 GPT = "gpt"
 DDP, SIGNS, LOW_RANK = "DDP", "1bit", "low_rank"
 STEPS = TASKS[GPT].epochs * TASKS[GPT].iterations
+SEEDS = 0, 1
 
 
-class Call(NamedTuple):
-    """A run: `message` is DDP or a value of `compress=`, and `settings` has the other arguments."""
+class Row(NamedTuple):
+    """A training: `message` is DDP or a value of `compress=`; `settings` has other arguments."""
 
     task: str
     workers: int
     message: str
     settings: dict[str, float]
-    seed: int
 
 
-def train(*fields: object, steps: int | None = None) -> Run:
-    """Return the loss and the share of DDP's bytes for the fields of a `Call`."""
-    call = Call(*fields)
-    found = _gpt(call, steps or STEPS) if call.task == GPT else _small(call, steps)
-    return call._asdict() | found
+ROWS = [
+    Row(GPT, 2, DDP, {}),
+    Row(GPT, 2, LOW_RANK, {"share": 1 / 16}),
+    Row(GPT, 8, LOW_RANK, {"share": 1 / 4}),
+    Row(GPT, 2, LOW_RANK, {"max_bytes": 27_000}),
+    Row(GPT, 2, SIGNS, {"share": 1 / 8}),
+]
 
 
-def _gpt(call: Call, steps: int) -> Run:
-    settings = {"method": "controlled_streaming", "compress": call.message, **call.settings}
-    if call.message == DDP:
+def train(row: Row, seed: int, steps: int | None = None) -> Run:
+    """Return the loss and the share of DDP's bytes; `steps` replaces the task's."""
+    found = _gpt(row, seed, steps or STEPS) if row.task == GPT else _small(row, seed, steps)
+    return {**row._asdict(), "seed": seed, **found}
+
+
+def _gpt(row: Row, seed: int, steps: int) -> Run:
+    settings = {"method": "controlled_streaming", "compress": row.message, **row.settings}
+    if row.message == DDP:
         settings = {"method": "quantized_gradients", "bits": 32}
     with _products_in_bf16():
-        found = simulated.train(settings, call.workers, steps, call.seed, TASKS[GPT].test)
+        found = simulated.train(settings, row.workers, steps, seed, TASKS[GPT].test)
     model_bytes = sum(each.nbytes for each in text.model().parameters())
-    of_ddp = steps * model_bytes * 2 * (call.workers - 1) / call.workers
+    of_ddp = steps * model_bytes * 2 * (row.workers - 1) / row.workers
     return {"loss": found["loss"], "bytes": round(found["sent"] / of_ddp, 6)}
 
 
@@ -57,8 +65,8 @@ def _products_in_bf16() -> Iterator[None]:
         torch.set_float32_matmul_precision(before)
 
 
-def _small(call: Call, steps: int | None) -> Run:
-    method = f"controlled_streaming(compress={call.message!r}, **{call.settings})"
-    method = small.DDP if call.message == DDP else method
-    found = small.train(call.task, call.workers, method, call.seed, steps)
+def _small(row: Row, seed: int, steps: int | None) -> Run:
+    method = f"controlled_streaming(compress={row.message!r}, **{row.settings})"
+    method = small.DDP if row.message == DDP else method
+    found = small.train(row.task, row.workers, method, seed, steps)
     return {"loss": found["loss"], "bytes": found.get("bytes", 1.0)}

@@ -142,6 +142,13 @@ class Method:
         return self.control if isinstance(self.control, Steering) else None
 
     @property
+    def round_trip(self) -> int:
+        """The steps from the launch of a steered round until it is applied and the next begins."""
+        timing = self.timing
+        is_long = self.steering and isinstance(timing, PostLocal) and timing.until == 1
+        return getattr(timing, "period", 1) if is_long else 1
+
+    @property
     def measures_updates(self) -> bool:
         """Whether streamed rounds need to know how far each local step has moved a worker."""
         return self.adds_differences and (self.pushes or bool(model_compressor(self.compress)))
@@ -228,6 +235,7 @@ class Method:
         self._check_background()
         self._check_low_rank()
         self._check_parts()
+        self._check_round_trip()
         self._check_gradient_bits()
         self._check_column_scales()
         self._check_switch("check_identical", recipe="quantized_gradients")
@@ -314,16 +322,28 @@ class Method:
     def _check_low_rank(self) -> None:
         if self.compress != LOW_RANK:
             return
-        if self.steering is None:
+        if self.steering is None or (self.parts and self.parts.delay > 1):
             raise ValueError(
-                f"compress is {LOW_RANK!r}, whose rank consensus control sets, and the method has "
-                f"control={self.control}; write controlled_streaming(compress={LOW_RANK!r})"
+                f"compress is {LOW_RANK!r}, which needs consensus control and one round at a time, "
+                f"and the method has control={self.control} and parts={self.parts}; write "
+                f"controlled_streaming(compress={LOW_RANK!r})"
             )
         if self.topology is not None:
             raise ValueError(
                 f"compress is {LOW_RANK!r}, for which all workers have to share one reference "
                 f"copy, and with topology={self.topology} each has its own; leave the topology "
                 "out, or write compress='1bit'"
+            )
+
+    def _check_round_trip(self) -> None:
+        if self.round_trip == 1:
+            return
+        assert self.steering is not None and self.parts is not None
+        if self.topology is not None or self.steering.max_exchanges or self.parts.delay > 1:
+            raise ValueError(
+                f"round_trip is {self.round_trip}, for one round at a time among all workers, and "
+                f"the method has topology={self.topology}, {self.control} and {self.parts}; write "
+                f"controlled_streaming(round_trip={self.round_trip}) without a topology"
             )
 
     def _check_parts(self) -> None:
@@ -351,7 +371,7 @@ class Method:
         uses = [
             what for what, used in (("Steering", self.steering), ("a push", self.pushes)) if used
         ]
-        if len(uses) > 1 or (uses and self.timing != Every(1)):
+        if len(uses) > 1 or (uses and self.timing != Every(1) and self.round_trip == 1):
             raise ValueError(
                 f"parts is {self.parts}, with {' and '.join(uses)} and {self.timing}; it takes "
                 "either Steering or a push, with a round in every step; write "

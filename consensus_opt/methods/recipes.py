@@ -63,6 +63,7 @@ def controlled_streaming(
     tolerance: float = 1.0,
     exact_mean: bool = True,
     compress: str = "1bit",
+    round_trip: int = 1,
 ) -> Method:
     """Take local steps, and send just enough one-bit messages to keep the workers close.
 
@@ -84,7 +85,10 @@ def controlled_streaming(
         exact_mean: False sends the mean model of evaluations and checkpoints in 4 bits per
             parameter. The workers' own models do not change, and ``synchronize()`` stays exact.
         compress: "1bit" sends signs. "low_rank" spends the same bytes on thin factors of each
-            matrix, which are applied after one step, whatever ``delay`` is. It takes no topology.
+            matrix, which go further on a slow link. It takes no topology, and ignores ``delay``.
+        round_trip: The steps that a round may take to arrive, on a link whose round trip is longer
+            than a step. Above 1, a round starts only every so many steps and takes the bytes of
+            all of them. No step blocks, whatever ``max_exchanges`` is, and the loss rises.
     """
     if compress not in (ONE_BIT, LOW_RANK):
         raise ValueError(
@@ -100,7 +104,25 @@ def controlled_streaming(
     assert method.parts is not None
     control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance)
     parts = replace(method.parts, delay=delay)
-    return replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
+    if compress == LOW_RANK:  # a round changes all values, so no other is in flight with it
+        parts = replace(parts, delay=1)
+    method = replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
+    round_trip = integer(round_trip, "round_trip", "controlled_streaming(round_trip=4)")
+    return method if round_trip == 1 else _with_long_rounds(method, round_trip)
+
+
+def _with_long_rounds(method: Method, steps: int) -> Method:
+    """The first round comes before the first update, while the workers are still identical."""
+    assert method.steering is not None and method.parts is not None
+    if method.steering.wait or (method.steering.share or 0) > 1:
+        raise ValueError(
+            f"round_trip is {steps}, with which no step blocks, and share={method.steering.share:g}"
+            f" with wait={method.steering.wait} asks for that; write a share of at most 1 without "
+            "wait, or leave round_trip out"
+        )
+    control = replace(method.steering, max_exchanges=0)
+    parts = replace(method.parts, delay=1)
+    return replace(method, timing=PostLocal(1, steps), control=control, parts=parts)
 
 
 def quantized_gradients(

@@ -36,9 +36,6 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
 
-_AGREEMENT = 1
-"""After a write, the ranks take so many steps to agree on a new reference copy."""
-
 
 class _Replaced(NamedTuple):
     """What a load or a reset has replaced, and the other ranks of the node may still have."""
@@ -112,13 +109,15 @@ class RoundKeeper(Keeper):
         compressor = self.state.model_compressor
         latest = context.latest_mean
         age = self.state.clock - latest.clock
-        lag = steps_behind(self.monitor.reading)
+        lag = method.round_trip * steps_behind(self.monitor.reading) + (method.round_trip - 1) / 2
+        # A write waits for the next launch, and that round's header asks for a new reference.
+        agreement = 2 * method.round_trip - 1
         if (dropped := latest.dropped_reference) is not None:
             if compressor is None or compressor.reference(x) is None:
-                return CommonValues(x, lambda: dropped, age + _AGREEMENT + 1, lag)
+                return CommonValues(x, lambda: dropped, age + agreement + 1, lag)
             latest.dropped_reference = None
         if compressor is not None and method.topology is None:
-            return CommonValues(x, partial(compressor.reference, x), _AGREEMENT, lag)
+            return CommonValues(x, partial(compressor.reference, x), agreement, lag)
         mean = latest.of(method, x) if self._has_stepped else None
         cycle = (method.cycle - 1) * getattr(method.timing, "period", 1)
         rows = None if mean is None else mean.rows

@@ -79,9 +79,7 @@ class Rounds(RoundKeeper):
         self._needs_gradient_norm = method.uses_gradients and self.context.has_rounds
         if self._needs_gradient_norm and step.has_gradients:
             self._measure_gradients()
-        flight = self._flight
-        has_ended = flight is not None and self.state.clock + 1 >= flight.plan.clock + method.delay
-        if self.checks.deferred or has_ended:
+        if self._is_flight_due():
             self.apply_flight(before_step=True)
         if method.mix_first:
             self._mark_moved()
@@ -96,6 +94,15 @@ class Rounds(RoundKeeper):
         elif method.measures_updates and self.context.has_rounds:
             meter = self.context.participants(self.state.moved).meter
             self._before_update = None if meter is None else (meter, meter.sample())
+
+    def _is_flight_due(self) -> bool:
+        """Tell whether this step has to wait for the round in flight, or for its check."""
+        method = self.context.method
+        has_check = self.checks.deferred is not None
+        if self._flight is None or (has_check and method.round_trip == 1):
+            return has_check
+        further_steps = max(method.delay, method.round_trip - 1)
+        return self.state.clock + 1 >= self._flight.plan.clock + further_steps
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
@@ -112,7 +119,10 @@ class Rounds(RoundKeeper):
             self._before_update = None
             now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
             meter = now if now is not None and now.runs == meter.runs else meter
-            self.assign(update=meter.update_since(sample, is_awaited(context, self.state)))
+            update = meter.update_since(sample, is_awaited(context, self.state))
+            if context.method.round_trip > 1 and self.state.update is not None:
+                update = update + self.state.update.to(update)  # control sees them as one step
+            self.assign(update=update)
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()
@@ -301,7 +311,8 @@ class Rounds(RoundKeeper):
             has_snapshot = self.context.method.delay > 1
             snapshot = now.buffers.get("snapshot", start.x) if has_snapshot else None
             self._launch(at, start, True, snapshot)
-            self.assign(gradients=now.gradients, loss=now.loss)  # keep the sums since the launch
+            since_launch = {name: getattr(now, name) for name in ("gradients", "loss", "update")}
+            self.assign(**since_launch)
 
     def _catch_up(self) -> None:
         """Follow workers that have not loaded: they were at the end of this step in that check.

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt import (
@@ -70,9 +71,8 @@ class Run:
 
     def reference(self) -> Tensor:
         """Return the reference copy as such rows."""
-        keeper = self.optimizer.workers._keeper
-        x = keeper.context.participants(keeper.state.moved).x
-        return torch.cat(keeper.state.model_compressor.reference(x), -1).view(len(self.workers), -1)
+        rows = self.optimizer.workers.common_values().rows()
+        return torch.cat(rows, -1).view(len(self.workers), -1)
 
     def distance(self) -> float:
         return self.optimizer.consensus_distance()
@@ -84,6 +84,15 @@ class Run:
         self.x.load_state_dict(saved[0])
         self.optimizer.load_state_dict(saved[1])
         return self
+
+
+def assert_one_reference(run: Run, group: Any = None) -> None:
+    """All ranks hold the same reference copy, which factors have moved; a collective call."""
+    run.optimizer.mean_of(0)  # no message stays in flight
+    every: list[Any] = [None] * dist.get_world_size(group)
+    dist.all_gather_object(every, run.reference(), group)
+    assert all(torch.equal(each, every[0]) for each in every)
+    assert run.optimizer.workers.compressors[0].buffers[1].any()
 
 
 def gradient(shape: tuple[int, ...], worker: int, step: int, rank: int) -> Tensor:

@@ -20,6 +20,7 @@ from consensus_opt.cli._verify import (
     engines,
     gradients,
     local_steps,
+    low_rank,
     prefix,
     scripts,
     unedited,
@@ -81,6 +82,10 @@ def _on_each_rank() -> Iterator[Row]:
         check = partial(local_steps.check_simulation, formula=formula)
         checks = {f"{workers} workers": partial(check, workers=workers) for workers in (2, 4)}
         yield Row(f"simulation: {name}", checks)
+    factors: dict[str, Check] = {"exact products": low_rank.check_arithmetic}
+    for workers in 2, 4:
+        factors[f"{workers} workers"] = partial(low_rank.check_simulation, workers=workers)
+    yield Row("simulation: low-rank messages", factors)
 
 
 def _between_ranks() -> Iterator[Row]:
@@ -146,6 +151,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
         "GradScaler": partial(_with_simulated_parts, partial(controlled, overflows=[5])),
         "blocking": partial(check, method=controlled_streaming(share=2)),
         "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
+        "low rank": partial(low_rank.check, train=local_steps.comparing_nodes(train)),
         "uncompressed": partial(check, method=STREAMING.method),
         "fp16 messages": partial(check, method=streaming()),
     }
@@ -174,6 +180,8 @@ def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
     streamed, periodic = map(local_steps.comparing_nodes, (streamed, periodic))
     return {
         "streaming": partial(check, train=streamed, method=_WHOLE_MODEL),
+        "low rank": partial(low_rank.check, train=streamed),
+        "low rank in bf16": partial(low_rank.check, train=periodic, dtype=_BF16),
         "DPPF": partial(check, train=periodic, method=DPPF.method),
     }
 

@@ -54,9 +54,11 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
             context.latest_mean.keep_reference(state.model_compressor, x, state.clock)
             state.model_compressor.reset()
         return state._replace(compressors=()), torch.tensor(False, device="cpu")
-    if state.writes.is_new is None or plan.part.is_awaited:
+    # A round that was in flight for several steps has seen several searches.
+    is_found = state.writes.is_pending if context.method.round_trip > 1 else state.writes.is_new
+    if is_found is None or plan.part.is_awaited:
         return state, None
-    return state, ~state.writes.is_new if writes.are_rare(state.steering, cost) else None
+    return state, ~is_found if writes.are_rare(state.steering, cost) else None
 
 
 def _steered(context: Context, state: State, plan: Plan) -> State:

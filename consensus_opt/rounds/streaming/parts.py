@@ -33,6 +33,7 @@ def part_of(context: Context, state: State) -> Part:
         return Part()
     steering = method.steering
     size = steering.size(state.steering, parts.number) if steering else 1
+    size = min(parts.number, size * method.round_trip)
     pull, mean_gain = parts.pull, 1.0
     if steering and method.topology is None:
         pull, mean_gain = steering.rule.gains(state.steering, pull)

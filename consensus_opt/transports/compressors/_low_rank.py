@@ -75,14 +75,12 @@ class LowRank(OneBit):
     def encode(
         self, transport: Transport, x: Buckets, part: Part, mixing: MixingMatrix | None
     ) -> list[Tensor]:
-        assert mixing is None  # see Method._check_low_rank
+        assert mixing is None and part.steps == 1  # see Method._check_low_rank
         blocks = self._layout(transport, x, is_gossip=False)
         if not self._has_reference(blocks):
             self._make_reference(transport, blocks, is_gossip=False)
         model = self._model_of(x, blocks.group)
         self._round = None
-        if model.split.batches:  # a round may change all values, so no other is in flight with it
-            part = part._replace(steps=1)
         if not (rank := model.split.rank(part)):
             return super().encode(transport, x, part, None)
         self._transfers = []

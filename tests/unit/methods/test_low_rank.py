@@ -76,7 +76,7 @@ def test_updates_of_low_rank_need_less_than_half_the_bytes_of_signs(workers: int
 @pytest.mark.parametrize("workers", [2, 3])
 def test_workers_and_their_reference_meet_at_the_mean(workers: int) -> None:
     """The first updates have rank 1, after which all vectors of a basis are alike."""
-    methods = low_rank(share=0.5), local_sgd(999)
+    methods = low_rank(share=0.5), local_sgd(399)
     run, alone = (Run(each, workers).train(5, rank=1).train(5, rank=50) for each in methods)
     run.optimizer.param_groups[0]["lr"] = 0.0
     run.train(60, rank=1)
@@ -107,17 +107,16 @@ def test_vectors_and_narrow_matrices_keep_their_signs(workers: int) -> None:
     ids=["no matrix", "few matrices", "large rounds", "blocking"],
 )
 def test_where_factors_gain_nothing_the_job_is_that_of_signs(shapes: list, share: float) -> None:
-    delay = 1 if shapes is SHAPES else 2
-    methods = low_rank(share=share, delay=delay), controlled_streaming(share=share, delay=delay)
+    methods = low_rank(share=share), controlled_streaming(share=share, delay=1)
     found, signs = (Run(each, 3, shapes).train(8).values() for each in methods)
     assert torch.equal(found, signs)
 
 
 @pytest.mark.parametrize("workers", [2, 3, 16])
 def test_a_step_sends_most_of_max_bytes_and_no_more(workers: int) -> None:
-    run = Run(low_rank(share=0.5, max_bytes=8000), workers, [(512, 512), (300,), (256, 512)])
+    run = Run(low_rank(share=0.5, max_bytes=20_000), workers, [(512, 512), (300,), (256, 512)])
     sent = [record.bytes_sent / workers for record in run.train(6).records[1:]]
-    assert 0.6 * 8000 < min(sent) <= max(sent) <= 8000
+    assert 0.6 * 20_000 < min(sent) <= max(sent) <= 20_000
 
 
 def test_control_lowers_the_rank_until_the_distance_is_at_its_target() -> None:
@@ -197,4 +196,4 @@ def test_it_is_refused_with_advice_where_it_cannot_work() -> None:
 
 def test_json_names_it() -> None:
     method = method_from_json({"method": "controlled_streaming", "compress": "low_rank"})
-    assert method == replace(controlled_streaming(), compress="low_rank")
+    assert method == replace(controlled_streaming(delay=1), compress="low_rank")

@@ -1,0 +1,91 @@
+"""Low-rank messages and long round trips on real ranks."""
+
+from __future__ import annotations
+
+import warnings
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from benchmarks.common import launchers
+from consensus_opt import ConsensusOptimizer, local_sgd
+from tests.support.harness import run_ranks
+from tests.support.low_rank import Run, assert_one_reference, low_rank
+
+METHODS = low_rank(share=0.25), low_rank(tolerance=4), low_rank(share=0.125, round_trip=3)
+
+
+def as_workers(rank: int) -> None:
+    warnings.filterwarnings("error", ".*references")
+    workers = dist.get_world_size()
+    alone = Run(local_sgd(99), workers).train(24).distance()
+    for method in METHODS:
+        make = partial(Run, method, (ConsensusOptimizer, rank))
+        whole = make().train(12)
+        saved = whole.saved()
+        with whole.optimizer.averaged():
+            pass
+        distance = whole.train(12).distance()
+        resumed = make().load(saved).train(12)
+        assert_one_reference(resumed)
+        assert torch.equal(resumed.values(), whole.values())
+        simulated = Run(method, workers).train(24).distance()
+        assert distance == pytest.approx(simulated, rel=0.5)
+        assert distance < 0.8 * alone
+
+        uneven = make()
+        with uneven.optimizer.join():
+            uneven.train(4 + 4 * rank)
+        assert uneven.optimizer.clock == 4 * workers
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_ranks_keep_one_reference_resume_and_join(ranks: int) -> None:
+    run_ranks(ranks, as_workers)
+
+
+def perturb(run: Run, size: float, *_: Any) -> None:
+    run.x[0].data.add_(run.x[0].grad.roll(1), alpha=size)
+
+
+def as_nodes(rank: int) -> None:
+    """A node's ranks take slightly different steps, and so make different factors."""
+    warnings.filterwarnings("error", ".*references")
+    wrap = partial(ConsensusOptimizer, replica_size=2)
+    for method in METHODS[::2]:
+        run = Run(method, (wrap, rank // 2), dtype=torch.bfloat16)
+        run.optimizer.inner.register_step_post_hook(partial(perturb, run, 1e-3 * (rank % 2)))
+        assert_one_reference(run.train(12))
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_node_is_one_worker(nodes: int) -> None:
+    run_ranks(2 * nodes, as_nodes)
+
+
+def test_different_processors_keep_one_reference() -> None:
+    module = "tests.distributed.rounds.other_processors"
+    output = launchers.run("torchrun", 3, module, [], 200).checked().output
+    assert output.count("one reference") == 3
+
+
+def one_rank_is_late(rank: int, path: Path) -> None:
+    """Rank 1 sends the round of step 8 only when rank 0 has completed step 11 without it."""
+    store = dist.FileStore(str(path), 2)
+    run = Run(low_rank(share=0.0625, round_trip=4), (ConsensusOptimizer, rank)).train(7)
+    if rank == 0:
+        run.train(4)
+        store.set("ahead", "")
+    else:
+        store.wait(["ahead"], timedelta(seconds=30))
+        run.train(4)
+    assert_one_reference(run.train(5))
+
+
+def test_no_step_waits_for_a_round_that_takes_several_steps(tmp_path: Path) -> None:
+    run_ranks(2, one_rank_is_late, tmp_path / "store")
