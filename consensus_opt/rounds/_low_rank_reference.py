@@ -69,10 +69,11 @@ def average(sent: Tensor) -> tuple[Tensor, Tensor]:
 def expand(
     left: Tensor, right: Tensor, u: tuple[Tensor, Tensor], v: tuple[Tensor, Tensor]
 ) -> Tensor:
-    """Return ``left^T V + U^T right``, with both factors rounded to multiples of one unit."""
+    """Return ``left^T V + U^T right``, with the factors rounded to multiples of a power of two."""
     (u_integers, u_units), (v_integers, v_units) = u, v
     left, right = left * v_units, right * u_units
-    unit = (torch.max(left.abs().max(), right.abs().max()) * (1 / 127)).clamp(min=1e-30)
+    _, exponent = math.frexp(max(float(left.abs().max()), float(right.abs().max()), 1e-30))
+    unit = 2.0**exponent / 128
     total = torch.zeros(left.shape[1], right.shape[1], dtype=torch.int64)
     for j in range(len(left)):
         total += torch.outer((left[j] / unit).round().long(), v_integers[j])

@@ -78,6 +78,7 @@ def test_nodes_die_in_each_place_and_the_others_go_on(site: Site) -> None:
 METHODS = {
     "streaming": co.streaming(),
     "one bit": co.controlled_streaming(),
+    "low rank": co.controlled_streaming(compress="low_rank", share=0.125, round_trip=3),
     "DPPF": co.dppf(4),
     "DiLoCo, delay": co.diloco(4, delay=2, compress="int8"),
     "gossip, overlap": co.gossip_sgd("ring", 2, overlap=True, compress="int8"),

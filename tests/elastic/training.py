@@ -47,7 +47,10 @@ class Training:
     def __init__(self, method: Method, seed: int = 0, width: int = 8, **options: Any) -> None:
         membership._LONGEST_PAUSE = 0.1
         torch.manual_seed(seed)
+        layers: tuple[nn.Module, ...]
         layers = nn.Linear(4, width, bias=False), nn.BatchNorm1d(width), nn.Linear(width, 1)
+        if method.compress == "low_rank":  # it needs a large matrix
+            layers = *layers[:2], nn.Linear(width, 128), nn.Linear(128, 128), nn.Linear(128, 1)
         self.model: nn.Module = nn.Sequential(*layers)
         if options.get("replica_size"):
             self.model = DistributedDataParallel(self.model)

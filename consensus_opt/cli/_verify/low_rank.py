@@ -37,9 +37,10 @@ def check_arithmetic(job: VerifyJob) -> str:
     factors = [torch.from_numpy(random.randint(-LEVELS, LEVELS + 1, each)) for each in shapes]
     values = [torch.from_numpy(random.standard_normal(each)).float() for each in shapes]
     bases = Bases(*orthonormal([each[None].to(job.device, torch.int8) for each in factors]))
-    found = bases.expand(Sides(*(each[None].to(job.device) for each in values)))[0].cpu()
+    found = torch.zeros(300, 77, device=job.device)
+    bases.add(Sides(*(each[None].to(job.device) for each in values)), [found])
     u, v = map(reference.orthonormal, factors)
-    if count := int((found != reference.expand(values[0], values[1], u, v)).sum()):
+    if count := int((found.cpu() != reference.expand(values[0], values[1], u, v)).sum()):
         return f"{count:,} of {found.numel():,} values differ from the products in int64"
     return ""
 

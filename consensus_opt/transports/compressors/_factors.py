@@ -3,7 +3,7 @@
 Matrix products differ in their last bits between processors, libraries and numbers of threads. So
 whatever moves the reference copy multiplies only integers, whose sums are exact in any order. The
 other operations on that path are single additions, multiplications and divisions, which IEEE 754
-rounds alike everywhere. Integers up to 127 are exact in TF32 and bf16 too.
+rounds alike everywhere. Integers up to 128 are exact in TF32 and bf16 too.
 
 A *factor* of a batch of matrices has the shape ``(..., matrices, rank, length)``.
 """
@@ -32,6 +32,9 @@ _ONE = 2.0**20
 """The number 1 in fixed point. Entries stay below 2^5, so products are exact in fp64."""
 _FINER = 2.0**12
 _TINY = 1e-30
+_EXPONENT_BITS = 0x7F800000
+_CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 23
+"""Matrices are multiplied together up to so many values: they fit a cache, or save launches."""
 
 
 class Sides(NamedTuple):
@@ -54,26 +57,56 @@ class Bases(NamedTuple):
     left: Basis
     right: Basis
 
-    def project(self, matrices: Tensor) -> Sides:
-        """Return the factors that approximate the matrices. Their last bits may differ anywhere."""
+    def project(self, matrices: Sequence[Tensor], references: Sequence[Tensor]) -> Sides:
+        """Return factors of the differences, whose last bits may differ between processors."""
         u, v = (each.integers * each.units for each in self)
-        left = v @ matrices.mT
-        right = u @ matrices - (u @ left.mT) @ v
-        return Sides(left, right)
+        lefts, rights = [], []
+        for at in _slices(matrices):
+            differences = _differences(matrices[at], references[at])
+            lefts.append(v[at] @ differences.mT)
+            rights.append(u[at] @ differences)
+        left = torch.cat(lefts, -3)
+        return Sides(left, torch.cat(rights, -3) - (u @ left.mT) @ v)
 
-    def expand(self, factors: Sides) -> Tensor:
-        """Return the matrices that the factors stand for, bitwise identical on all devices."""
-        scaled = factors.left * self.right.units, factors.right * self.left.units
-        integers, unit = to_integers(torch.cat(scaled, -1), dims=(-2, -1))
-        left, right = integers.split_with_sizes([each.shape[-1] for each in scaled], -1)
-        columns = torch.cat([left, self.left.integers.expand_as(left)], -2)
+    def add(self, factors: Sides, matrices: Sequence[Tensor]) -> None:
+        """Add what the factors stand for to the matrices, bitwise alike on all devices."""
+        scaled = torch.cat([factors.left * self.right.units, factors.right * self.left.units], -1)
+        unit = _power_of_two(scaled.abs().amax((-2, -1), keepdim=True))
+        rounded = scaled.div_(unit).round_().mul_(unit)
+        left, right = rounded.split_with_sizes([each.shape[-1] for each in factors], -1)
+        columns = torch.cat([left, self.left.integers.expand_as(left)], -2).mT
         rows = torch.cat([self.right.integers.expand_as(right), right], -2)
-        return (columns.mT @ rows).mul_(unit)
+        for at in _slices(matrices):
+            changes = columns[..., at, :, :] @ rows[..., at, :, :]
+            torch._foreach_add_(list(matrices[at]), changes.to(matrices[0].dtype).unbind(-3))
 
 
-def to_integers(values: Tensor, dims: tuple[int, ...] = (-1,)) -> tuple[Tensor, Tensor]:
-    """Round to multiples of a unit, of which the largest value along ``dims`` has ``LEVELS``."""
-    unit = values.abs().amax(dims, keepdim=True).mul_(1 / LEVELS).clamp_(min=_TINY)
+def _slices(matrices: Sequence[Tensor]) -> list[slice]:
+    """Return which matrices are multiplied together."""
+    most = _CPU_VALUES if matrices[0].is_cpu else _GPU_VALUES
+    length = max(1, most // matrices[0].numel())
+    return [slice(start, start + length) for start in range(0, len(matrices), length)]
+
+
+def _differences(matrices: Sequence[Tensor], references: Sequence[Tensor]) -> Tensor:
+    """Return them stacked in fp32; values that are not finite count as 0."""
+    if len(matrices) == 1:  # this saves a pass
+        stacked = (matrices[0] - references[0]).float().unsqueeze(-3)
+    else:
+        stacked = torch.stack(list(matrices), -3).float()
+        torch._foreach_sub_(stacked.unbind(-3), list(references))
+    return stacked.nan_to_num_(0.0, 0.0, 0.0)
+
+
+def _power_of_two(largest: Tensor) -> Tensor:
+    """Return the unit of which this value has 64 to 128. Multiplying by it rounds nothing."""
+    exponents = largest.clamp(min=_TINY).view(torch.int32) & _EXPONENT_BITS
+    return exponents.view(torch.float32).mul_(1 / 64)
+
+
+def to_integers(values: Tensor) -> tuple[Tensor, Tensor]:
+    """Round each vector to multiples of a unit, of which its largest value has ``LEVELS``."""
+    unit = values.abs().amax(-1, keepdim=True).mul_(1 / LEVELS).clamp_(min=_TINY)
     return values.div(unit).round_(), unit
 
 

@@ -174,7 +174,8 @@ class _Round:
         """Make the messages, and return the tensors that ``exchange`` uses."""
         model = self._model
         self._pull = part.pull
-        self._factors = list(map(_project, self._bases, model.matrices, model.references))
+        sides = map(Bases.project, self._bases, model.matrices, model.references)
+        self._factors = list(map(_joined, sides))
         each_matrix = chain(*(each.unbind(-2) for each in self._factors))
         self._blocks = blocks = Blocks(Buckets(each_matrix, transport.batch), self.group)
         self._mean = _zeros(blocks)
@@ -214,21 +215,10 @@ class _Round:
             change = change * (self._pull * strength)
             if gate is not None:
                 change = change * gate
-            _add(model.references[i], self._bases[i].expand(_sides(batch, mean)))
-            _add(model.matrices[i], self._bases[i].expand(_sides(batch, change)))
+            self._bases[i].add(_sides(batch, mean), model.references[i])
+            self._bases[i].add(_sides(batch, change), model.matrices[i])
             kept.append(_joined([to_integers(each)[0] for each in _sides(batch, mean)]).flatten())
         return torch.cat(kept).to(torch.int8)
-
-
-def _project(bases: Bases, matrices: list[Tensor], references: list[Tensor]) -> Tensor:
-    """Return the joined factors of ``x - r``, in which values that are not finite count as 0."""
-    differences = torch.stack(matrices, -3).float()
-    torch._foreach_sub_(differences.unbind(-3), references)
-    return _joined(bases.project(differences.nan_to_num_(0.0, 0.0, 0.0)))
-
-
-def _add(matrices: list[Tensor], changes: Tensor) -> None:
-    torch._foreach_add_(matrices, changes.to(matrices[0].dtype).unbind(-3))
 
 
 def _joined(sides: Sequence[Tensor]) -> Tensor:

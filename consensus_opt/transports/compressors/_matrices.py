@@ -25,8 +25,6 @@ MAX_OTHERS = 0.25
 """Set: a model with a larger share outside its matrices sends signs, and needs no copy of those."""
 OTHERS_BUDGET = 8
 """Set: the other values are sent more often than in turn, in up to an eighth of a round's bytes."""
-_BATCH_VALUES = 1 << 23
-"""Matrices of one shape are multiplied together, up to this many values of temporary memory."""
 _MARKED = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
 """The matrices in each flat tensor. An attribute of the tensor would end up in checkpoints."""
 
@@ -86,23 +84,18 @@ class Split:
         self.x = x
         self.group = group
         self.bits = 1 if group == 1 else 2
-        self.batches: list[Batch] = []
         self._others: list[tuple[int, int, int]] = []  # the tensor, start and length of each run
-        unfilled: dict[tuple[int, int, torch.dtype], Batch] = {}
+        by_kind: dict[tuple[int, int, torch.dtype], list[tuple[int, int]]] = {}
         for i, row in enumerate(x.rows):
             done = 0
             for matrix in _matrices_in(x, i):
                 self._others.append((i, done, matrix.start - done))
                 done = matrix.stop
-                key = matrix.height, matrix.width, row.dtype
-                if key not in unfilled:
-                    unfilled[key] = Batch(matrix.height, matrix.width, [])
-                    self.batches.append(unfilled[key])
-                places = unfilled[key].places
-                places.append((i, matrix.start))
-                if (len(places) + 1) * matrix.height * matrix.width > _BATCH_VALUES:
-                    del unfilled[key]
+                kind = matrix.height, matrix.width, row.dtype
+                by_kind.setdefault(kind, []).append((i, matrix.start))
             self._others.append((i, done, row.shape[-1] - done))
+        self.batches = [Batch(m, n, places) for (m, n, _), places in by_kind.items()]
+        self._ranks_by_size: dict[int, int] = {}
         self._others = [run for run in self._others if run[-1]]
         other_lengths = [length for _, _, length in self._others]
         widths = [row.shape[-1] for row in x.rows]
@@ -129,6 +122,11 @@ class Split:
         """
         if not self.batches or part.size > MAX_SHARE * part.total:
             return 0
+        if part.size not in self._ranks_by_size:
+            self._ranks_by_size[part.size] = self._highest_rank(part)
+        return self._ranks_by_size[part.size]
+
+    def _highest_rank(self, part: Part) -> int:
         for_others = math.ceil(self._other_groups * self.part_of_others(part).size / part.total)
         budget = self._all_groups * part.size // part.total - for_others
         highest = max(self.ranks(MAX_RANK))

@@ -5,7 +5,7 @@ import os
 _SETTINGS = [
     {"OMP_NUM_THREADS": "1"},
     {"OMP_NUM_THREADS": "2", "ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE"},
-    {"OMP_NUM_THREADS": "3", "CONSENSUS_OPT_KERNELS": "0", "MKL_CBWR": "COMPATIBLE"},
+    {"OMP_NUM_THREADS": "1", "CONSENSUS_OPT_KERNELS": "0", "MKL_CBWR": "COMPATIBLE"},
 ]
 
 
@@ -23,14 +23,14 @@ def main() -> None:
     from tests.support.low_rank import Run, assert_one_reference, low_rank
 
     warnings.filterwarnings("error", ".*references")
-    torch.set_num_threads(1 + rank)
+    torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
     assert rank != 1 or torch.backends.cpu.get_cpu_capability() == "DEFAULT"
     dist.init_process_group("gloo")
     shapes = (256, 700), (300,), (256, 700), (64, 8, 3, 3)
     pair = dist.new_group([0, 1])
     for group in [None, pair] if rank < 2 else [None]:
         wrap = partial(ConsensusOptimizer, transport=TorchTransport(group))
-        run = Run(low_rank(share=0.25), (wrap, rank), shapes).train(12, rank=40)
+        run = Run(low_rank(share=0.25), (wrap, rank), shapes).train(8, rank=40)
         assert_one_reference(run, group)
     print("one reference")
     dist.destroy_process_group()

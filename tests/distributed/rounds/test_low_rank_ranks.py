@@ -14,10 +14,12 @@ import torch.distributed as dist
 
 from benchmarks.common import launchers
 from consensus_opt import ConsensusOptimizer, local_sgd
+from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.transports import HierarchicalTransport
 from tests.support.harness import run_ranks
 from tests.support.low_rank import Run, assert_one_reference, low_rank
 
-METHODS = low_rank(share=0.25), low_rank(tolerance=4), low_rank(share=0.125, round_trip=3)
+METHODS = low_rank(share=0.25), low_rank(max_bytes=1500), low_rank(share=0.125, round_trip=3)
 
 
 def as_workers(rank: int) -> None:
@@ -56,7 +58,10 @@ def perturb(run: Run, size: float, *_: Any) -> None:
 def as_nodes(rank: int) -> None:
     """A node's ranks take slightly different steps, and so make different factors."""
     warnings.filterwarnings("error", ".*references")
-    wrap = partial(ConsensusOptimizer, replica_size=2)
+    ranks = torch.arange(dist.get_world_size()).view(-1, 2)
+    groups = (dist.new_subgroups_by_enumeration(each.tolist())[0] for each in (ranks, ranks.T))
+    transport = HierarchicalTransport(*map(TorchTransport, groups))
+    wrap = partial(ConsensusOptimizer, transport=transport)
     for method in METHODS[::2]:
         run = Run(method, (wrap, rank // 2), dtype=torch.bfloat16)
         run.optimizer.inner.register_step_post_hook(partial(perturb, run, 1e-3 * (rank % 2)))

@@ -43,6 +43,7 @@ BLOCKS: dict[str, dict[str, Any]] = {
     "mix_first": {"method": "dsgd_ac", "topology": "ring", "lr_reference": 0.2},
     "by_gradients": {"method": "mgrawa", "period": 2},
     "streamed": {"method": "controlled_streaming"},
+    "low rank": {"method": "controlled_streaming", "compress": "low_rank", "share": 0.25},
     "estimated": {"method": "controlled_streaming", "exact_mean": False},
 }
 
@@ -172,6 +173,41 @@ def shards_saved(folder: Path) -> dict[str, Any]:
             "went on": whole(resumed) == whole(engine),
             "saved": saved,
             "folders": sorted(path.name for path in Path(place).glob("replica_*")),
+        }
+    return results
+
+
+def with_matrices(stage: int, dtype: str, seed: int) -> Any:
+    """At stages 1 and 2, the border between the shards cuts a row of the second matrix."""
+    torch.manual_seed(seed)
+    sides = (6, 90), (90, 100), (100, 130), (130, 3)
+    return make(stage, dtype, "low rank", model=nn.Sequential(*(nn.Linear(*s) for s in sides)))
+
+
+def are_rows_of_weights(engine: Any) -> bool:
+    """Tell whether each matrix that this rank factors consists of whole rows of a weight."""
+    full = [safe_get_full_fp32_param(p) for p in engine.module.parameters()]
+    rows = {tuple(row) for weight in full if weight.dim() == 2 for row in weight.tolist()}
+    batches = consensus_of(engine).workers.compressors[0]._model.matrices
+    found = {tuple(row) for batch in batches for matrix in batch for row in matrix.tolist()}
+    return len(found) > 64 and found <= rows
+
+
+@CHECKS.add
+def shards_of_low_rank(folder: Path) -> dict[str, Any]:
+    results = {}
+    for stage, dtype in freeing(((1, "fp32"), (1, "bf16"), (2, "bf16"), (3, "bf16"))):
+        engine = train(with_matrices(stage, dtype, seed=0), range(3))
+        engine.save_checkpoint(place := str(folder / f"low-rank-{stage}-{dtype}"))
+        train(engine, range(3, 6))
+        resumed = with_matrices(stage, dtype, seed=1)
+        resumed.load_checkpoint(place)
+        train(resumed, range(3, 6))
+        results[f"{stage}-{dtype}"] = {
+            "went on": whole(resumed) == whole(engine),
+            "agree": rounded(resumed),
+            "has rows": are_rows_of_weights(resumed),
+            "sent factors": bool(consensus_of(resumed).workers.compressors[0].buffers[1].any()),
         }
     return results
 

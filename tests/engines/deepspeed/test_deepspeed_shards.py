@@ -51,6 +51,7 @@ CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
     *("shards_uneven", "shards_partly_trained", "shards_estimated", "shards_beside_others"),
+    "shards_of_low_rank",
     *(f"quantized_{name}" for name in QUANTIZED + WITHOUT_ZERO + UNDER_ZERO),
 ]
 KINDS = [f"{s}-{d}" for s in range(4) for d in ("fp32", "bf16")] + ["2-fp16", "3-fp16"]
@@ -292,3 +293,11 @@ def test_quantized_gradients(four: Reports, name: str) -> None:
 @needs("quantized_{name}")
 def test_R291_R292_the_backward_pass_exchanges_the_gradients(four: Reports, name: str) -> None:
     assert all(f"quantized_{name}" in report for report in four)
+
+
+@engine
+@needs("shards_of_low_rank")
+def test_low_rank_messages_find_the_matrices_in_flat_shards_and_resume(four: Reports) -> None:
+    for report in four:
+        for kind, found in report["shards_of_low_rank"].items():
+            assert all(found.values()), (kind, found)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.common.shapes import Shapes, gpt2, resnet50, values
+from benchmarks.common.shapes import Shapes, gpt2, resnet50, values, vit_b
 from benchmarks.simulated_gpu.cluster import (
     LATENCY,
     NVLINK,
@@ -220,6 +220,12 @@ def over_gloo(_: int) -> dict[str, Steps]:
     return {"gloo": job.stream(resnet50())}
 
 
+def of_low_rank(nodes: int, _: int) -> dict[str, Steps]:
+    job = Job(nodes)
+    optimizer = job.wrap(vit_b(), controlled_streaming(compress="low_rank", share=1 / 16))
+    return {f"low rank on {nodes} nodes": train(job.gpu, job.ddp, [optimizer], steps=1)}
+
+
 def with_faults(_: int) -> dict[str, Any]:
     job, found = Job(), dict[str, Any]()
     try:
@@ -234,7 +240,8 @@ def with_faults(_: int) -> dict[str, Any]:
     return found | {"stream": job.stream(SMALL).races}
 
 
-CLUSTERS = {2: two_nodes, 4: four_nodes, 8: eight_nodes, "gloo": over_gloo}
+CLUSTERS: dict[object, Any] = {2: two_nodes, 4: four_nodes, 8: eight_nodes, "gloo": over_gloo}
+CLUSTERS |= {f"low rank on {nodes} nodes": partial(of_low_rank, nodes) for nodes in (2, 4)}
 """Each simulation is one check, because its trainings follow each other on one simulated GPU."""
 
 
@@ -287,6 +294,18 @@ def test_one_bit_in_the_background_waits_for_nothing(
     assert steps.most("host wait", "training") == 0
     assert steps.most("blocking message", "training") == 0
     assert steps.most("launch") <= launches
+    assert STEP <= steps.seconds <= 0.41
+
+
+@pytest.mark.parametrize("name", ["low rank on 2 nodes", "low rank on 4 nodes"])
+@needs("{name}")
+def test_low_rank_messages_of_vit_b_wait_for_nothing(runs: dict[str, Steps], name: str) -> None:
+    steps = runs[name]
+    assert steps.most("host wait", "training") == 0
+    assert steps.most("blocking message", "training") == 0
+    assert not steps.races
+    assert steps.most("launch") <= 900
+    assert steps.most("byte") / values(vit_b()) <= 135
     assert STEP <= steps.seconds <= 0.41
 
 

@@ -52,8 +52,9 @@ def test_bases_and_products_equal_those_in_int64(kind: str) -> None:
         assert torch.equal(basis.integers[0].long(), integers)
         assert torch.equal(basis.units[0], units)
     left, right = torch.randn(40, 300), torch.randn(40, 77)
-    product = _factors.Bases(*bases).expand(_factors.Sides(left[None], right[None]))
-    assert torch.equal(product[0], reference.expand(left, right, *expected))
+    product = torch.zeros(300, 77)
+    _factors.Bases(*bases).add(_factors.Sides(left[None], right[None]), [product])
+    assert torch.equal(product, reference.expand(left, right, *expected))
 
 
 def test_a_basis_is_orthonormal_and_spans_its_factor() -> None:
@@ -156,8 +157,8 @@ def test_an_estimated_mean_is_close_and_changes_no_step() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_other_dtypes_stay_close(dtype: torch.dtype) -> None:
-    run, alone = (Run(each, 3, dtype=dtype) for each in (low_rank(share=0.25), local_sgd(99)))
-    assert run.train(30).distance() < 0.4 * alone.train(30).distance()
+    run, in_fp32 = (Run(low_rank(share=0.25), 3, dtype=each) for each in (dtype, torch.float32))
+    assert run.train(20).distance() == pytest.approx(in_fp32.train(20).distance(), rel=0.1)
 
 
 def test_values_that_are_not_finite_do_not_spread() -> None:
