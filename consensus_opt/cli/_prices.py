@@ -74,6 +74,12 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
 }
 """By kind of optimizer, number of workers and tolerance."""
 WORKERS = (2, 8)
+LOW_RANK = {2: (1 / 16, 0.02), 8: (1 / 4, 0.02)}
+"""By number of workers, a share and its gap on the GPT of ``benchmarks.low_rank``, with AdamW."""
+GAP_OF_A_LATE_STEP = 0.02
+"""What each step of ``round_trip`` after the first added there, with two workers."""
+STEPS_FOR_GAP = 2.3
+"""The share of further steps that make up for a gap of 1, as in the prices of Adam."""
 WORTH_IT = 0.9
 """Another setting is advised only if it needs less than this fraction of the time."""
 CLEAR = 1.25
@@ -82,7 +88,7 @@ ENOUGH_STEPS = 100
 """A shorter run gets no advice on its tolerance: its first steps send the most."""
 OUTLASTS = (
     "Rounds outlast the steps that hide them. If the link's round trip is about a step or longer, "
-    "only longer steps help: larger batches, or gradient accumulation."
+    "take larger batches or accumulate gradients; or set round_trip, which raises the loss."
 )
 _NAMES = {
     "Adam": "adam adamw adamax nadam radam fusedadam deepspeedcpuadam",
@@ -96,6 +102,13 @@ KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
 def measured_as(workers: int) -> int:
     """Return the number of workers whose prices count for so many."""
     return min(WORKERS) if workers <= min(WORKERS) else max(WORKERS)
+
+
+def of_low_rank(workers: int, round_trip: int) -> Price:
+    """Return the price of low-rank messages, which never block."""
+    share, gap = LOW_RANK[measured_as(workers)]
+    gap += GAP_OF_A_LATE_STEP * (round_trip - 1)
+    return Price(gap, 1 + STEPS_FOR_GAP * gap, share, waits=0, bits=0)
 
 
 def faster(kind: str, workers: int, tolerance: float, waited: float) -> tuple[float, float] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from textwrap import fill, indent
 
@@ -68,9 +69,9 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
         code = _code(cluster, best)
         loss = _loss(best, can_quantize="quantized_gradients" not in left_out)
         notes.append(f"{optimizer_note} {loss}")
-        notes.append(_round_trip(cluster, step))
+        notes.append(_round_trip(cluster, step, best))
         notes.append(_setup(cluster, best))
-        notes.append(_tuned_streaming(cluster, params))
+        notes.append(_tuned_streaming(cluster, params, best))
     elif best.name == QUANTIZED:
         code = _code(cluster, best)
         notes.append(_accuracy_first(found, best))
@@ -143,14 +144,15 @@ def _two_bits(cluster: Cluster, params: int, step: float) -> str:
     )
 
 
-def _tuned_streaming(cluster: Cluster, params: int) -> str:
+def _tuned_streaming(cluster: Cluster, params: int, best: Option) -> str:
     """Name the arguments with which streaming was fastest in ``benchmarks.real_size``."""
     seconds = scaled(cluster.all_reduce(4 * params), "s")
     mean = (
         f"Sending the mean model takes {seconds} for each evaluation, and about a seventh of that "
         "with exact_mean=False."
     )
-    if cluster.nodes > 2:  # there the higher loss cancelled the gain of steps that never block
+    # With more nodes, the higher loss cancelled the gain of steps that never block.
+    if cluster.nodes > 2 or best.is_low_rank:
         return mean
     return (
         f"{mean} With max_exchanges=0, no step blocks. On two nodes that kept the loss of our "
@@ -190,11 +192,12 @@ def _loss(best: Option, can_quantize: bool) -> str:
     )
 
 
-def _round_trip(cluster: Cluster, step: float) -> str:
+def _round_trip(cluster: Cluster, step: float, best: Option) -> str:
     if (least := cluster.overlapped(0, 0)) <= step:
         return ""
+    what = f"round of {steps} steps" if (steps := best.arguments.get("round_trip")) else "step"
     return (
-        f"With a round trip of {scaled(2 * cluster.latency, 's')}, each step takes at least "
+        f"With a round trip of {scaled(2 * cluster.latency, 's')}, each {what} takes at least "
         f"{scaled(least, 's')}, whatever delay= is. Larger batches or gradient accumulation make "
         "use of that time."
     )
@@ -250,8 +253,8 @@ def _code(cluster: Cluster, best: Option) -> str:
     """Return the code, with each statement on one line: programs pick the lines out."""
     method = _method(best)
     if cluster.engine == "deepspeed":
-        own = "" if best.tolerance in (None, 1) else f'"tolerance": {best.tolerance:g}, '
-        return f'"consensus": {{"method": "{method}", {own}"replica_size": "node"}}'
+        block = {"method": method, **best.arguments, "replica_size": "node"}
+        return f'"consensus": {json.dumps(block)}'
     if cluster.is_sharded:
         return (
             f"from consensus_opt import {method}\n"
@@ -306,6 +309,8 @@ def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> 
             "The step counts and bytes of controlled_streaming() come from the worst task in our "
             f"benchmarks ({prices.measured_as(cluster.nodes)} workers, small models)."
         ]
+        if any(option.is_low_rank for option in found):
+            notes += ["Those of low-rank messages come from one GPT with AdamW."]
         if cluster.nodes > max(prices.WORKERS):
             notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]
     device = "one core of an AMD EPYC" if cluster.on_cpus else "a simulated GPU"

@@ -6,7 +6,9 @@ the steps with those on the simulated GPU and of whole jobs on CPUs (benchmarks/
 
 from __future__ import annotations
 
+import json
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -31,6 +33,10 @@ SMALL = 0.25
 """Shares vary in a run: a larger mean counts as a mix of this share and of the whole model."""
 SEARCHED, PACKED = 12, 26
 """Bytes of GPU memory moved for a parameter: in each step, and for each bit that it sends."""
+FACTORED = {False: 133, True: 50}
+"""The same for a low-rank round, by whether it runs on a CPU, whose cache holds each matrix."""
+LONGEST_ROUND_TRIP = 8
+"""In steps. Longer rounds are not advised."""
 MEMORY_SPEED, HOST_COPY_SPEED = 1.5e12, 12e9
 """Bytes/s of a kernel, and of a copy between the host and the GPU, as on an A100."""
 CPU_SPEED = 5e9
@@ -194,6 +200,13 @@ class Cluster:
         kernels = (SEARCHED + PACKED * price.load) * params / self.shards / self.kernel_speed
         return (1 - price.waits) * behind + price.waits * blocking + kernels
 
+    def low_rank_step(self, params: int, step: float, share: float, round_trip: int) -> float:
+        """Return the mean seconds of a step, of which so many share one low-rank round."""
+        sent = min(1.0, round_trip * share) * params
+        behind = self.overlapped(sent, round_trip * step, is_delayed=False)
+        kernels = FACTORED[self.on_cpus] * params / self.shards / self.kernel_speed
+        return (behind + kernels) / round_trip
+
     def baseline(self, size: float, step: float) -> float:
         """Return the seconds of a step that all-reduces gradients of ``size`` bytes."""
         sending = self.all_reduce(size) + self.cycle
@@ -247,7 +260,7 @@ class Option(NamedTuple):
     """A training option: seconds per step, and its steps to the baseline's loss, relative.
 
     One that streams also has its ``tolerance``, and its cost after as many steps: the ``gap`` in
-    loss, and the ``points`` of accuracy.
+    loss, and the ``points`` of accuracy. ``arguments`` has those of its method.
     """
 
     name: str
@@ -256,6 +269,12 @@ class Option(NamedTuple):
     tolerance: float | None = None
     gap: float = 0.0
     points: float = 0.0
+    arguments: Mapping[str, str | float] = {}
+
+    @property
+    def is_low_rank(self) -> bool:
+        """Whether it sends low-rank messages."""
+        return "compress" in self.arguments
 
     @property
     def time(self) -> float:
@@ -278,11 +297,30 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
         found.append(Option(f"{baseline}, fp16 gradients", seconds, 1))
     found.append(Option(QUANTIZED, cluster.quantized(params, step) + copies, 1))
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
-        argument = "" if tolerance == 1 else f"tolerance={tolerance:g}"
-        name = f"controlled_streaming({argument})"
-        seconds = cluster.step(params, step, price)
-        found.append(Option(name, seconds, price.steps, tolerance, price.gap, price.points))
+        arguments = {} if tolerance == 1 else {"tolerance": tolerance}
+        found.append(_streaming(cluster.step(params, step, price), price, tolerance, arguments))
+    if kind == "Adam" and cluster.exchange(params) > step:  # no step hides all signs
+        trips = range(1, LONGEST_ROUND_TRIP + 1)
+        options = (_low_rank(cluster, params, step, each) for each in trips)
+        found.append(min(options, key=lambda option: option.time))
     return found
+
+
+def _low_rank(cluster: Cluster, params: int, step: float, round_trip: int) -> Option:
+    price = prices.of_low_rank(cluster.nodes, round_trip)
+    arguments: dict[str, str | float] = {"compress": "low_rank", "share": price.share}
+    if round_trip > 1:
+        arguments["round_trip"] = round_trip
+    seconds = cluster.low_rank_step(params, step, price.share, round_trip)
+    return _streaming(seconds, price, 1, arguments)
+
+
+def _streaming(
+    seconds: float, price: prices.Price, tolerance: float, arguments: Mapping[str, str | float]
+) -> Option:
+    given = ", ".join(f"{name}={json.dumps(value)}" for name, value in arguments.items())
+    name = f"controlled_streaming({given})"
+    return Option(name, seconds, price.steps, tolerance, price.gap, price.points, arguments)
 
 
 def choose(found: list[Option], kind: str = "Adam") -> Option:

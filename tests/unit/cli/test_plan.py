@@ -95,6 +95,7 @@ def test_an_exchange_pays_latency_for_each_message_in_sequence(
 
 def priced(monkeypatch: pytest.MonkeyPatch, by_tolerance: dict[float, Price]) -> None:
     monkeypatch.setitem(prices.PRICES, "Adam", dict.fromkeys(prices.WORKERS, by_tolerance))
+    monkeypatch.setattr(prices, "STEPS_FOR_GAP", 1000)  # low-rank messages do not compete
 
 
 def said(where: Cluster, optimizer: str | None = None) -> str:
@@ -107,13 +108,16 @@ def test_latency_is_free_in_the_background_and_paid_once_by_a_step_that_waits(
     priced(monkeypatch, {1: Price(0, 1, 0, 1, 4), 2: Price(0, 1, 0, 1, 1), 3: Price(0, 1, 1, 0, 0)})
     near, far = (estimate(replace(cluster(8), latency=each), PARAMS, 1.0) for each in (0.0, 0.1))
     added = [after.seconds - before.seconds for before, after in zip(near, far, strict=True)]
-    assert added[3:] == pytest.approx([0.1, 0.1, 0])
+    assert added[3:6] == pytest.approx([0.1, 0.1, 0])
 
 
-def test_no_step_is_shorter_than_the_round_trip() -> None:
+def test_no_round_is_shorter_than_the_round_trip() -> None:
     where = replace(cluster(10), latency=2.0)
-    assert min(option.seconds for option in estimate(where, PARAMS, 1.0)) > 4
-    assert "round trip of 4 s, each step takes at least 4" in said(where)
+    *others, long_rounds = estimate(where, PARAMS, 1.0)
+    assert min(option.seconds for option in others) > 4
+    assert long_rounds.seconds * float(long_rounds.arguments["round_trip"]) > 4
+    assert re.search(r"round trip of 4 s, each round of \d steps takes at least 4", said(where))
+    assert "round trip of 4 s, each step takes at least 4" in said(where, "muon")
     horovod = replace(where, latency=0.1, engine="horovod")
     assert "takes at least 1.61 s" in said(replace(horovod, through_horovod=True))
     assert "round trip" not in said(horovod)
@@ -146,6 +150,19 @@ def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(link: int, is_elastic
     assert "Use controlled_streaming():" in shown
     assert ("If you cannot risk that, use quantized_gradients()" in shown) != is_elastic
     assert f" {prices.PRICES['SGD'][2][1].points:.1f} points below" in shown
+
+
+@pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (8, 60, 1 / 4)])
+def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, share: float) -> None:
+    method = controlled_streaming(compress="low_rank", share=share)
+    model = torch.nn.Linear(2, 1)
+    script = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+    exec(code(advise(cluster(link, nodes), PARAMS, 1.0)), script)
+    assert script["optimizer"].method == method
+    block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
+    assert {"compress": "low_rank", "share": share}.items() <= block["consensus"].items()
+    assert estimate(cluster(link, nodes), PARAMS, 1.0)[-1].seconds == pytest.approx(1, abs=0.02)
+    assert "low_rank" not in said(cluster(link, nodes), "sgd") + said(cluster(10, nodes))
 
 
 def test_lars_never_streams() -> None:
@@ -519,7 +536,7 @@ def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_adv
     for run in runs:
         model, simulated = MODELS[run["model"]], step_cost.steps(run)
         found = estimate(Cluster(**run["link"]), values(model.shapes), run["one node"], model.kind)
-        found = [each for each in found if each.tolerance in (None, 1)]
+        found = [each for each in found if not each.arguments]
         assert [each.seconds for each in found] == pytest.approx(simulated, rel=0.2), run
         times = [each.steps * seconds for each, seconds in zip(found, simulated, strict=True)]
         assert times[found.index(choose(found))] < 1.2 * min(times), run
@@ -574,6 +591,7 @@ def test_long_times_are_in_minutes_and_hours(seconds: float, text: str) -> None:
         (cluster(4), []),
         (cluster(10, engine="horovod"), []),
         (cluster(48, engine="deepspeed"), []),
+        (cluster(300), []),
         (replace(cluster(4), is_sharded=True), ["--replica-size", "8"]),
     ],
 )

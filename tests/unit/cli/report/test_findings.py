@@ -196,7 +196,7 @@ def test_under_gossip_a_straggler_further_away_takes_the_files_of_others(tmp_pat
         (0.25, {"method": "streaming"}, "Try controlled_streaming()"),
         (0.25, {"method": "controlled_streaming"}, "To send less, lower share="),
         (0.25, {"method": "controlled_streaming", "target": 1.0}, "too short to tell"),
-        (0.25, {"method": "controlled_streaming", "is_awaited": False}, "only longer steps help"),
+        (0.25, {"method": "controlled_streaming", "is_awaited": False}, "or set round_trip"),
         (0.25, {"limit": "max_bytes=9", "distance": 2.0, "target": 1.0}, "would add to that"),
         (0.0, {"wait_seconds": 0.3}, NOTHING),  # the host waits, and the GPU computes
     ],
