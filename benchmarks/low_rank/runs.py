@@ -28,12 +28,19 @@ class Row(NamedTuple):
     settings: dict[str, float]
 
 
+SMALL = {"language-model": 1970, "muon": 560, "diffusion": 1900, "cnn-sgd": 640}
+"""The small tasks, each with the bytes of an eighth of its signs."""
 ROWS = [
     Row(GPT, 2, DDP, {}),
-    Row(GPT, 2, LOW_RANK, {"share": 1 / 16}),
-    Row(GPT, 8, LOW_RANK, {"share": 1 / 4}),
-    Row(GPT, 2, LOW_RANK, {"max_bytes": 27_000}),
     Row(GPT, 2, SIGNS, {"share": 1 / 8}),
+    Row(GPT, 2, LOW_RANK, {"share": 1 / 16}),
+    Row(GPT, 2, LOW_RANK, {"share": 1 / 16, "round_trip": 4}),
+    Row(GPT, 8, LOW_RANK, {"share": 1 / 4}),
+    *(
+        Row(task, 2, message, {} if message == DDP else {"max_bytes": most})
+        for task, most in SMALL.items()
+        for message in (DDP, SIGNS, LOW_RANK)
+    ),
 ]
 
 
