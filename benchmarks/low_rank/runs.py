@@ -32,8 +32,9 @@ SMALL = {"language-model": 1970, "muon": 560, "diffusion": 1900, "cnn-sgd": 640}
 """The small tasks, each with the bytes of an eighth of its signs."""
 ROWS = [
     Row(GPT, 2, DDP, {}),
-    Row(GPT, 2, SIGNS, {"share": 1 / 8}),
     Row(GPT, 2, LOW_RANK, {"share": 1 / 16}),
+    Row(GPT, 2, LOW_RANK, {"max_bytes": 27_000}),
+    Row(GPT, 2, SIGNS, {"share": 1 / 8}),
     Row(GPT, 2, LOW_RANK, {"share": 1 / 16, "round_trip": 4}),
     Row(GPT, 8, LOW_RANK, {"share": 1 / 4}),
     *(
