@@ -45,6 +45,7 @@ from consensus_opt.quantized import _fused as quantized_fused
 from consensus_opt.quantized import _self_check as quantized_check
 from consensus_opt.quantized import _stages as stages
 from consensus_opt.quantized import _steps as steps
+from consensus_opt.rounds import _link_timer as link_timer
 from consensus_opt.rounds._agreement import check
 from consensus_opt.transports import pipeline
 from consensus_opt.transports.compressors import fused, self_check
@@ -148,6 +149,7 @@ class SimulatedGPU:
         vars(stages)["ThreadPoolExecutor"] = self._one_thread
         vars(channel)["ThreadPoolExecutor"] = self._one_thread
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
+        vars(link_timer)["perf_counter"] = lambda: self.host.time
 
     def pause(self, seconds: float) -> None:
         """Let the host sleep or compute."""

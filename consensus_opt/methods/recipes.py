@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias, TypedDict
+from typing import Literal, TypeAlias, TypedDict
 
 import networkx as nx
 import torch
@@ -53,7 +53,7 @@ class Options(TypedDict, total=False):
 def controlled_streaming(
     *,
     target: float | None = None,
-    max_bytes: int | None = None,
+    max_bytes: int | Literal["link"] | None = None,
     max_exchanges: int = 4,
     topology: AnyTopology | None = None,
     delay: int = 2,
@@ -70,8 +70,8 @@ def controlled_streaming(
     Args:
         target: The consensus distance to hold, as a multiple of the largest local step. Typical
             values are 2.2 for Adam and 0.33 for SGD. Prefer ``tolerance`` to change the default.
-        max_bytes: Cap on the payload that a worker sends per step. It warns if the cap keeps the
-            distance above the target.
+        max_bytes: Cap on the payload that a worker sends per step; "link" measures what the link
+            can hide behind a step. It warns if the cap keeps the distance above the target.
         max_exchanges: The most bits per parameter that a blocking step sends; 0 never blocks.
         topology: Gossip over this fixed graph instead of averaging over all workers.
         delay: Number of steps, at most 8, that a round may stay in flight while later rounds start.

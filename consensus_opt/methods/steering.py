@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Literal
 
 from consensus_opt.errors import integer_field, positive, switch_fields
+from consensus_opt.methods._link import Link
 from consensus_opt.methods.control import Control
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering_rules import FixedShare, Rule, StepTarget
@@ -29,7 +31,7 @@ class Steering(Control):
     """
 
     target: float | None = None
-    max_bytes: int | None = None
+    max_bytes: int | Literal["link"] | None = None
     max_exchanges: int = 4
     share: float | None = None
     wait: bool = False
@@ -42,8 +44,9 @@ class Steering(Control):
                 number = positive(value, name, f"controlled_streaming({name}={example})")
                 object.__setattr__(self, name, number)
         switch_fields(self, "wait")
-        if self.max_bytes is not None:
-            integer_field(self, "max_bytes", "controlled_streaming(max_bytes=10_000_000)")
+        if self.max_bytes is not None and not self.follows_link:
+            either = 'controlled_streaming(max_bytes=10_000_000), or max_bytes="link"'
+            integer_field(self, "max_bytes", either)
         integer_field(self, "max_exchanges", "controlled_streaming(max_exchanges=4)", minimum=0)
         if (self.share or 0) > 1 or self.wait:
             exchanges = math.ceil(self.share or 0)
@@ -61,6 +64,11 @@ class Steering(Control):
             )
 
     @property
+    def follows_link(self) -> bool:
+        """Whether the job measures its link, and takes its budget from that."""
+        return isinstance(self.max_bytes, str) and self.max_bytes == "link"
+
+    @property
     def rule(self) -> Rule:
         """The rule that these settings select."""
         if self.share is not None:
@@ -73,6 +81,9 @@ class Steering(Control):
         """Return how many of the model's parts the next exchange sends; one before any reading."""
         return max(1, min(parts, math.floor((state.level or 0.0) * parts)))
 
-    def is_capped_by_bytes(self, reading: Reading) -> bool:
+    def is_capped_by_bytes(self, reading: Reading, link: Link | None = None) -> bool:
         """Tell whether ``max_bytes`` is the tighter of the two limits."""
-        return (self.max_bytes or math.inf) < max(1, self.max_exchanges) * reading.exchange_bytes
+        allowed = self.max_bytes if isinstance(self.max_bytes, int) else math.inf
+        if self.follows_link and link is not None and link.is_known:
+            allowed = link.awaited_bytes if self.max_exchanges else link.hidden_bytes
+        return allowed < max(1, self.max_exchanges) * reading.exchange_bytes

@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Literal
 
+from consensus_opt.methods._link import Link
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 
@@ -30,6 +31,8 @@ _BLOCKING_MEAN_GAIN = 1.25
 """With a smaller gain the quantized mean of a shard lags behind, which momentum amplifies."""
 _FIRST_OF_TWO_PULLS, _FIRST_OF_MORE_PULLS = 2.2, 2.6
 """The first of several exchanges may pull by more than 2, because the next ones correct it."""
+_PROBE_PARTS = 1.5
+"""A round of fewer parts is the smallest that there is, and so shows the link's round trip."""
 _COARSE_FACTOR = 1.5
 """A compiled step is compiled again only when the size of the weights has changed by so much."""
 
@@ -38,7 +41,7 @@ _COARSE_FACTOR = 1.5
 class Rule(ABC):
     """Turns readings into a level, and the level into a decision, within the user's limits."""
 
-    max_bytes: int | None
+    max_bytes: int | Literal["link"] | None
     max_exchanges: int
     measures_motion: ClassVar[bool] = False
     """Whether the rule keeps ``SteeringState.motion``, from the sketches of the updates."""
@@ -48,8 +51,13 @@ class Rule(ABC):
     ) -> SteeringState:
         """Return the state after an exchange, at ``decay`` times the peak learning rate."""
         state = _with_rms(state, reading.norm / math.sqrt(reading.values or 1))
+        most = self.max_level(reading, parts)
+        if reading.link is not None:
+            state = _with_link(reading, state, parts)
+            if not state.link.is_known:  # until then, steps send one part in the background
+                return self.measured(reading, state)._replace(level=None, exchanges=0, made=0)
+            most = min(most, link_level(reading, state.link, parts))
         if not state.made:
-            most = self.max_level(reading, parts)
             state = self.with_level(reading, self.measured(reading, state), most, decay)
             state = state._replace(level=min(state.level or 0.0, most))
         if state.made + 1 < state.exchanges:
@@ -82,8 +90,8 @@ class Rule(ABC):
         return Gains(1.0 if state.made else first, _BLOCKING_MEAN_GAIN)
 
     def max_level(self, reading: Reading, parts: int) -> float:
-        """Return the highest level within ``max_exchanges`` and ``max_bytes``."""
-        if self.max_bytes is None or not reading.exchange_bytes:
+        """Return the highest level within ``max_exchanges`` and a number as ``max_bytes``."""
+        if not isinstance(self.max_bytes, int) or not reading.exchange_bytes:
             return 1.0 + self.max_exchanges
         if self.max_bytes < reading.exchange_bytes:
             _check_smallest_part(self.max_bytes, reading, parts)
@@ -146,6 +154,31 @@ def peak_of(now: float, peak: float, decay: float) -> float:
     would be at the peak rate, so that a spike of the gradients does not last.
     """
     return min(max(peak, now), _MAX_STEP_SPIKE * now / decay if decay else math.inf)
+
+
+def link_level(reading: Reading, link: Link, parts: int) -> float:
+    """Return the highest level that the link allows; it is at least one part."""
+    if not reading.exchange_bytes:
+        return math.inf
+    if awaited := math.floor(link.awaited_bytes / reading.exchange_bytes):
+        return 1.0 + awaited
+    share = (link.hidden_bytes - reading.spare_bytes) / reading.exchange_bytes
+    return min(1.0, max(1 / parts, share))
+
+
+def _with_link(reading: Reading, state: SteeringState, parts: int) -> SteeringState:
+    """Return the state after the link's latest sample.
+
+    A level that the budget has held down moves with that budget. Control alone would raise it by a
+    few percent in each step, so each dip of a noisy budget would last.
+    """
+    assert reading.link is not None
+    probe_bytes = _PROBE_PARTS * reading.exchange_bytes / parts + reading.spare_bytes
+    link = state.link.after(reading.link, probe_bytes)
+    level = state.level
+    if level and state.link.is_known and link_level(reading, state.link, parts) <= level < 1:
+        level = min(1.0, link_level(reading, link, parts))
+    return state._replace(link=link, level=level)
 
 
 def _check_smallest_part(max_bytes: int, reading: Reading, parts: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus_opt.methods._link import Link, LinkSample
 from consensus_opt.methods.motion import Motion
 from consensus_opt.topology.mixing_matrix import Matrix
 
@@ -25,6 +26,7 @@ class Reading(NamedTuple):
         normalizes: Whether the optimizer is adaptive, as Adam is.
         is_gossip: Whether they average over a graph.
         updates: The sketches of their last updates; no row for a worker without one.
+        link: The times of the round before; None unless a real link is being timed.
     """
 
     distance: float
@@ -40,6 +42,7 @@ class Reading(NamedTuple):
     workers: int
     is_gossip: bool
     updates: Matrix
+    link: LinkSample | None = None
 
 
 class SteeringState(NamedTuple):
@@ -67,6 +70,7 @@ class SteeringState(NamedTuple):
         normalizes: The last ``Reading.normalizes``, under the default target.
         motion: How the mean moves.
         bits: The bits per parameter in each exchange that the step waits for.
+        link: What ``max_bytes="link"`` has measured.
     """
 
     level: float | None = None
@@ -86,6 +90,7 @@ class SteeringState(NamedTuple):
     normalizes: bool | None = None
     motion: Motion = Motion()
     bits: int = 1
+    link: Link = Link()
 
 
 class Gains(NamedTuple):

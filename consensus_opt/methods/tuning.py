@@ -27,6 +27,15 @@ ADAM_PERSISTENCE = 0.9
 MAX_BITS = 4
 """Set: the quantization error with so many bits per parameter is far below any target."""
 
+# ---------------------------------------------------------------- the budget of max_bytes="link"
+
+LINK_FILL = 0.8
+"""Set: a round may take this share of a step, and the rest absorbs the jitter of both."""
+LINK_WAIT = 0.1
+"""Set: a step may wait for this share of its own time, where a round cannot be hidden."""
+LINK_BESIDE_LATENCY = 0.25
+"""Set: bytes may lengthen a round by this share of its latency, which exceeds that one's jitter."""
+
 # ---------------------------------------------------------------- pulls
 
 PARTS = 256

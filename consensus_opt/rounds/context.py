@@ -15,6 +15,7 @@ from consensus_opt._advice import advice, as_flag
 from consensus_opt.methods import Method
 from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds._common import LatestMean
+from consensus_opt.rounds._link_timer import LinkTimer
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring._job import JobDescription
@@ -71,6 +72,7 @@ class Context:
         guard: Lets one collective call run at a time.
         diagnostics: Warns of misconfiguration; no result depends on it.
         latest_mean: Keeps the mean of each round, if ``consensus-opt run`` asks for it.
+        link_timer: Times the messages of rounds, if ``times_link``.
         join: The policy for uneven inputs, "continue" or "stop"; None outside join().
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
@@ -95,12 +97,19 @@ class Context:
     shards_overlap: bool = False
     saves_method: bool = False
     latest_mean: LatestMean = field(default_factory=LatestMean)
+    link_timer: LinkTimer = field(default_factory=LinkTimer)
     _cache: _Cache = field(default_factory=_Cache, init=False)
 
     @cached_property
     def takes_plain_mean(self) -> bool:
         """``method.takes_plain_mean``, cached because each round reads it."""
         return self.method.takes_plain_mean
+
+    @cached_property
+    def times_link(self) -> bool:
+        """Whether the method needs to know its link; stacked workers have none."""
+        steering = self.method.steering
+        return steering is not None and steering.follows_link and not self.transport.batch
 
     @cached_property
     def replica_text(self) -> str:

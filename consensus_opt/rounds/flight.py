@@ -54,6 +54,7 @@ class Flight:
         self.write_back = write_back
         self.bytes_sent = 0
         self._is_gathered = False
+        self._timed = context.link_timer.latest if context.times_link else None
         x = write_back.parameters
         keeps = context.method.average_keeps
         self._buffers = self._originals = {name: start.buffers.get(name, x) for name in keeps}
@@ -104,7 +105,7 @@ class Flight:
             matrices = self.context.method.average.matrices(*phase, nonnegative=True)
             buckets = chain(buckets, transfers(transport, self._sends, matrices))
         self.bytes_sent -= self.context.traffic()[0]
-        self._pipeline = Pipeline(buckets, transport.window, self._count_bytes)
+        self._pipeline = Pipeline(buckets, transport.window, self._on_arrival)
         with record_function("consensus_opt::launch"):
             if self.write_back.in_background:
                 written = filter(None, [*self._buffers.values(), self._mean])
@@ -116,6 +117,11 @@ class Flight:
                 self._pipeline.launch()
 
     @property
+    def _phases(self) -> int:
+        """The messages in a row of a one-bit round."""
+        return 2 if self.context.transport.size > 2 and not self.plan.matrices else 1
+
+    @property
     def _avoids_nccl(self) -> bool:
         """Whether this is a one-bit round in two phases, of a model that is sharded.
 
@@ -123,9 +129,8 @@ class Flight:
         wait for the first phase. One-bit messages are only copied, so gloo changes no result.
         """
         context = self.context
-        has_two_phases = context.transport.size > 2 and not self.plan.matrices
         is_one_bit = bool(self.plan.compressors) and not self._of_buckets
-        return is_one_bit and has_two_phases and context.shards.size > 1
+        return is_one_bit and self._phases == 2 and context.shards.size > 1
 
     def note(self, agreed: Agreement) -> None:
         """Keep what the headers of a streamed round say, until it is applied.
@@ -139,6 +144,11 @@ class Flight:
             changes = self.plan.changes | {"peak_lr": max(self.start.peak_lr, agreed.lr)}
             self.plan = self.plan._replace(measured=measured, lr=agreed.lr, changes=changes)
 
+    def _on_arrival(self) -> None:
+        self._count_bytes()
+        if self._timed is not None:
+            self._timed.note_arrival(self._phases, overlaps=self.context.join is None)
+
     def _count_bytes(self) -> None:
         """Stop counting: other calls may send between a round's last bucket and its write-back."""
         self.bytes_sent += self.context.traffic()[0]
@@ -147,6 +157,8 @@ class Flight:
         """Yield a generator for each bucket; once exhausted, it holds no reference to the round."""
         transport = self.context.transport
         compressors = self._of_buckets
+        if self._timed is not None:
+            self._timed.note_launch(self.write_back.x.device)
         if self.start.has_arrived:  # a resumed run reads the result that the checkpoint holds
             compressors = [each.received() for each in compressors]
         if (transfer := self.write_back.transfer()) is not None:

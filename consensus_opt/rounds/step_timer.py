@@ -59,7 +59,7 @@ class StepTimer:
 
     def start(self, clock: int, device: torch.device) -> None:
         """Begin an interval in which this rank only computes."""
-        self._started = _Start(_now(device), clock, device)
+        self._started = _Start(now(device), clock, device)
 
     def stop(self, clock: int) -> None:
         """End that interval, if there is one."""
@@ -67,7 +67,7 @@ class StepTimer:
             return
         begun, first, device = self._started
         self._started = None
-        ended = _now(device)
+        ended = now(device)
         steps = max(1, clock - first)
         if device.type != "cuda":
             self._seconds = (ended - begun) / steps
@@ -81,11 +81,11 @@ class StepTimer:
     def waiting(self, device: torch.device) -> Iterator[None]:
         """Time how long a GPU stands still for what the block waits for."""
         is_timed = device.type == "cuda" and not is_capturing(device)  # no graph can be timed
-        begun = _now(device) if is_timed else None
+        begun = now(device) if is_timed else None
         yield
         if is_timed:
             self._read_waits()
-            self._waits.append(_Interval(begun, _now(device)))
+            self._waits.append(_Interval(begun, now(device)))
 
     def take_idle_seconds(self, device: torch.device, host_wait: float) -> float:
         """Return the time lost to waiting, given the seconds for which the host has blocked.
@@ -106,7 +106,8 @@ class StepTimer:
             self._waited += self._waits.popleft().seconds()
 
 
-def _now(device: torch.device) -> Any:
+def now(device: torch.device) -> Any:
+    """Return the host's time, or an event on the current stream of a GPU."""
     if device.type != "cuda":
         return time.perf_counter()
     event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]

@@ -187,7 +187,7 @@ def _scalar(value: Any, kind: str, annotation: str) -> Any:
         return graphs.topology(name) if kind == "Topology" else name
     if not kind:
         return _WORDS.get(name_of(value).replace("_", ""), value)
-    if text == "node" and text in annotation:
+    if text in ("node", "link") and text in annotation:
         return text
     is_text = kind == "Path" and isinstance(value, str) and text not in SWITCHES
     is_number = kind == "float" and isinstance(value, int | float) and not isinstance(value, bool)
@@ -196,7 +196,8 @@ def _scalar(value: Any, kind: str, annotation: str) -> Any:
     if kind in _NUMBERS and re.fullmatch(_NUMBERS[kind], text):
         number = float(text)
         return int(number) if kind == "int" and number.is_integer() else number
-    raise ValueError(f"it must be {EXPECTED[kind]}")
+    word = ', or "link"' if "link" in annotation else ""
+    raise ValueError(f"it must be {EXPECTED[kind]}{word}")
 
 
 def _typed_list(values: Any, kind: str, annotation: str) -> Any:

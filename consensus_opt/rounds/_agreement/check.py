@@ -16,6 +16,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from consensus_opt.methods._link import LinkSample
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds import finite
 from consensus_opt.rounds._agreement.handshake import (
@@ -30,6 +31,7 @@ from consensus_opt.rounds._agreement.handshake import (
     fingerprint,
     first_difference,
 )
+from consensus_opt.rounds._link_timer import TimedRound
 from consensus_opt.rounds.context import Context, Participants
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
@@ -103,6 +105,11 @@ class Check:
         self.part = parts.part_of(context, state) if is_ahead else Part(size=0)
         if parameters.meter is not None and call in (Call.STEP, Call.ENDED):
             self._start_measurement(state, parameters.meter, is_ahead)
+        self._timed: TimedRound | None = None
+        self._timed_before: TimedRound | None = None
+        if context.times_link and call in (Call.STEP, Call.ENDED):
+            self._timed_before = context.link_timer.begin(context.transport, is_ahead)
+            self._timed = context.link_timer.latest
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
@@ -137,6 +144,8 @@ class Check:
         self.own = self.own._replace(not_finite=self.not_finite())
         if self._compares_gradients:
             self.own = self.own._replace(sample=self._context.diagnostics.gradients.result())
+        if self._timed_before is not None:
+            self.own = self.own._replace(**self._timed_before.result()._asdict())
         return torch.tensor(self.own, dtype=torch.float64, device="cpu")
 
     def start(self) -> None:
@@ -149,6 +158,8 @@ class Check:
             [self._own_row().expand(*across.batch, -1), measured.view(torch.float64)], -1
         )
         self._pending: Pending = Done()
+        if self._timed is not None:
+            self._timed.note_header_sent()
         if self.own.is_ahead:
             self._rows = own.new_empty(across.size, own.shape[-1])
             self._pending = across.start_gather(own, self._rows)
@@ -163,6 +174,8 @@ class Check:
         if self.headers:
             return
         self._pending.wait()
+        if self._timed is not None:
+            self._timed.note_headers_arrived()
         rows = self._rows
         for level in self._levels[1:]:
             rows = level.gather(rows.flatten())
@@ -221,11 +234,18 @@ class Check:
             shape = self._context.shards.size, -1, len(workers), WIDTH
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
             agreed = agreed._replace(measurements=rows.double().numpy())
+        if self._timed is not None:
+            agreed = agreed._replace(link=self._link_sample())
         are_finite = not any(header.not_finite for header in self.headers)
         for headers in by_rank if agreed.call in _AVERAGING and not are_finite else ():
             finite.check(self._context, dict(enumerate(headers)), self._x, all_know=True)
         self._monitor(dict(enumerate(workers)))
         return agreed
+
+    def _link_sample(self) -> LinkSample:
+        steps = [header.step_time for header in self.headers]
+        rounds = [header.round_times for header in self.headers]
+        return LinkSample.of(steps, rounds, self._context.transport.size)
 
     def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
         """Compare headers with the neighbours only, instead of ``start`` ... ``result``.

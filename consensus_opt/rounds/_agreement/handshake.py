@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from consensus_opt._advice import DIVERGING_RANKS, advice
 from consensus_opt.errors import RankMismatchError
+from consensus_opt.methods._link import LinkSample, RoundTimes
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import Transport
@@ -71,6 +72,7 @@ class Header(NamedTuple):
         bits: The bits per parameter of that payload.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
+        header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
     """
 
     fingerprint: int
@@ -89,6 +91,15 @@ class Header(NamedTuple):
     bits: int = 1
     is_resent: bool = False
     is_launch: bool = False
+    header_seconds: float = 0.0
+    payload_seconds: float = 0.0
+    payload_bytes: float = 0.0
+    trips: float = 0.0
+    overlaps: bool = False
+
+    @property
+    def round_times(self) -> RoundTimes:
+        return RoundTimes._make(self[-len(RoundTimes._fields) :])
 
 
 class Agreement(NamedTuple):
@@ -105,6 +116,7 @@ class Agreement(NamedTuple):
         is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
         is_resent_alone: Whether it is void because only some workers have loaded a state.
         measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
+        link: The times of the round before, if the method needs them.
     """
 
     call: Call
@@ -117,6 +129,7 @@ class Agreement(NamedTuple):
     is_void: bool = False
     is_resent_alone: bool = False
     measurements: Matrix | None = None
+    link: LinkSample | None = None
 
 
 class Difference(NamedTuple):

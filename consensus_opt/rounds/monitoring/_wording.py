@@ -11,6 +11,7 @@ from quantiphy import Quantity
 
 from consensus_opt.methods import Method, recipes
 from consensus_opt.rounds.monitoring._job import JobDescription
+from consensus_opt.rounds.monitoring._link_log import REMEDY, is_link
 from consensus_opt.rounds.monitoring._rescaled import Rescaled, listed
 
 _USUAL_ERRORS = {2: "40%", 4: "11%", 8: "0.6%"}
@@ -119,6 +120,7 @@ class Summary(NamedTuple):
         if ratio <= _HEALTHY:
             return f"That is healthy: {usually}, and up to {_HEALTHY} times is normal."
         remedy = f"raise the limit {self.limit}" if self.limit else "compare the two in a short run"
+        remedy = REMEDY if is_link(self.limit) else remedy
         return f"That is too far: {usually}. The model may end worse than DDP's; {remedy}."
 
 

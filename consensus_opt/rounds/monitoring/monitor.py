@@ -17,6 +17,7 @@ from consensus_opt.rounds.monitoring import (
     known_gaps,
     unaveraged,
 )
+from consensus_opt.rounds.monitoring._link_log import LinkLog
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
@@ -53,6 +54,7 @@ class Monitor:
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
         self._heterogeneity: heterogeneity.Heterogeneity | None = None  # under the default rule
+        self._link_log = LinkLog()
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
 
@@ -88,6 +90,7 @@ class Monitor:
         self.waited = 0.0
         self._first = None
         self._heterogeneity = None
+        self._link_log = LinkLog()
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
 
@@ -118,7 +121,7 @@ class Monitor:
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
-        limit = _limit(flight, state.steering.limited > self._limited)
+        limit = _limit(flight, state, state.steering.limited > self._limited)
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
@@ -133,8 +136,8 @@ class Monitor:
         if self._first is not None:
             return
         record = self._add_to_log(record, context, flight.write_back.parameters)
-        if state.steering.limited == _PATIENCE and context.is_rank_0:
-            context.diagnostics.warn_once("limited", _above_target(context, record))
+        if context.is_rank_0:
+            self._report_limits(context, state, record)
         for sink in self.sinks:
             tell(sink, record)
         is_due = state.rounds <= 2 or state.rounds % 32 == 0  # the check walks the whole model
@@ -144,6 +147,17 @@ class Monitor:
             self.saves.stop()
         self.saves.check(context)
         self.saves.are_workers_equal = self.log.are_workers_equal
+
+    def _report_limits(self, context: Context, state: State, record: RoundRecord) -> None:
+        """Say so if a limit keeps the distance above its target."""
+        steering = context.method.steering
+        link = state.steering.link
+        is_by_link = False
+        if steering and self.reading and context.times_link and link.is_known:
+            is_by_link = steering.is_capped_by_bytes(self.reading, link)
+            self._link_log.note(record, steering, link, self.reading)
+        if state.steering.limited == _PATIENCE and not is_by_link:
+            context.diagnostics.warn_once("limited", _above_target(context, record))
 
 
 def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:
@@ -161,7 +175,7 @@ def _above_target(context: Context, record: RoundRecord) -> str:
     steering = context.method.steering
     spell = context.spell
     assert steering is not None
-    limits = [spell("max_bytes", steering.max_bytes)] if steering.max_bytes else []
+    limits = [spell("max_bytes", steering.max_bytes)] if isinstance(steering.max_bytes, int) else []
     limits.append(spell("max_exchanges", steering.max_exchanges))
     other = "" if steering.target is None else ", or the target"
     return (
@@ -171,14 +185,14 @@ def _above_target(context: Context, record: RoundRecord) -> str:
     )
 
 
-def _limit(flight: Flight, is_steering_limited: bool) -> str | None:
+def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | None:
     """Return the argument that has kept control from sending more, as the user writes it."""
     method = flight.context.method
     spell = flight.context.engine.spell
     outcome = flight.plan.outcome
     if (steering := method.steering) is not None and is_steering_limited:
         reading = flight.plan.measured and flight.plan.measured.reading
-        if reading and steering.is_capped_by_bytes(reading):
+        if reading and steering.is_capped_by_bytes(reading, state.steering.link):
             return spell("max_bytes", steering.max_bytes)
         return spell("max_exchanges", steering.max_exchanges)
     if isinstance(method.control, KeepBelow) and outcome.target is not None:
@@ -220,6 +234,8 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         pushed = bool((context.own(plan.spread.pushes) > 0).all())
     elif plan.measured is not None and context.method.pushes:
         radius = plan.measured.reading.radius
+    link = state.steering.link
+    knows_link = context.times_link and link.is_known
     return RoundRecord(
         step=max(plan.clock, state.clock),
         round=state.rounds,
@@ -241,4 +257,7 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         is_awaited=plan.part.is_awaited or not (context.method.overlap or context.method.delay),
         limit=limit,
         bits=_bits(flight),
+        budget=round(link.hidden_bytes) if knows_link else None,
+        bandwidth=link.bandwidth if knows_link else None,
+        round_trip=link.round_trip if knows_link else None,
     )

@@ -59,6 +59,9 @@ class RoundRecord:
         gradient_bytes: What the script has sent because it still all-reduces its gradients.
         quantization_error: The relative error of this rank's gradients, measured every 16 steps.
         new_method: In the first record after ``set_method()``, the method with its settings.
+        budget: Under ``max_bytes="link"``, the bytes that a worker can hide behind a step.
+        bandwidth: The bytes per second of a worker, from which that budget follows.
+        round_trip: The seconds that a header takes, from which it follows too.
     """
 
     step: int
@@ -94,6 +97,9 @@ class RoundRecord:
     gradient_bytes: int = 0
     quantization_error: float | None = None
     new_method: str | None = None
+    budget: int | None = None
+    bandwidth: float | None = None
+    round_trip: float | None = None
 
 
 Sink = Callable[[RoundRecord], Any]

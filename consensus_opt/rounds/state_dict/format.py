@@ -17,6 +17,7 @@ import torch
 
 from consensus_opt._log import warn
 from consensus_opt.methods import Method, _description
+from consensus_opt.methods._link import Link
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds._agreement.handshake import fingerprint
@@ -79,7 +80,8 @@ def _progress(state: State, keys: Keys) -> Saved:
     values = (
         zip(_STEERING, state.steering, strict=True) if state.steering != SteeringState() else ()
     )
-    control = {**state.control, **{key: _plain(v) for key, v in values if v is not None}}
+    steering = {key: _plain(value) for key, value in values if value not in (None, Link())}
+    control = {**state.control, **steering}
     return {
         "clock": state.clock,
         "period": list(state.period),

@@ -205,6 +205,7 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
         workers=n,
         is_gossip=mixing is not None,
         updates=by_shard[has_update].sum(1),
+        link=agreed.link,
     )
     is_split = bool((every.checksum != first.checksum[: n if mixing else 1, :, None]).any())
     if mixing:  # each worker has its own reference, which the neighbours' corrections have to fit

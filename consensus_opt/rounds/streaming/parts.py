@@ -39,12 +39,14 @@ def part_of(context: Context, state: State) -> Part:
         pull, mean_gain = steering.rule.gains(state.steering, pull)
     in_flight = state.model_compressor.in_flight() if state.model_compressor else []
     waits = is_awaited(context, state)
+    # Only a round that the next step applies is waited for at once, and so can be timed.
+    is_prompt = waits or (steering is not None and steering.follows_link)
     return Part(
         number=state.exchanges % parts.number,
         total=parts.number,
         pull=pull,
         size=min(size, parts.number - sum(part.size for part, _ in in_flight)),
-        steps=1 if waits else min(parts.delay, parts.number // size),
+        steps=1 if is_prompt else min(parts.delay, parts.number // size),
         is_awaited=waits,
         mean_gain=mean_gain,
         bits=state.steering.bits if waits and not in_flight else 1,
