@@ -18,6 +18,7 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
 - ``DistributedDataParallel.__init__`` and ``__setstate__`` register a communication hook, to which
   torch's ``_register_comm_hook`` and ``_register_builtin_comm_hook`` then hand the script's.
   ``__getstate__`` pickles the script's own settings, and ``_broadcast_coalesced`` counts its bytes.
+  In the constructor it leaves out the tensors that all ranks have already.
 - With local steps, ``Optimizer._patch_step_function`` wraps each class's ``step``, so that a hidden
   ConsensusOptimizer takes it. ``GradScaler._maybe_opt_step`` runs the round of a skipped step.
   Trainer's ``CallbackHandler.on_train_begin`` and Lightning's ``Strategy.on_train_start`` tell the

@@ -18,6 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.ddp_start import Construction, FirstGradients
 from consensus_opt._prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.options import Options
@@ -69,6 +70,7 @@ class PrefixedHook(DDPHook):
         self._requested = _CommHook(None, _ALL_REDUCE)
         self._chosen: _CommHook | None = None
         self._chosen_for: Options | None = None  # set while it waits for a hidden optimizer
+        self._first_gradients: FirstGradients | None = None
         self._unaveraged = UnaveragedParameters(ddp._module_parameters)
 
     @property
@@ -84,7 +86,7 @@ class PrefixedHook(DDPHook):
         """
         self._has_request = True
         self._requested = hook or self._requested
-        self._chosen = None
+        self._forget_choice()
         if self._own_hook():
             self.across_ranks()
 
@@ -107,6 +109,8 @@ class PrefixedHook(DDPHook):
 
     def _apply(self) -> None:
         super()._apply()
+        if self._first_gradients is not None:
+            self._forget_choice()
         if Connection.is_in_use:  # the setting comes from an optimizer of the script's own
             self._wrappers.job.yield_to_script()
 
@@ -123,7 +127,16 @@ class PrefixedHook(DDPHook):
         future = function(state, bucket)
         if function is quantized_hook:
             self._wrappers.report_traffic(state._connection.log)
+        if self._first_gradients is not None:
+            self._wrappers.count_gradients(self._first_gradients.take_bytes())
         return future
+
+    def _forget_choice(self) -> None:
+        """Choose again at the next bucket; all ranks do so between the same two backward passes."""
+        self._chosen = None
+        if self._first_gradients is not None:
+            self._first_gradients.close()
+            self._first_gradients = None
 
     def _look_for_training(self, job: PrefixedJob) -> None:
         """While no optimizer has come, fall back if the parameters train without one."""
@@ -132,7 +145,7 @@ class PrefixedHook(DDPHook):
             if self._unaveraged.are_trained:
                 job.fall_back(UNAVERAGED)
         if job.options is not self._chosen_for:
-            self._chosen = None
+            self._forget_choice()
 
     def _choose(self) -> _CommHook:
         """Return the hook that quantizes, or else the script's; collective."""
@@ -147,7 +160,11 @@ class PrefixedHook(DDPHook):
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.await_optimizer()
             self._chosen_for = job.options
-            return self._requested
+            if not job.options.method.follows_link:
+                return self._requested
+            replica_size = job.agree_on_replica_size(self.have_met)
+            self._first_gradients = FirstGradients(self.ddp(), replica_size)
+            return _CommHook(self._first_gradients, FirstGradients.average)
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)
         quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())
@@ -168,6 +185,7 @@ class Wrappers:
         self.parameters: Any = WeakIdKeyDictionary()
         self._gradient_bytes = 0
         self._broadcast_bytes = 0
+        self._construction: Construction | None = None
 
     def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
         """Return the hooks of the DDPs that average some of these parameters' gradients."""
@@ -183,9 +201,11 @@ class Wrappers:
         self, original: Callable[..., None], ddp: Any, /, *args: Any, **kwargs: Any
     ) -> None:
         """Construct or unpickle a DDP, and give it our hook if it spans the whole job."""
-        if dist.is_initialized():
-            self.job.announce_rank()
-        original(ddp, *args, **kwargs)
+        construction = (
+            Construction(ddp, self.job.announce_rank()) if dist.is_initialized() else None
+        )
+        with patched(self, _construction=construction):
+            original(ddp, *args, **kwargs)
         ranks = ddp.process_group.size()
         if ranks < dist.get_world_size():
             self.job.has_unreported_subgroup = True
@@ -218,10 +238,17 @@ class Wrappers:
         hook.request(None if is_builtin else _CommHook(*arguments))
 
     def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        """Count the parameters and buffers that DDP broadcasts to all ranks."""
-        if group.size() == dist.get_world_size():
-            self._broadcast_bytes += sum(each.numel() * each.element_size() for each in tensors)
-        return original(group, tensors, *args, **kwargs)
+        """Count what DDP broadcasts to all ranks; its constructor leaves out what they all have."""
+        if group.size() != dist.get_world_size():
+            return original(group, tensors, *args, **kwargs)
+        if self._construction is not None:
+            tensors = self._construction.to_broadcast(tensors, group)
+        self._broadcast_bytes += sum(each.numel() * each.element_size() for each in tensors)
+        return original(group, tensors, *args, **kwargs) if tensors else None
+
+    def count_gradients(self, size: int) -> None:
+        """Count bytes of gradients that have crossed between the workers before local steps."""
+        self._gradient_bytes += size
 
     def count_all_reduce(self, flat: Tensor, is_in_16_bits: bool) -> None:
         """Count what this rank sends when DDP averages a bucket over all ranks."""

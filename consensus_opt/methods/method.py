@@ -149,6 +149,11 @@ class Method:
         return getattr(timing, "period", 1) if is_long else 1
 
     @property
+    def follows_link(self) -> bool:
+        """Whether control takes its budget from the link, which rare messages then spare too."""
+        return self.steering is not None and self.steering.follows_link
+
+    @property
     def measures_updates(self) -> bool:
         """Whether streamed rounds need to know how far each local step has moved a worker."""
         return self.adds_differences and (self.pushes or bool(model_compressor(self.compress)))

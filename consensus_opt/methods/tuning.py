@@ -33,8 +33,8 @@ LINK_FILL = 0.8
 """Set: a round may take this share of a step, and the rest absorbs the jitter of both."""
 LINK_WAIT = 0.1
 """Set: a step may wait for this share of its own time, where a round cannot be hidden."""
-LINK_BESIDE_LATENCY = 0.25
-"""Set: bytes may lengthen a round by this share of its latency, which exceeds that one's jitter."""
+LINK_BESIDE_LATENCY = 0.5
+"""Set: bytes may lengthen a round by this share of its latency; TCP's pacing can take a third."""
 
 # ---------------------------------------------------------------- pulls
 

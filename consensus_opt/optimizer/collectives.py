@@ -86,7 +86,8 @@ class Collectives(Connection):
     def synchronize(self, buffers: Buffers = "average") -> None:
         """Set all workers to the mean for good; collective. See ``averaged()`` for ``buffers``."""
         self.connect()
-        self.mean_model.synchronize(buffers)
+        # Under consensus-opt run this is the final average, which stands in for a saved mean model.
+        self.mean_model.synchronize(buffers, may_estimate=not self._is_scripts_own)
 
     def mean_of(self, value: float | Tensor) -> float:
         """Return the mean of a number over the workers, bitwise identical on all; collective."""

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils._pytree import register_pytree_node, tree_map_only
 
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.state_dict.format import warn_of_loss, without_tensors
+from consensus_opt.rounds.state_dict.format import warn_of_loss, without_checksums, without_tensors
 
 KEY = "consensus"
 """Where the wrapper's own state lies in ``state_dict()``, and in its first parameter group."""
@@ -98,8 +98,17 @@ def with_rounds(inner: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
 
 
 def without_entry(state: dict[str, Any]) -> dict[str, Any]:
-    """Return a state dict in which only the first group carries the state of rounds, as text."""
-    return {name: value for name, value in state.items() if name != KEY}
+    """Return a state dict in which only the first group carries the state of rounds, as text.
+
+    That is for a script under ``consensus-opt run``, which saves the workers' common model. The
+    checksums of this worker's own would make a resume take it for a write, and broadcast it.
+    """
+    state = {name: value for name, value in state.items() if name != KEY}
+    first, *others = state.get("param_groups") or [{}]
+    if KEY not in first:
+        return state
+    text = json.dumps(without_checksums(json.loads(first[KEY])))
+    return state | {"param_groups": [first | {KEY: text}, *others]}
 
 
 def take_carried(optimizer: Any) -> dict[str, Any] | None:

@@ -88,7 +88,8 @@ class Flight:
         multiple = _ALIGNMENT * self.context.ranks_per_node if is_flat else 0
         mixing = plan.matrices[0] if plan.matrices else None
         how = plan.part, plan.strength, compressor, transport, mixing
-        self.write_back.stage(Staging(*how, multiple, self._only_sends))
+        spares_link = self.context.method.follows_link
+        self.write_back.stage(Staging(*how, multiple, self._only_sends, spares_link))
 
     def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
         """Start the parameters' buckets, then those of the extensions' ``sends``.

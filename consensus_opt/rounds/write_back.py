@@ -33,6 +33,7 @@ class Staging(NamedTuple):
         mixing: The graph of the first exchange; None for an all-reduce.
         multiple: If not 0, they lie in one flat buffer for each dtype, padded to a multiple of it.
         is_read_only: Whether they stay unchanged until the round is applied.
+        spares_link: Whether a new reference copy may be sent rounded.
     """
 
     part: Part
@@ -42,6 +43,7 @@ class Staging(NamedTuple):
     mixing: MixingMatrix | None
     multiple: int
     is_read_only: bool
+    spares_link: bool = False
 
 
 class WriteBack:

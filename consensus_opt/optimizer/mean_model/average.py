@@ -142,7 +142,7 @@ class MeanModel:
             with modes.training():
                 snapshot = Snapshot(self.models)
                 undo.callback(self._restore, modes, snapshot, at_first)
-                self._average(buffers, snapshot)
+                self._average(buffers, self._may_estimate, snapshot)
                 self.in_place = buffers
                 trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
                 if trains and self._has_modes:
@@ -156,12 +156,13 @@ class MeanModel:
             stack.callback(undo.pop_all().close)
         self._keeper.monitor.log.note_mean_model()
 
-    def synchronize(self, buffers: Buffers) -> None:
+    def synchronize(self, buffers: Buffers, may_estimate: bool = False) -> None:
+        """Set all workers to the mean; it ``may_estimate`` that if the method allows it."""
         self.check_absent("synchronize()")
 
         def replace() -> None:
             self._handshake(Call.SYNCHRONIZE, buffers)
-            self._replace(buffers)
+            self._replace(buffers, may_estimate)
 
         with self.around(True):
             self._keeper.workers.atomically(replace, self._savepoint)
@@ -206,10 +207,10 @@ class MeanModel:
                 call, layouts(context, "untrained parameter", untrained) | policy
             )
 
-    def _replace(self, buffers: Buffers) -> None:
+    def _replace(self, buffers: Buffers, may_estimate: bool = False) -> None:
         with self._keeper.writing(), Modes(self.models).training():
             make_writable(self.models)
-            self._average(buffers)
+            self._average(buffers, may_estimate)
             self._keeper.drop_flight()
             self.recompute(buffers)
         self._keeper.monitor.log.note_mean_model()
@@ -265,12 +266,26 @@ class MeanModel:
             return self._differing([*self._trained(), *found], levels)
         return distinct([*self._trained(), *self._differing(found, levels)])
 
+    def _without_equal(self, parameters: list[Tensor]) -> list[Tensor]:
+        """Return no parameter if the workers hold the same model already; a collective call.
+
+        Only for two or four workers does an all-reduce return equal values bitwise. Others keep its
+        rounding, as in earlier releases, unless the method spares the link.
+        """
+        context = self._keeper.context
+        spares_link = context.method.follows_link or not context.method.exact_mean
+        if self._keeper.has_local_steps and (context.transport.size in (2, 4) or spares_link):
+            return parameters if self._differing(parameters, context.transport.levels()) else []
+        return parameters
+
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
         """Return the tensors that are not bitwise identical on these ranks; a collective call."""
         return differing(tensors, levels, self._keeper.context.shards)
 
     @torch.no_grad()
-    def _average(self, buffers: Buffers, snapshot: Snapshot | None = None) -> None:
+    def _average(
+        self, buffers: Buffers, may_estimate: bool, snapshot: Snapshot | None = None
+    ) -> None:
         """Write the mean model; the snapshot first gets what is overwritten.
 
         Every rank of a sharded replica has its own shard of the parameters, and all buffers.
@@ -281,7 +296,8 @@ class MeanModel:
             parameters = self._parameters(self._untrained())
             if snapshot is not None:
                 snapshot.add(parameters)
-            if snapshot is not None and self._may_estimate and not context.method.exact_mean:
+            parameters = self._without_equal(parameters)
+            if parameters and may_estimate and not context.method.exact_mean:
                 estimated = write_estimates(self._keeper)
                 parameters = [each for each in parameters if id(each) not in estimated]
             self._mean(parameters, [context.transport])

@@ -145,7 +145,7 @@ class Diagnostics:
         if force.radius is None and max(push_now / _MAX_RADIUS, push) / pull > norm:
             self.warn_once("large radius", _large_radius(pull, push, norm))
 
-    def count_rebuild(self) -> None:
+    def count_rebuild(self, is_rounded: bool = False) -> None:
         """Count a reference that is rebuilt after a write by the script, and warn of many."""
         self._rebuilds += 1
         if self._rebuilds == PATIENCE:
@@ -155,7 +155,7 @@ class Diagnostics:
             )
             warn(
                 f"the script has written parameters between steps {PATIENCE} times, and each such "
-                "write costs one broadcast of the model in fp32. "
+                f"write costs one broadcast of the model in {'8 bits' if is_rounded else 'fp32'}. "
                 f"{how}, whose fp16 messages need no reference",
                 stacklevel=2,
             )

@@ -118,6 +118,15 @@ def without_tensors(saved: Saved) -> Saved:
     return saved | {"history": saved["history"] | empty}
 
 
+def without_checksums(saved: Saved) -> Saved:
+    """Return a saved state that takes no loaded weights for a write of the script."""
+    if "writes" not in saved["history"]:
+        return saved
+    writes = json.loads(saved["history"]["writes"])
+    writes.pop("sums", None)
+    return saved | {"history": saved["history"] | {"writes": json.dumps(writes)}}
+
+
 def from_dict(context: Context, saved: Saved) -> State:
     """Return the state that was saved, for this method and these parameters."""
     saved = upgrade(saved)

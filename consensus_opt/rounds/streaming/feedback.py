@@ -44,11 +44,13 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         )
     if state.model_compressor is not None:
         steering, jumps = writes.with_lag(state.steering, reading)
+        if context.method.follows_link and not reading.lag:  # a new reference's rounding is no jump
+            steering = steering._replace(lag=None)
         state = state._replace(steering=steering)
         is_stale |= jumps or is_split
     if is_stale and state.compressors:
         if is_written and context.is_rank_0:
-            context.diagnostics.count_rebuild()
+            context.diagnostics.count_rebuild(context.method.follows_link)
         if state.model_compressor is not None:
             x = context.participants(state.moved).x
             context.latest_mean.keep_reference(state.model_compressor, x, state.clock)

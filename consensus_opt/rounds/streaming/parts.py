@@ -40,7 +40,7 @@ def part_of(context: Context, state: State) -> Part:
     in_flight = state.model_compressor.in_flight() if state.model_compressor else []
     waits = is_awaited(context, state)
     # Only a round that the next step applies is waited for at once, and so can be timed.
-    is_prompt = waits or (steering is not None and steering.follows_link)
+    is_prompt = waits or method.follows_link
     return Part(
         number=state.exchanges % parts.number,
         total=parts.number,

@@ -81,6 +81,7 @@ class AddDecoded(WriteBack):
     def stage(self, staging: Staging) -> None:
         assert isinstance(staging.compressor, ModelCompressor)
         self._compressor = staging.compressor
+        self._compressor.rounds_new_reference = staging.spares_link
         self._strength = staging.strength
         self._tensors = self._compressor.encode(
             staging.transport, self.parameters, staging.part, staging.mixing

@@ -45,9 +45,11 @@ class ModelCompressor(ABC):
     Attributes:
         block_values: The number of values in a block, the unit of its messages.
         block_bytes: The bytes that a block takes.
+        rounds_new_reference: Whether a reference that has to be sent goes in 8 bits.
     """
 
     is_stateful = True
+    rounds_new_reference = False
     block_values: int
     block_bytes: int
 

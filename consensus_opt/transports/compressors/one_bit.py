@@ -28,6 +28,7 @@ from torch import Tensor
 
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors._first_reference import broadcast_reference
 from consensus_opt.transports.compressors.blocks import Blocks
 from consensus_opt.transports.compressors.model import ModelCompressor, Probe, Runs
 from consensus_opt.transports.compressors.plain import Part
@@ -143,11 +144,7 @@ class OneBit(ModelCompressor):
         reference.nan_to_num_(0.0, 0.0, 0.0)
         is_shared = _is_identical(transport, checksum(reference, x.batch).unsqueeze(-1))
         if not is_shared:
-            length = max(1, transport.bucket_bytes // reference.itemsize)
-            for bucket in torch.split(reference.flatten(-2), length, -1):
-                transport.broadcast(bucket)
-            ranks = math.prod(level.size for level in transport.levels())
-            transport.bytes_sent += reference.nbytes * (transport.size - 1) // ranks
+            broadcast_reference(transport, reference.flatten(-2), self.rounds_new_reference)
         owned = blocks.count // blocks.group if blocks.group > 1 else 0
         residual = reference.new_zeros(*x.batch, owned, BLOCK, dtype=torch.bfloat16)
         widths = torch.tensor(blocks.widths, dtype=torch.int64, device="cpu")
