@@ -115,6 +115,11 @@ def bytes_sent(worker: str) -> int:
     return int(link["stats64"]["tx"]["bytes"])
 
 
+def has_unsent_bytes(workers: Sequence[str]) -> bool:
+    """Return whether bytes wait for the link in a TCP socket of these namespaces of a `cluster`."""
+    return any("notsent:" in _run("ss", "--net", worker, "--tcp", "--info") for worker in workers)
+
+
 def send_signal(workers: Sequence[str], number: signal.Signals) -> None:
     """Send a signal to every process in these namespaces of a `cluster`."""
     pids = [pid for worker in workers for pid in _run("ip", "netns", "pids", worker).split()]

@@ -11,7 +11,13 @@ from benchmarks import network
 from benchmarks.common.launchers import Run
 
 TURN = 8.0
-"""In seconds. Bytes in a socket's buffer still leave after a turn, so it must not be too short."""
+"""In seconds."""
+_OVERTIME = 60.0
+"""The most seconds by which a turn waits for the job's sockets to run empty.
+
+Their bytes would leave while the job is suspended, which behind a far link is worth seconds.
+"""
+_POLL = 0.05
 
 
 class SuspendableJob:
@@ -40,7 +46,13 @@ class SuspendableJob:
         else:
             network.send_signal(self.nodes, signal.SIGCONT)
         began = time.time()
-        has_ended = bool(wait([self._outcome], seconds).done)
+        wait([self._outcome], seconds)
+        latest = time.time() + _OVERTIME
+        while not self._outcome.done() and time.time() < latest:
+            if not network.has_unsent_bytes(self.nodes):
+                break
+            wait([self._outcome], _POLL)
+        has_ended = self._outcome.done()
         network.send_signal(self.nodes, signal.SIGSTOP)
         self._turns.append((began, time.time()))
         if has_ended:

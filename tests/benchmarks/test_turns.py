@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from functools import partial
 
@@ -15,6 +16,14 @@ from tests.benchmarks.test_network import as_root  # noqa: F401
 
 TICKS = "for ((i = 0; i < 50; i++)); do echo ${EPOCHREALTIME/,/.}; read -t 0.02 -u 3 || :; done"
 """Prints the time of day again and again, without starting a process that could miss a signal."""
+SENDER = """
+import socket, time
+with socket.create_server(("10.0.0.1", 4000)) as server:
+    connection, _ = server.accept()
+    connection.sendall(bytes(1_000_000))
+    time.sleep(600)
+"""
+RECEIVER = "until cat </dev/tcp/10.0.0.1/4000; do sleep 0.05; done >/dev/null 2>&1"
 
 
 def in_turns(*scripts: str) -> list[turns.SuspendableJob]:
@@ -42,6 +51,20 @@ def test_a_failure_ends_the_suspended_jobs_too(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(turns, "TURN", 0.4)
     with pytest.raises(LaunchError, match="ended with status 3"):
         in_turns("sleep 600", "exit 3")
+
+
+@pytest.mark.usefixtures("as_root")
+def test_a_turn_lasts_until_the_sockets_have_sent_their_bytes() -> None:
+    with ThreadPoolExecutor() as threads, network.cluster(2, 5e5) as nodes:
+        programs = [sys.executable, "-c", SENDER], ["bash", "-c", RECEIVER]
+        sender, _ = (
+            threads.submit(execute, ["ip", "netns", "exec", node, *program], 60)
+            for node, program in zip(nodes, programs, strict=True)
+        )
+        while network.bytes_sent(nodes[0]) < 50_000:
+            assert not wait([sender], 0.05).done
+        assert not turns.SuspendableJob(nodes, lambda: sender).take_turn(0.01)
+        assert network.bytes_sent(nodes[0]) > 800_000
 
 
 def test_the_times_that_a_script_prints_lose_the_turns_of_other_jobs() -> None:
