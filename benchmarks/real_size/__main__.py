@@ -2,25 +2,29 @@
 
     python -m benchmarks.real_size --json benchmarks/results/real_size.json --kept
 
-Without --kept it makes the runs that the file lacks, which needs root, `make engines` and the
-Hugging Face Hub. All of them take many hours on two cores; timed jobs need idle ones.
+Without --kept it makes the runs that the file lacks, which needs root, `make engines`, the
+Hugging Face Hub, and torchft for the far links. All of them take many hours on two cores; timed
+jobs need idle ones.
 """
 
 from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 
 from benchmarks import network
 from benchmarks.common import store
 from benchmarks.nodes.launch import LAUNCHERS, shell
-from benchmarks.real_size import jobs, races, report, rivals_report, studies
+from benchmarks.real_size import far_races, jobs, races, report, rivals_report, studies
 
 _WEIGHTS = (
     "hf download timm/resnet50.tv_in1k model.safetensors\n"
     "hf download google/vit-base-patch16-224 config.json model.safetensors"
 )
+_METHODS = sorted({job.method for part in studies.PARTS.values() for job in part})
 _DONE = "{task} under {launcher}, {method} {flags}, seed {seed}, {mbit} Mbit/s: done"
 
 
@@ -29,23 +33,50 @@ def run_missing_jobs(options: Namespace) -> None:
     obstacle = network.obstacle()
     if obstacle:
         sys.exit(obstacle)
+    if _needs_torchft(options) and not find_spec("torchft"):
+        sys.exit(
+            "the far links need torchft, which is not installed; run pip install -c "
+            "constraints.txt -e '.[rivals]', or choose other --parts"
+        )
     if any(jobs.TASKS[task].recipe for task in options.tasks):
         shell(_WEIGHTS).checked()
     cache = Path("runs/real_size").resolve()
     cache.mkdir(parents=True, exist_ok=True)
     for part in options.parts:
         if part == studies.CLOCK:
-            _run_missing_heats(options, cache)
+            for race in *races.RACES, *races.DUELS:
+                _run_missing_heats(options, race, cache)
+        if part == studies.FAR_CLOCK:
+            _run_missing_far_heats(options, cache)
         for job in studies.PARTS[part]:
-            if _is_wanted(options, job) and not studies.run_of(job, store.read(options.json)):
+            is_wanted = _is_wanted(options, job) and job.method in options.methods
+            if is_wanted and not studies.run_of(job, store.read(options.json)):
                 store.extend(options, jobs.run, [(job, cache)], _DONE)
 
 
-def _run_missing_heats(options: Namespace, cache: Path) -> None:
-    for race in *races.RACES, *races.DUELS:
-        if _is_wanted(options, race):
-            heats = race.missing_heats(store.read(options.json), jobs.processor())
-            store.extend(options, race.run, [(heat, cache) for heat in heats], _DONE)
+def _needs_torchft(options: Namespace) -> bool:
+    tunes_it = studies.FAR_TUNING in options.parts and jobs.TORCHFT in options.methods
+    return tunes_it or studies.FAR_CLOCK in options.parts
+
+
+def _run_missing_heats(options: Namespace, race: races.Race, cache: Path) -> None:
+    if _is_wanted(options, race):
+        heats = race.missing_heats(store.read(options.json), jobs.processor())
+        store.extend(options, race.run, [(heat, cache) for heat in heats], _DONE)
+
+
+def _run_missing_far_heats(options: Namespace, cache: Path) -> None:
+    """All courses get their first seed before any gets its second."""
+    processor = jobs.processor()
+    for seed, course in product(far_races.SEEDS, far_races.COURSES):
+        runs = store.read(options.json)
+        if course.task not in options.tasks or course.timed(runs, seed):
+            continue
+        if not course.contenders(runs):
+            sys.exit(f"the task {course.task} lacks trials; run --parts {studies.FAR_TUNING} first")
+        if processor not in course.races(runs, seed):
+            runs = store.extend(options, jobs.run, [(course.pace, cache)], _DONE)
+        _run_missing_heats(options, course.races(runs, seed)[processor], cache)
 
 
 def _is_wanted(options: Namespace, job: jobs.Job | races.Race) -> bool:
@@ -59,6 +90,7 @@ def main() -> None:
     add("--parts", nargs="+", choices=studies.PARTS, default=list(studies.PARTS), help="to run")
     add("--tasks", nargs="+", choices=jobs.TASKS, default=list(jobs.TASKS), help="to run")
     add("--launchers", nargs="+", choices=LAUNCHERS, help="to run; all by default")
+    add("--methods", nargs="+", choices=_METHODS, default=_METHODS, help="to run outside races")
     add("--figure", type=Path, default=Path("runs/real_size.png"), help="loss over minutes")
     options = store.parse(parser)
     if not options.kept:

@@ -26,6 +26,8 @@ SIMULATED = "simulated"
 """The launcher of a job whose workers all train in one process."""
 DOSE = "4 bits with four times the error"
 CHECKED = "4 bits beside the reference"
+SPARSELOCO = "SparseLoCo"
+TORCHFT = "torchft"
 BASELINES = {
     NO_NETWORK: "--baseline",
     "fp32": "--baseline",
@@ -48,8 +50,13 @@ _HOROVOD = {
 }
 _ENGINES = {"horovodrun": "--engine horovod", "mpirun": "--engine mpi"}
 _SCRIPTS = "benchmarks/real_size/scripts"
-_ROUNDINGS = {DOSE: "dose", CHECKED: "check"}
-"""The argument of `scripts/rounded.py`, for the jobs that it starts."""
+_WRAPPERS = {
+    DOSE: "rounded.py dose",
+    CHECKED: "rounded.py check",
+    SPARSELOCO: "rival.py sparseloco",
+    TORCHFT: "rival.py torchft",
+}
+"""The script that starts the training, for the methods that the training's own script lacks."""
 _EPOCH = re.compile(
     r"^([\d.]+) .*epoch \d+: .*?model ([\d.]+)% \(loss ([\d.]+|nan)\)"
     r".* ([\d.]+) s \(\D+([\d.]+) s\D+([\d.]+) s",
@@ -92,9 +99,11 @@ _ONCE = {"train": 40_000, "val": 256, "test": 4000}
 _GPT = Task(
     "GPT", 3_233_408, "Adam", "", text.BATCH, epochs=4, train=0, val=256, test=2048, iterations=120
 )
+FOUR_NODES = "gpt-four"
 EIGHT_NODES = "gpt-eight"
 TASKS = {
     "gpt": _GPT,
+    FOUR_NODES: replace(_GPT, model="GPT on four nodes", nodes=4),
     EIGHT_NODES: replace(_GPT, model="GPT on eight nodes", nodes=8),
     "resnet": replace(_RESNET, iterations=40, **_ONCE),
     "vit": replace(
@@ -108,15 +117,21 @@ TASKS = {
 }
 
 
+def on_two_nodes(task: str) -> str:
+    """Return the task that has the same training on two nodes."""
+    return "gpt" if task in (FOUR_NODES, EIGHT_NODES) else task
+
+
 @dataclass(frozen=True)
 class Job:
     """A training on nodes of one rank.
 
     Attributes:
-        method: One of `BASELINES`, or a method of the package.
+        method: One of `BASELINES`, `SPARSELOCO`, `TORCHFT`, or a method of the package.
         mbit: The rate of each node's link, in Mbit/s.
         flags: Further flags of the script.
         length: The steps, as a multiple of the task's. The schedule is stretched to them.
+        round_trip: What the links add to the time of an answer, in milliseconds.
     """
 
     task: str
@@ -124,14 +139,15 @@ class Job:
     method: str
     seed: int
     nodes: int = 2
-    mbit: int = FAST
+    mbit: float = FAST
     flags: str = ""
     length: float = 1
+    round_trip: int = 0
 
     @classmethod
     def of(cls, run: store.Run) -> Job:
         """Return the job that has made a run."""
-        return cls(*(run[each.name] for each in fields(cls)))
+        return cls(**{each.name: run[each.name] for each in fields(cls) if each.name in run})
 
     @property
     def iterations(self) -> int:
@@ -147,6 +163,14 @@ class Job:
     def trainings(self) -> int:
         """The number of separate trainings, which divide the samples among them."""
         return self.nodes if self.method == NO_NETWORK else 1
+
+    @property
+    def credit(self) -> int:
+        """The factor by which the job's link is faster than `mbit`, and its bytes count less.
+
+        torchft sends 8 bits per parameter from GPUs, but cannot quantize on CPUs.
+        """
+        return 4 if self.method == TORCHFT else 1
 
 
 def arguments(job: Job, images: Path, folder: Path) -> str:
@@ -168,8 +192,8 @@ def arguments(job: Job, images: Path, folder: Path) -> str:
 def commands(job: Job, images: Path, folder: Path) -> list[str]:
     """Return the command of each node; some launchers start all nodes from the first."""
     script = "examples/imagenet.py" if TASKS[job.task].recipe else f"{_SCRIPTS}/train_gpt.py"
-    if job.method in _ROUNDINGS:
-        script = f"{_SCRIPTS}/rounded.py {_ROUNDINGS[job.method]} {script}"
+    if job.method in _WRAPPERS:
+        script = f"{_SCRIPTS}/{_WRAPPERS[job.method]} {script}"
     script += f" {arguments(job, images, folder)}"
     if job.method == NO_NETWORK:  # each node trains a model of its own, on its part of the samples
         alone = "deepspeed --num_accelerators 1" if job.launcher == "deepspeed" else "python"
@@ -179,7 +203,7 @@ def commands(job: Job, images: Path, folder: Path) -> list[str]:
 
 def _method_flags(job: Job, folder: Path) -> str:
     """Return the flags of the method and the job's own. DeepSpeed gets them in its JSON."""
-    baseline = BASELINES.get(job.method)
+    baseline = "--baseline" if job.method in (SPARSELOCO, TORCHFT) else BASELINES.get(job.method)
     if job.launcher != "deepspeed":
         engine = "" if job.method == NO_NETWORK else _ENGINES.get(job.launcher, "")
         return f"{engine} {baseline or f'--method {job.method} --replica-size node'} {job.flags}"
@@ -246,7 +270,8 @@ def _on_cluster(job: Job, folder: Path, threads: Executor) -> Iterator[turns.Sus
         others = [f"{line} >/dev/null" for line in others]
     lines = [f"set -o pipefail; {first} 2>&1 | {_STAMPED}", *others]
     lines = [f"PYTHONPATH+={os.pathsep}{ROOT}/examples; {line}" for line in lines]
-    with network.cluster(job.nodes, job.mbit * 1e6 / 8, label=folder.name) as nodes:
+    bandwidth = job.credit * job.mbit * 1e6 / 8
+    with network.cluster(job.nodes, bandwidth, job.round_trip / 1000, folder.name) as nodes:
         environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _HOROVOD
         start = partial(threads.submit, launch.on_nodes, lines, folder, _TIMEOUT, **environment)
         yield turns.SuspendableJob(nodes, start)

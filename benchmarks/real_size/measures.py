@@ -14,7 +14,7 @@ from scipy import stats
 from benchmarks import network
 from benchmarks.common.store import Run
 from benchmarks.real_size import rivals
-from benchmarks.real_size.jobs import TASKS, Job
+from benchmarks.real_size.jobs import TASKS, Job, on_two_nodes
 from benchmarks.real_size.races import ALONE, RACES, Race
 from benchmarks.real_size.rivals import FP32, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
@@ -50,7 +50,7 @@ def differences(runs: Sequence[Run], task: str, contender: Contender) -> list[fl
 
 def trial_difference(runs: Sequence[Run], task: str, trial: Contender) -> float | None:
     """Return a trial's loss minus that of the task's first trial, if both have run."""
-    pair = trial, rivals.TRIALS[task][0]
+    pair = trial, rivals.TRIALS[on_two_nodes(task)][0]
     own, baseline = (run_of(each.job(task, TUNING_SEED), runs) for each in pair)
     return loss_of(own) - loss_of(baseline) if own and baseline else None
 

@@ -42,7 +42,7 @@ class Race:
 
     task: str
     launcher: str
-    mbit: int
+    mbit: float
     seed: int
     heats: Sequence[Heat]
     extrapolated: Sequence[Contender] = ()

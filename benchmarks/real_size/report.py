@@ -9,7 +9,7 @@ from statistics import fmean
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
-from benchmarks.real_size import predictions, rivals_report, studies
+from benchmarks.real_size import far_report, predictions, rivals_report, studies
 from benchmarks.real_size.jobs import OVERFIT, TASKS, Job
 from benchmarks.real_size.rivals import SEEDS
 from benchmarks.real_size.studies import run_of
@@ -23,6 +23,7 @@ def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield from rivals_report.tables(runs)
     yield predictions.table(runs)
     yield dppf(runs)
+    yield from far_report.tables(runs)
 
 
 def tuning(runs: Sequence[Run]) -> str:

@@ -28,8 +28,8 @@ class Contender:
 
         An all-reduce and PowerSGD compute the same from a batch on any number of nodes.
         """
-        if task == EIGHT_NODES and self.method in jobs.BASELINES:
-            task = "gpt"
+        if self.method in jobs.BASELINES:
+            task = jobs.on_two_nodes(task)
         launcher = jobs.SIMULATED if task == EIGHT_NODES else "torchrun"
         nodes = TASKS[task].nodes
         return Job(task, launcher, self.method, seed, nodes, flags=self.flags, length=self.length)

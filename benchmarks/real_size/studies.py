@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict
 
 from benchmarks.common.store import Run, select
-from benchmarks.real_size import races, rivals
+from benchmarks.real_size import far_rivals, races, rivals
 from benchmarks.real_size.jobs import FAST, OVERFIT, Job
 from benchmarks.real_size.rivals import SEEDS, TUNING_SEED
 
@@ -41,6 +40,9 @@ def dppf() -> Iterator[Job]:
 
 CLOCK = "clock"
 """This part also has the races. Later parts use their losses."""
+FAR_TUNING = "far-tuning"
+FAR_CLOCK = "far-clock"
+"""This part has only races, whose contenders follow from the trials of `FAR_TUNING`."""
 PARTS = {
     "scatter": [*rivals.noise()],
     "tuning": [*tuning(), *rivals.trials(), *rivals.step_trials()],
@@ -48,14 +50,20 @@ PARTS = {
     "accuracy": [*rivals.losses()],
     "ablations": [*rivals.gradients(), *rivals.dose()],
     "dppf": [*dppf()],
+    FAR_TUNING: [*far_rivals.trials()],
+    FAR_CLOCK: [],
 }
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
-    """Return the run of a job. For one that is not timed, any run of the same training will do."""
+    """Return the run of a job. For one that is not timed, any run of the same training will do.
+
+    Runs behind a far link are the exception, because a method may adapt to that link.
+    """
     if job.mbit != FAST:
-        return next(iter(select(runs, **asdict(job))), None)
+        return next((run for run in runs if Job.of(run) == job), None)
     alike = select(runs, task=job.task, method=job.method, seed=job.seed, length=job.length)
+    alike = [run for run in alike if "link" not in run]
     return next((run for run in alike if _training(run["flags"]) == _training(job.flags)), None)
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict, replace
+from itertools import chain, product
 from pathlib import Path
 
 import pytest
 
 from benchmarks.common import store
-from benchmarks.real_size import jobs, races, report, rivals, studies
+from benchmarks.real_size import far_races, jobs, races, report, rivals, studies
 from benchmarks.real_size.jobs import OVERFIT, TASKS, Job
 from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.examples.test_examples import needs_images
@@ -86,9 +87,18 @@ def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> Non
     assert studies.regularized("fp32", 0).flags == best["flags"]
 
 
+def heats_of(race: races.Race, runs: list[store.Run]) -> list[store.Run]:
+    """Return the runs of a race, which need not be complete."""
+    wanted = set(map(race.job, chain(*race.heats)))
+    return [run for run in runs if Job.of(run) in wanted]
+
+
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
     used += [run for race in (*races.RACES, *races.DUELS) for run in race.runs_in(runs).values()]
+    for course, seed in product(far_races.COURSES, far_races.SEEDS):
+        used += [run for run in runs if Job.of(run) == course.pace]
+        used += [run for race in course.races(runs, seed).values() for run in heats_of(race, runs)]
     assert runs
     assert [run for run in runs if run not in used] == []
