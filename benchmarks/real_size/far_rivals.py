@@ -42,7 +42,8 @@ def _flags(**settings: object) -> str:
 
 
 UNTUNED = (
-    streaming(),
+    streaming(compress="low_rank", max_bytes="link"),
+    streaming(max_bytes="link"),
     streaming(exact_mean=True),
 )
 """Our contenders that have the same arguments behind every link. They take part in all races."""

@@ -43,10 +43,11 @@ class RoundTimes(NamedTuple):
 
 
 class LinkSample(NamedTuple):
-    """The seconds that the slowest rank computed in a step, and the times of a round."""
+    """The seconds that the slowest rank computed in a step, and a round with the steps it spans."""
 
     step: float = 0.0
     round: RoundTimes = RoundTimes()
+    span: int = 1
 
     @classmethod
     def of(cls, steps: Sequence[float], rounds: Sequence[RoundTimes], workers: int) -> LinkSample:
@@ -76,6 +77,7 @@ class Link(NamedTuple):
         round_trip: The seconds that the exchange of a header takes.
         trips: As in the latest ``RoundTimes``.
         overlaps: The same.
+        span: The steps behind which one round travels.
     """
 
     rates: tuple[float, ...] = ()
@@ -83,6 +85,7 @@ class Link(NamedTuple):
     round_trip: float = 0.0
     trips: float = 0.0
     overlaps: bool = False
+    span: int = 1
 
     def after(self, sample: LinkSample, probe_bytes: float) -> Link:
         """Return the estimates after one more round.
@@ -95,7 +98,7 @@ class Link(NamedTuple):
         if not (sample.step > 0 and times.payload_bytes > 0 and seconds > 0):
             return self
         round_trip = times.header_seconds
-        if self.rates and times.payload_bytes > probe_bytes:
+        if self.rates and times.payload_bytes > probe_bytes * sample.span:
             round_trip = min(round_trip, self.round_trip)
         transfer = max(seconds - times.trips * round_trip, _LEAST_TRANSFER * seconds)
         return Link(
@@ -104,6 +107,7 @@ class Link(NamedTuple):
             round_trip=rounded(round_trip),
             trips=times.trips,
             overlaps=times.overlaps,
+            span=sample.span,
         )
 
     @property
@@ -128,12 +132,13 @@ class Link(NamedTuple):
 
     @property
     def hidden_bytes(self) -> float:
-        """What a round in the background may send.
+        """What a round in the background may send for each of its steps.
 
         If nothing can be hidden, steps have to wait anyway, and it is what adds little to that.
         """
-        hidden = tuning.LINK_FILL * self.step * self.overlaps - self.latency
-        exposed = max(tuning.LINK_WAIT * self.step, tuning.LINK_BESIDE_LATENCY * self.latency)
+        latency = self.latency / self.span
+        hidden = tuning.LINK_FILL * self.step * self.overlaps - latency
+        exposed = max(tuning.LINK_WAIT * self.step, tuning.LINK_BESIDE_LATENCY * latency)
         return self.bandwidth * max(hidden, exposed)
 
     @property

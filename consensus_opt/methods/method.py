@@ -154,6 +154,11 @@ class Method:
         return self.steering is not None and self.steering.follows_link
 
     @property
+    def is_for_far_links(self) -> bool:
+        """Whether ``exact_mean=False`` may send fewer than 4 bits, and covers the prefix's end."""
+        return self.follows_link or self.compress == LOW_RANK
+
+    @property
     def measures_updates(self) -> bool:
         """Whether streamed rounds need to know how far each local step has moved a worker."""
         return self.adds_differences and (self.pushes or bool(model_compressor(self.compress)))

@@ -83,7 +83,8 @@ def controlled_streaming(
         wait: With ``share=1``, block for the exchange.
         tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
         exact_mean: False sends the mean model of evaluations and checkpoints in 4 bits per
-            parameter. The workers' own models do not change, and ``synchronize()`` stays exact.
+            parameter, or with "low_rank" or "link" in as few as will do. The workers' own models
+            do not change, and ``synchronize()`` stays exact.
         compress: "1bit" sends signs. "low_rank" spends the same bytes on thin factors of each
             matrix, which go further on a slow link. It takes no topology, and ignores ``delay``.
         round_trip: The steps that a round may take to arrive, on a link whose round trip is longer

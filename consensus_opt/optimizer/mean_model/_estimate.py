@@ -1,9 +1,9 @@
 """With ``exact_mean=False``, the mean model is formed from one compressed exchange.
 
 That is accurate while the workers are close to the compressor's reference, which a load or another
-write of the script can change. So the ranks share a sample of each tensor. They first rehearse the
-exchange on it, to find the fewest bits that are good enough. Afterwards they check each tensor's
-estimate against it, and a tensor that fails is left for the all-reduce in full precision.
+write of the script can change. So the ranks share a sample of each tensor. They check each tensor's
+estimate against it, and a tensor that fails is left for the all-reduce in full precision. A method
+for far links first rehearses the exchange on it, to find the fewest bits that are good enough.
 
 A tensor fails if its estimate is further from the exact mean than the workers are, or has lost a
 zero. A script's ``synchronize()``, the measures of sharpness and nodes that join an elastic job
@@ -63,14 +63,14 @@ def write_estimates(keeper: Keeper) -> set[int]:
         return set()
     x.load()
     compressor = keeper.state.model_compressor
-    reference = compressor.reference(x) if isinstance(compressor, OneBit) else None
+    if not isinstance(compressor, OneBit):  # other ranks may have one, and wait for this rank
+        compressor = OneBit()
     gathered = transport.gather(_sample(x.rows).flatten(-2))
     workers = gathered.view(transport.size, -1, _SAMPLE)
-    bits = _agreed_bits(transport, x, workers, reference)
-    if not bits:
-        return set()
-    assert isinstance(compressor, OneBit)
-    estimates = compressor.estimate_mean(transport, x, bits)
+    bits = MAX_BITS
+    if context.method.is_for_far_links:
+        bits = _agreed_bits(transport, x, workers, compressor.reference(x))
+    estimates = compressor.estimate_mean(transport, x, bits) if bits else []
     if not estimates:
         return set()
     is_accurate = _check(transport, x, workers, estimates)

@@ -270,11 +270,11 @@ class MeanModel:
         """Return no parameter if the workers hold the same model already; a collective call.
 
         Only for two or four workers does an all-reduce return equal values bitwise. Others keep its
-        rounding, as in earlier releases, unless the method spares the link.
+        rounding, as in earlier releases, unless the method is for far links.
         """
         context = self._keeper.context
-        spares_link = context.method.follows_link or not context.method.exact_mean
-        if self._keeper.has_local_steps and (context.transport.size in (2, 4) or spares_link):
+        may_skip = context.transport.size in (2, 4) or context.method.is_for_far_links
+        if self._keeper.has_local_steps and may_skip:
             return parameters if self._differing(parameters, context.transport.levels()) else []
         return parameters
 

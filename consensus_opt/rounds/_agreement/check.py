@@ -245,7 +245,8 @@ class Check:
     def _link_sample(self) -> LinkSample:
         steps = [header.step_time for header in self.headers]
         rounds = [header.round_times for header in self.headers]
-        return LinkSample.of(steps, rounds, self._context.transport.size)
+        sample = LinkSample.of(steps, rounds, self._context.transport.size)
+        return sample._replace(span=self._context.method.round_trip)
 
     def among_neighbours(self, mixing: MixingMatrix) -> Agreement:
         """Compare headers with the neighbours only, instead of ``start`` ... ``result``.

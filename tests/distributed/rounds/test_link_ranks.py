@@ -100,7 +100,7 @@ def follow(rank: int, ranks_per_worker: int, options: dict[str, Any]) -> dict[st
 
 @pytest.mark.parametrize(
     ("ranks", "ranks_per_worker", "trips", "options"),
-    [(2, 1, 1, {}), (3, 1, 2, {}), (4, 2, 1, {})],
+    [(2, 1, 1, {}), (3, 1, 2, {}), (4, 2, 1, {}), (2, 1, 1, {"compress": "low_rank"})],
 )
 def test_ranks_decide_alike_and_follow_the_link_across_a_resume(
     ranks: int, ranks_per_worker: int, trips: int, options: dict[str, Any]
@@ -128,3 +128,18 @@ def test_ranks_decide_alike_and_follow_the_link_across_a_resume(
             assert 0.5 * budget < record.bytes_sent * ranks_per_worker <= budget, name
             assert not record.is_awaited
     assert first["slow"][-1].limit == "max_bytes='link'"
+
+
+def with_long_rounds(rank: int) -> list[RoundRecord]:
+    transport = connect(ranks_per_worker=1)
+    with given_link(rank, ranks_per_worker=1) as link:
+        link.bandwidth = SLOW
+        training = Training(transport, compress="low_rank", round_trip=4)
+        return training.train(80)[-5:]
+
+
+def test_a_round_of_several_steps_gets_the_budget_of_all_of_them() -> None:
+    of_round = SLOW * (4 * 0.8 * STEP - ROUND_TRIP)
+    for record in run_ranks(2, with_long_rounds)[0]:
+        assert record.budget == pytest.approx(of_round / 4, rel=0.01)
+        assert 0.6 * of_round < record.bytes_sent <= of_round
