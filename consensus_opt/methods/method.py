@@ -348,7 +348,8 @@ class Method:
     def _check_round_trip(self) -> None:
         if self.round_trip == 1:
             return
-        assert self.steering is not None and self.parts is not None
+        assert self.steering is not None
+        assert self.parts is not None
         if self.topology is not None or self.steering.max_exchanges or self.parts.delay > 1:
             raise ValueError(
                 f"round_trip is {self.round_trip}, for one round at a time among all workers, and "

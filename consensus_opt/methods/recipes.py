@@ -114,7 +114,8 @@ def controlled_streaming(
 
 def _with_long_rounds(method: Method, steps: int) -> Method:
     """The first round comes before the first update, while the workers are still identical."""
-    assert method.steering is not None and method.parts is not None
+    assert method.steering is not None
+    assert method.parts is not None
     if method.steering.wait or (method.steering.share or 0) > 1:
         raise ValueError(
             f"round_trip is {steps}, with which no step blocks, and share={method.steering.share:g}"

@@ -82,7 +82,7 @@ def expand(
 
 
 def orthonormal(factor: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the rows after a dither and 8 Newton-Schulz iterations, as integers and their units."""
+    """Return the rows after a dither and 8 Newton-Schulz iterations, as integers and units."""
     a = factor + 4 * torch.from_numpy(np.random.RandomState(0).choice([-1, 1], factor.shape))
     gram = a @ a.T
     lengths = torch.tensor([round(math.sqrt(each)) for each in gram.diagonal().tolist()])

@@ -27,7 +27,7 @@ MAX_RANK = 512
 DITHER = 4
 """Set: random signs of 3 % of the levels fill empty vectors of a basis, and separate equal ones."""
 ITERATIONS = 8
-"""Set: so many iterations raise a singular value by up to 25, and so reach the size of the dither."""
+"""Set: so many iterations raise a singular value up to 25 times, which suffices for the dither."""
 _ONE = 2.0**20
 """The number 1 in fixed point. Entries stay below 2^5, so products are exact in fp64."""
 _FINER = 2.0**12
@@ -38,7 +38,7 @@ _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 23
 
 
 class Sides(NamedTuple):
-    """Two factors: ``left`` has the length of the matrices' columns, and ``right`` of their rows."""
+    """Two factors: ``left`` is as long as the matrices' columns, and ``right`` as their rows."""
 
     left: Tensor
     right: Tensor

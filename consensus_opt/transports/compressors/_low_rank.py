@@ -75,7 +75,8 @@ class LowRank(OneBit):
     def encode(
         self, transport: Transport, x: Buckets, part: Part, mixing: MixingMatrix | None
     ) -> list[Tensor]:
-        assert mixing is None and part.steps == 1  # see Method._check_low_rank
+        assert mixing is None  # see Method._check_low_rank
+        assert part.steps == 1
         blocks = self._layout(transport, x, is_gossip=False)
         if not self._has_reference(blocks):
             self._make_reference(transport, blocks, is_gossip=False)
@@ -97,7 +98,7 @@ class LowRank(OneBit):
         return model
 
     def _bases(self, split: Split, rank: int) -> list[Bases]:
-        """Return the bases of each batch, from the last mean factors, cut or padded to this rank."""
+        """Return each batch's bases, from the last mean factors, cut or padded to this rank."""
         last = list(zip(split.batches, split.ranks(self._rank), strict=True))
         sizes = [len(batch.places) * k * (batch.height + batch.width) for batch, k in last]
         means = self._means.to(split.x.device)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,7 +25,7 @@ MAX_OTHERS = 0.25
 """Set: a model with a larger share outside its matrices sends signs, and needs no copy of those."""
 OTHERS_BUDGET = 8
 """Set: the other values are sent more often than in turn, in up to an eighth of a round's bytes."""
-_MARKED = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_MARKED: Any = WeakIdKeyDictionary()
 """The matrices in each flat tensor. An attribute of the tensor would end up in checkpoints."""
 
 
