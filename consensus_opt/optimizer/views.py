@@ -22,6 +22,8 @@ from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.transports.buckets import Buckets
 
+_ALIASES = {"size": "workers", "rank": "worker"}
+
 
 class Models(list[nn.Module]):
     """A list of modules that tells its optimizer of new ones; a copy of it is a plain list."""
@@ -70,11 +72,11 @@ class Workers:
         self._keeper = keeper
 
     def __getattr__(self, name: str) -> Any:
-        context = self._keeper.context
-        state = self._keeper.state
-        known = {"size": state.workers, "rank": state.worker}
-        known |= state._asdict() | {"is_left_out": self._keeper.workers.is_left_out}
-        return known[name] if name in known else getattr(context, name)
+        keeper = self._keeper
+        if name == "is_left_out":
+            return keeper.workers.is_left_out
+        field = _ALIASES.get(name, name)
+        return getattr(keeper.state if field in keeper.state._fields else keeper.context, field)
 
     @property
     def are_identical(self) -> bool:

@@ -109,9 +109,10 @@ class RoundKeeper(Keeper):
         compressor = self.state.model_compressor
         latest = context.latest_mean
         age = self.state.clock - latest.clock
-        lag = method.round_trip * steps_behind(self.monitor.reading) + (method.round_trip - 1) / 2
+        span = method.round_trip
+        lag = span * steps_behind(self.monitor.reading) + (span - 1) / 2
         # A write waits for the next launch, and that round's header asks for a new reference.
-        agreement = 2 * method.round_trip - 1
+        agreement = 2 * span - 1
         if (dropped := latest.dropped_reference) is not None:
             if compressor is None or compressor.reference(x) is None:
                 return CommonValues(x, lambda: dropped, age + agreement + 1, lag)

@@ -189,8 +189,10 @@ def norms(tensors: Sequence[Tensor], order: float = 2) -> Tensor:
     others = [tensor for tensor in tensors if tensor.itemsize != 2]
     found = list(torch._foreach_norm(others, order)) if others else []
     found += torch._foreach_norm(halves, order, dtype=torch.float32) if halves else []
-    device = next((each.device for each in found if not each.is_cpu), found[0].device)
-    return torch.stack([each if each.device == device else each.to(device) for each in found])
+    device = next((each.device for each in found if not each.is_cpu), None)
+    if device is not None:
+        found = [each if each.device == device else each.to(device) for each in found]
+    return torch.stack(found)
 
 
 def clear_unless(is_kept: Tensor, tensors: Sequence[Tensor]) -> None:

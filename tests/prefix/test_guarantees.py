@@ -208,6 +208,58 @@ def a_compiled_model_has_the_common_model(rank: int) -> None:
 
 
 @CHECKS.add
+def a_compiled_function_of_the_model_is_compiled_once(rank: int) -> None:
+    ddp, optimizer = after_steps(2)
+    graphs = []
+    function = torch.compile(
+        lambda inputs: ddp.module(inputs), backend=lambda graph, _: graphs.append(graph) or graph
+    )
+    for step in range(2, 8):
+        train(ddp, optimizer, steps=range(step, step + 1))
+        function(INPUTS)
+    assert len(graphs) == 1
+
+
+class CallsItself(nn.Module):
+    """It conditions on two outputs of its own, as a diffusion model may, and refuses NaN."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = network()
+
+    def forward(self, inputs: Tensor, is_inner: bool = False) -> Tensor:
+        if inputs.isnan().any():
+            raise ValueError("a bad batch")
+        if self.training and not is_inner:
+            with torch.no_grad():
+                self(inputs, is_inner=True)
+                self.layers(INPUTS)
+                self.weights_in_pass = own_weights(self)
+        return self.layers(inputs)
+
+
+@CHECKS.add
+def a_model_may_call_itself_or_raise(rank: int) -> None:
+    ddp = DDP(model := CallsItself())
+    train(ddp, adam(ddp), steps=range(6))
+    model(batch(6))
+    assert not are_equal(model.weights_in_pass)
+    model.register_forward_hook(lambda *_: None, always_call=True)
+    with pytest.raises(ValueError, match="a bad batch"):
+        model(batch(7) * torch.nan)
+    assert are_equal(outputs_of(model))
+    assert len(model._forward_hooks) == 1
+
+
+@CHECKS.add
+def a_model_in_torchscript_has_the_common_model(rank: int) -> None:
+    ddp = DDP(torch.jit.script(network()))
+    train(ddp, adam(ddp), steps=range(6))
+    assert not are_equal(own_weights(ddp))
+    assert are_equal(outputs_of(ddp.module))
+
+
+@CHECKS.add
 def without_the_memory_there_is_no_common_model(rank: int) -> None:
     with saying("Their common model takes up to"):
         after_steps(1)
@@ -285,6 +337,26 @@ def a_script_that_skips_reaches_its_last_step_whatever_it_counts(rank: int) -> N
                 updates += 1
         assert batches == updates + 1
         assert are_equal(own_weights(ddp))
+
+
+@CHECKS.add
+def late_in_training_all_ranks_skip_within_a_few_steps(rank: int) -> None:
+    """By then a report leaves only in every fourth step."""
+    Prefix.restart(steps=120)
+    ddp, optimizer = after_steps(70)
+    skipped = []
+    for step in range(70, 110):
+        optimizer.zero_grad()
+        factor = torch.nan if rank == 1 and step % 11 == 5 else 1.0
+        (factor * loss_of(ddp, step)).backward()
+        if nn.utils.clip_grad_norm_(ddp.parameters(), 1.0).isfinite():
+            optimizer.step()
+        else:
+            skipped.append(step)
+    assert are_equal(torch.tensor(skipped))
+    for bad, skip in zip((71, 82, 93), skipped, strict=False):
+        assert bad < skip <= bad + 8
+    assert len(skipped) >= 3
 
 
 # ---------------------------------------------------------------------- the fallback

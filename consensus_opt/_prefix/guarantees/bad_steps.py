@@ -11,6 +11,7 @@ a scaler that has to halve its scale several times loses only two steps for each
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
@@ -40,12 +41,12 @@ class BadSteps:
 
     def _gradients(self) -> list[Tensor]:
         found: list[Tensor] = self._workers.route.gradients(self._workers.engine.parameters())
-        return [each.detach() for each in found if each.numel()]
+        return [each.detach() if each.requires_grad else each for each in found if each.numel()]
 
     def _are_finite(self, gradients: list[Tensor]) -> Tensor:
         """Judge them by their norm as scripts do, which may overflow where no value does."""
         norm: Tensor = torch.linalg.vector_norm(norms(gradients))
-        return norm.isfinite()
+        return norm < math.inf  # unlike isfinite(), this is one kernel
 
     # ------------------------------------------------------------------ a backward pass
 

@@ -32,7 +32,7 @@ class BroadcastBuffers:
     """
 
     def __init__(self, inventory: Inventory) -> None:
-        self.may_differ = True
+        self.may_differ = False
         self._inventory = inventory
         self._models = 0
         self._modules: list[Any] = []

@@ -21,6 +21,7 @@ from consensus_opt._prefix.guarantees.writes import ScriptWrites, unwritten
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds._common import CommonValues
 from consensus_opt.transports.tensors import bits_of, overwrite, without_autocast
@@ -134,12 +135,12 @@ class CommonModel:
     def before_step(self) -> None:
         """Give the step the worker's own weights."""
         self.hide()
-        self._writes.count()
+        self._writes.before_step()
         self.saves.has_loaded = False
 
-    def after_step(self, source: CommonValues, clock: int, step: int, is_due: bool) -> None:
+    def after_step(self, workers: Workers, step: int, is_due: bool) -> None:
         """Follow the new values; a collective conversion of them happens only if it ``is_due``."""
-        self._clock = clock
+        self._clock = workers.clock
         self._step = step
         self._has_new_writes = False
         was_retired = not self.is_current
@@ -150,9 +151,9 @@ class CommonModel:
         if was_retired:
             self.enable()
         is_stale = is_due or self._kind == MEAN  # the true mean serves for one step only
-        self._source = source
+        self._source = source = workers.common_values()
         self._kind = self.saves.usual
-        self._writes.note(self.weights.tensors(source.x))
+        self._writes.note(self.weights.tensors(source.x), workers.writes)
         self._values_age += 1
         if not self.weights.needs_all_shards:
             self._values = None
@@ -182,7 +183,7 @@ class CommonModel:
         self._set_aside.clear()
         self._source = None
         self._values = None
-        self._writes.note([])
+        self._writes = ScriptWrites()
 
     def _converted(self, rows: list[Tensor] | None) -> list[Tensor] | None:
         assert self._source is not None

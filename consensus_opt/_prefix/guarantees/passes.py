@@ -131,8 +131,7 @@ class Passes:
 def _unwrapped(module: nn.Module) -> nn.Module:
     """Return the model inside DDP, an engine or ``torch.compile``; scripts set its mode alone."""
     for name in WRAPPERS:
-        inner = module._modules.get(name)
-        if inner is not None:
+        if name in module._modules and (inner := module._modules[name]) is not None:
             return _unwrapped(inner)
     return module
 

@@ -1,8 +1,4 @@
-"""Follows what a script does between its steps: its passes, and its reads and loads of the model.
-
-The hooks on modules are torch's global ones. They also see a wrapper that the script makes later,
-and they leave no trace in a model that it copies, pickles or compiles with TorchScript.
-"""
+"""Follows what a script does between its steps: its passes, and its reads and loads of a model."""
 
 from __future__ import annotations
 
@@ -15,11 +11,10 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
-from torch._dynamo.eval_frame import skip_code
 from torch.compiler import is_dynamo_compiling
-from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._prefix.guarantees.calls import OutermostCalls, is_traced
 from consensus_opt._prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.passes import Passes, Purpose
@@ -65,8 +60,7 @@ class ScriptHooks:
         self.passes = Passes()
         self.collectives = ScriptCollectives()
         self.watchdog = Watchdog(self.collectives, self._is_waiting)
-        self._thread = threading.get_ident()
-        self._depth = 0  # of the calls in which the weights must stay as they are
+        self._calls = OutermostCalls(self._begin_pass, self._end_pass)
         self._purpose = Purpose.OTHER
         self._is_in_backward = False
 
@@ -80,10 +74,7 @@ class ScriptHooks:
         wrap(torch.autograd, "grad", self._differentiate)
         wrap(nn.Module, "load_state_dict", self._load)
         wrap(nn.Module, "_apply", self._move)
-        for hook in self._enter, self._leave:  # Dynamo may inline them, but compiles neither alone
-            skip_code(hook.__code__)
-        register_module_forward_pre_hook(self._enter)
-        register_module_forward_hook(self._leave, always_call=True)
+        self._calls.install()
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global")
 
     def _is_waiting(self) -> bool:
@@ -91,18 +82,15 @@ class ScriptHooks:
 
     def note_step(self, optimizer: int, is_first: bool) -> None:
         """Take note of a step, and of the thread that trains."""
-        self._thread = threading.get_ident()
+        self._calls.thread = threading.get_ident()
         self.passes.note_step(optimizer, is_first)
 
     @contextmanager
     def own_weights(self) -> Iterator[None]:
         """Return a block in which the model keeps this worker's own weights."""
         self.hide()
-        self._depth += 1
-        try:
+        with self._calls.nested():
             yield
-        finally:
-            self._depth -= 1
 
     def hide(self) -> None:
         """Give all models this worker's own weights."""
@@ -118,8 +106,8 @@ class ScriptHooks:
         return found
 
     def _is_idle(self) -> bool:
-        is_traced = torch.jit.is_tracing() or torch.compiler.is_compiling()  # type: ignore[attr-defined,no-untyped-call]
-        return not (self._depth or is_traced) and threading.get_ident() == self._thread
+        """Tell whether the script is in no call during which the weights must stay as they are."""
+        return not (self._calls.depth or is_traced()) and self._calls.is_own_thread
 
     def _show(self, common_models: list[CommonModel]) -> None:
         for each in common_models:
@@ -132,25 +120,7 @@ class ScriptHooks:
 
     # ------------------------------------------------------------------ forward passes
 
-    def _enter(self, module: nn.Module, arguments: Any) -> None:
-        if is_dynamo_compiling() or threading.get_ident() != self._thread:
-            return
-        self._depth += 1
-        if self._depth == 1:
-            self._begin_pass(module, arguments)
-
-    def _leave(self, *_: Any) -> None:
-        if is_dynamo_compiling() or threading.get_ident() != self._thread:
-            return
-        self._depth = max(0, self._depth - 1)
-        if not self._depth and self._purpose in (Purpose.TRAINING, Purpose.TEACHING):
-            self._end_training_pass()
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _begin_pass(self, module: nn.Module, arguments: Any) -> None:
-        self._purpose = Purpose.OTHER
-        if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined,no-untyped-call]
-            return
         self._purpose = self.passes.classify(module, arguments)
         if self._purpose is Purpose.EVALUATION:
             self._show([each for each in list(self.common_models) if _is_in(each, module)])
@@ -159,8 +129,9 @@ class ScriptHooks:
         if self._purpose is Purpose.TRAINING:
             self.trained_modules[module] = None
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _end_training_pass(self) -> None:
+    def _end_pass(self) -> None:
+        if self._purpose not in (Purpose.TRAINING, Purpose.TEACHING):
+            return
         for each in list(self.common_models):
             if each.is_current:
                 each.statistics.note()
@@ -169,14 +140,14 @@ class ScriptHooks:
 
     def backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Surround an outermost backward pass, with the averaging that its engine does in it."""
-        if is_dynamo_compiling() or self._is_in_backward or threading.get_ident() != self._thread:
+        if is_dynamo_compiling() or self._is_in_backward or not self._calls.is_own_thread:
             return original(*args, **kwargs)
         self._before_backward()
         try:
             result = original(*args, **kwargs)
         finally:
             self._is_in_backward = False
-            self._depth -= 1
+            self._calls.change_depth(-1)
         self._after_backward()
         return result
 
@@ -187,11 +158,11 @@ class ScriptHooks:
         for each in self._active():
             each.before_backward()
         self._is_in_backward = True
-        self._depth += 1
+        self._calls.change_depth(1)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_backward(self) -> None:
-        if self._depth:  # a module differentiates inside its forward pass
+        if self._calls.depth:  # a module differentiates inside its forward pass
             return
         self.has_shown_nan = False
         for each in self._active():

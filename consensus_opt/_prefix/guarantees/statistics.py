@@ -6,8 +6,10 @@ difference from the last mean. So statistics that never change, as of a frozen l
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -32,7 +34,10 @@ class _Slot(NamedTuple):
 
     def buffer(self) -> Tensor | None:
         """Return the buffer, unless it has changed its size or cannot be written."""
-        found: Tensor | None = getattr(self.module, self.name, None)
+        try:
+            found: Tensor | None = self.module._buffers[self.name]  # faster than getattr
+        except (KeyError, AttributeError):  # TorchScript raises the latter
+            return None
         is_usable = found is not None and found.numel() == self.size and not found.is_inference()
         return found if is_usable else None
 
@@ -73,11 +78,7 @@ class Statistics:
         """Return all values in one vector, in fp32 or wider; a missing buffer counts as zeros."""
         buffers = [slot.buffer() for slot in self._slots]
         device = next((each.device for each in buffers if each is not None), torch.device("cpu"))
-        parts = [
-            torch.zeros(size, device=device) if each is None else each.data.to(device).reshape(-1)
-            for each, size in zip(buffers, self._sizes, strict=True)
-        ]
-        values = torch.cat(parts)
+        values = torch.cat(list(map(partial(_as_vector, device), buffers, self._sizes))).detach()
         return values.to(torch.promote_types(values.dtype, torch.float32))
 
     def note(self) -> None:
@@ -112,10 +113,11 @@ class Statistics:
     def _own_share(self, own: Tensor) -> Tensor:
         assert self._channel is not None
         rank, size = self._channel.place
-        difference = own.clone() if self._common is None else own - self._common.to(own)
-        for slot, part in zip(self._slots, difference.split_with_sizes(self._sizes), strict=True):
-            part.mul_(1 / size if slot.is_mean else rank == 0)
-        return difference.nan_to_num_(0.0, 0.0, 0.0)
+        weights = np.repeat(
+            [1 / size if s.is_mean else rank == 0 for s in self._slots], self._sizes
+        )
+        difference = own if self._common is None else own - self._common.to(own)
+        return (difference * torch.from_numpy(weights).to(own)).nan_to_num_(0.0, 0.0, 0.0)
 
     def receive(self) -> None:
         """Wait for the mean in flight, if there is one."""
@@ -149,3 +151,10 @@ class Statistics:
             for slot, values, same in found
             if (buffer := slot.buffer()) is not None and buffer.is_contiguous() and same.all()
         ]
+
+
+def _as_vector(device: torch.device, buffer: Tensor | None, size: int) -> Tensor:
+    if buffer is None:
+        return torch.zeros(size, device=device)
+    is_ready = buffer.ndim == 1 and buffer.device == device
+    return buffer if is_ready else buffer.data.to(device).reshape(-1)

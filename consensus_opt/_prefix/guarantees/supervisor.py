@@ -1,13 +1,12 @@
 """Surrounds the steps of an optimizer with local steps, for a script that knows nothing of them.
 
-Every few steps each rank sends a ``Report`` in the background, and reads those of two messages
-before. All that the ranks must do together follows from reports: skipping a step, broadcasting
+Every few steps each rank sends a ``Report`` in the background, and reads those of all ranks some
+steps later. All that the ranks must do together follows from reports: skipping a step, broadcasting
 buffers, and falling back on identical workers.
 """
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -34,10 +33,12 @@ from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.pipeline import Pipeline, transfers
 from consensus_opt.transports.tensors import without_autocast
 
-_IN_FLIGHT = 2
-"""So many reports travel at once, which leaves each of them more than a round's time."""
-_LONGEST_INTERVAL = 8
-"""The steps between reports, at most. A loss scale that is too high is found out only by them."""
+_LEAST_TRAVEL, _MOST_TRAVEL = 2, 16
+"""A report is read a period of the method after it was sent, but within these steps."""
+_REPORT_INTERVAL = 4
+"""A report takes about 0.6 ms of a CPU. A loss scale that is too high is found out only by one."""
+_STATISTICS_INTERVAL = 8
+"""The steps between two means of the running statistics."""
 _STALE_SHARE = 1 / 16
 """Early in training, what is refreshed only at times may be this share of the steps old."""
 _NUMBERS = count()
@@ -82,10 +83,11 @@ class Supervisor:
         self._workers = workers = optimizer.workers
         self._connect = connect
         self._channel = Channel(connect)
-        self._reports: deque[Message] = deque()
+        self._reports: deque[tuple[int, Message]] = deque()  # each with the step of its start
         period = getattr(optimizer.method.timing, "period", 1)
-        self._interval = min(math.ceil(period / _IN_FLIGHT), _LONGEST_INTERVAL)
+        self._travel = min(max(period, _LEAST_TRAVEL), _MOST_TRAVEL)
         self._steps = 0
+        self._reported_at = 0
         self._refreshed_at = 0
         self._is_reading = False
         self._is_stepping = False
@@ -192,7 +194,7 @@ class Supervisor:
         self.bad_steps.after_step(self._ends_skip)
         if self._steps == 1 or not (has_waited or self.bad_steps.is_due):
             self._report(waits=True)
-        elif self._steps % self._interval == 0 and not self.bad_steps.is_alert:
+        elif not self.bad_steps.is_alert:
             self._report(waits=False)
         self._follow_buffer_rule()
         self._obstacle = self._obstacle or self._workers.route.obstacle()
@@ -236,10 +238,32 @@ class Supervisor:
 
     # ------------------------------------------------------------------ reports
 
+    def _interval(self, shortest: float, longest: float) -> float:
+        return max(shortest, min(self._steps * _STALE_SHARE, longest))
+
     def _report(self, waits: bool) -> None:
-        """Send this rank's report, and read the oldest; if it ``waits``, read all of them."""
+        """Send a report if it is due, and read the old ones; if it ``waits``, send and read all."""
         if self._is_paused:
             return
+        interval = self._interval(self._travel // 2, _REPORT_INTERVAL)
+        own = self._send() if waits or self._steps >= self._reported_at + interval else None
+        is_bad = False
+        while self._reports and not self._is_paused:
+            sent_at, message = self._reports[0]
+            if not (waits or is_bad or self._steps >= sent_at + self._travel):
+                break
+            self._reports.popleft()
+            is_bad |= self._read(message)
+        if own is not None:  # only if all ranks have written a buffer, do all read this one now
+            self._buffers.may_differ |= all(self._wait_for(own).has_written_buffer)
+        if waits or is_bad:
+            self.bad_steps.is_alert = is_bad
+        if is_bad:
+            self.common_model.statistics.repair()
+            self.bad_steps.is_due = self.may_skip()
+
+    def _send(self) -> Message | None:
+        """Start this rank's report, and return its message if it tells of a written buffer."""
         follows_ddp = bool(self._workers.route.broadcasts_buffers())
         report = Report(
             has_bad_gradient=self.bad_steps.take_report(),
@@ -249,17 +273,9 @@ class Supervisor:
             buffers=self._buffers.checksum() if follows_ddp else 0,
         )
         message = self._channel.start_gather(report)
-        self._reports.append(message)
-        is_bad = False
-        while len(self._reports) > (0 if waits or is_bad else _IN_FLIGHT) and not self._is_paused:
-            is_bad |= self._read(self._reports.popleft())
-        if report.has_written_buffer:  # only if all ranks have, do all of them read this one now
-            self._buffers.may_differ |= all(self._wait_for(message).has_written_buffer)
-        if waits or is_bad:
-            self.bad_steps.is_alert = is_bad
-        if is_bad:
-            self.common_model.statistics.repair()
-            self.bad_steps.is_due = self.may_skip()
+        self._reports.append((self._steps, message))
+        self._reported_at = self._steps
+        return message if report.has_written_buffer else None
 
     def _read(self, message: Message) -> bool:
         """Draw the conclusions from all ranks' reports; tell whether one had a bad gradient."""
@@ -267,7 +283,7 @@ class Supervisor:
         if not all(reports.is_present):
             self._is_paused = True
             return False
-        self._buffers.may_differ = len(set(reports.buffers)) > 1 or self._steps <= 1
+        self._buffers.may_differ = len(set(reports.buffers)) > 1
         if any(reports.has_communicated):
             self._obstacle = obstacles.COMMUNICATES
         elif any(reports.trains_unaveraged):
@@ -293,7 +309,7 @@ class Supervisor:
     def _follow_buffer_rule(self) -> None:
         rule = self._workers.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
-        if rule and self._buffers.may_differ:
+        if rule and (self._buffers.may_differ or self._steps == 1):
             with self._reading():
                 self._buffers.broadcast(self._channel.transport)
 
@@ -302,8 +318,7 @@ class Supervisor:
     def _refresh_common_model(self) -> None:
         """Give it the values of this step; what takes a message is refreshed only at times."""
         statistics = self.common_model.statistics
-        shortest = _IN_FLIGHT * self._interval
-        interval = max(shortest, min(self._steps * _STALE_SHARE, _LONGEST_INTERVAL))
+        interval = self._interval(self._travel, _STATISTICS_INTERVAL)
         is_due = self._steps == 1 or self._steps >= self._refreshed_at + interval
         if is_due:
             self._refreshed_at = self._steps
@@ -312,19 +327,15 @@ class Supervisor:
                 statistics.send(self._steps)
                 if self._steps == 1:
                     statistics.receive()
-        self._follow_weights(is_due)
+        self.common_model.after_step(self._workers, self._steps, is_due)
 
     def after_loading_workers(self) -> None:
         """Follow a checkpoint with the weights of all workers, as the best one; collective."""
         if self.is_active and self._steps:
             self.common_model.forget()
-            self._follow_weights(is_due=True)
+            self.common_model.after_step(self._workers, self._steps, is_due=True)
             if not self.common_model.has_values:
                 self.use_true_mean()
-
-    def _follow_weights(self, is_due: bool) -> None:
-        workers = self._workers
-        self.common_model.after_step(workers.common_values(), workers.clock, self._steps, is_due)
 
     @torch.inference_mode(False)
     @torch.no_grad()
@@ -373,7 +384,7 @@ class Supervisor:
         if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
             self._drain()
         elif not self._is_paused:
-            self._reports.append(self._channel.start_gather(Report(is_present=0)))
+            self._reports.append((self._steps, self._channel.start_gather(Report(is_present=0))))
 
     def after_join(self, steps: list[int]) -> None:
         """Go on together, given the ``steps_taken`` of all ranks; collective."""
@@ -385,6 +396,7 @@ class Supervisor:
             self._reports.clear()
             self.common_model.statistics.restart()
             self._steps = max(steps)
+            self._reported_at = 0
             self._refreshed_at = 0
             self.bad_steps.after_step(ends_skip=True)
             self.bad_steps.is_alert = False
@@ -397,7 +409,8 @@ class Supervisor:
 
     def _drain(self) -> None:
         while self._reports:
-            self._reports.popleft()()
+            _, message = self._reports.popleft()
+            message()
         self.common_model.statistics.receive()
 
 

@@ -5,6 +5,7 @@ model follows it closely, and only has to keep the zeros and the bounds exact. A
 a tensor keeps its own values, until the common model has caught up with it.
 
 The checksums are those of ``rounds/probes.py``. They stay on the device until a script evaluates.
+Streaming computes them in each step anyway, and then they are not computed twice.
 """
 
 from __future__ import annotations
@@ -12,8 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from operator import is_
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from consensus_opt._prefix.guarantees.weights import storage_of
 from consensus_opt.rounds.probes import Searched
+from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.tensors import addresses, local, start_copy_to_device
 
 _SCALAR = 16
@@ -32,7 +33,7 @@ _ROUTINE = 2
 """A write is routine after so many earlier ones in its series."""
 _BEYOND_BOUND = 16
 """If so many common values exceed a bound, then each worker has some at it, and so knows it."""
-_NEVER = 1e6
+_NEVER = -1_000_000
 
 
 class Written(NamedTuple):
@@ -49,46 +50,120 @@ class Written(NamedTuple):
     steps: float = 0
 
 
+class _History:
+    """The writes so far to each searched view, in tensors on its device.
+
+    Args:
+        memory: For each view, the steps after which a series of writes has ended.
+    """
+
+    def __init__(self, memory: Tensor) -> None:
+        self.memory = memory
+        self._step = 0
+        self._last_any = torch.full_like(memory, _NEVER)
+        self._last_new = torch.full_like(memory, _NEVER)
+        self._series = torch.zeros_like(memory)  # the writes in the latest one
+
+    def _present_series(self) -> Tensor:
+        return self._series * (self._last_any > self._step - self.memory)
+
+    def add_step(self, is_changed: Tensor, has_new_version: np.ndarray[Any, Any] | None) -> None:
+        """Remember the writes before a step. A clamp may change nothing but a version."""
+        is_quiet = has_new_version is None and is_changed.is_cpu and not is_changed.any()
+        if not is_quiet:
+            series = self._present_series()
+            self._last_new.masked_fill_(is_changed & (series < _ROUTINE), self._step)
+            if has_new_version is not None:
+                is_changed = is_changed | start_copy_to_device(has_new_version, is_changed.device)
+            self._series = series + is_changed
+            self._last_any.masked_fill_(is_changed, self._step + 1)
+        self._step += 1
+
+    def judge(self, is_changed: Tensor) -> list[list[int]]:
+        """Return the fields of ``Written`` for each view, given the changes since the last step."""
+        is_routine = self._present_series() >= _ROUTINE
+        steps = (self._step - self._last_new).masked_fill(is_changed & ~is_routine, 0)
+        return torch.stack([is_routine, is_changed, steps], dim=1).tolist()
+
+
 class ScriptWrites:
     """Compares some weights with the values that the last step has left."""
 
     def __init__(self) -> None:
-        self._tensors: list[Tensor] = []
+        self._given: Sequence[Tensor] = ()
+        self._source: object = None  # the parameters of the method's own search
+        self._shares_search = False
+        self._tensors: list[Tensor] = []  # in the order of their checksums
         self._addresses: list[int] = []
         self._searched = Searched([])
         self._sums: Tensor | None = None
         self._versions: list[int] = []
+        self._history: _History | None = None
+        self._uncounted: tuple[Tensor | None, np.ndarray[Any, Any] | None] | None = None
 
-    def note(self, tensors: Sequence[Tensor]) -> None:
-        """Take the present values as those to compare with."""
-        ordered = sorted(tensors, key=lambda each: each.itemsize == 2)  # as norms() orders them
-        are_same = len(ordered) == len(self._tensors) and all(map(is_, ordered, self._tensors))
-        self._tensors = ordered
-        self._versions = [each._version for each in ordered]
-        if not ordered:
-            self._sums = None
+    def before_step(self) -> None:
+        """Look for the writes since the last step."""
+        if self._sums is None:
             return
-        self._sums = self._checksums()
-        if not are_same or self._since_any.shape != self._sums.shape:
-            self._forget_writes(self._sums)
+        versions = [each._version for each in self._tensors]
+        has_new_version = None
+        if versions != self._versions:
+            has_new_version = np.repeat(np.not_equal(versions, self._versions), self._views())
+        self._uncounted = None if self._shares_search else self._changed(), has_new_version
+        self._sums = None
 
-    def _checksums(self) -> Tensor:
+    def note(self, tensors: Sequence[Tensor], search: Writes) -> None:
+        """Take the present values as those to compare with, after the method's own ``search``."""
+        self._count(search.changed)
+        if tensors is not self._given or search.source is not self._source:
+            self._follow(tensors, search)
+        self._versions = [each._version for each in self._tensors]
+        self._sums = None
+        if self._tensors:
+            self._sums = search.sums if self._shares_search else self._checksums()
+        if self._sums is not None and not self._has_history_of(self._sums):
+            is_scalar = np.less_equal([each.numel() for each in self._tensors], _SCALAR)
+            memory = np.repeat(np.where(is_scalar, _SCALARS_MEMORY, _MEMORY), self._views())
+            self._history = _History(start_copy_to_device(memory, self._sums.device))
+
+    def _count(self, of_search: Tensor | None) -> None:
+        if self._uncounted is None or self._history is None:
+            return
+        is_changed, has_new_version = self._uncounted
+        self._uncounted = None
+        is_changed = of_search if is_changed is None else is_changed
+        if is_changed is not None and self._has_history_of(is_changed):
+            self._history.add_step(is_changed.bool(), has_new_version)
+
+    def _has_history_of(self, views: Tensor) -> bool:
+        memory = None if self._history is None else self._history.memory
+        return memory is not None and (memory.shape, memory.device) == (views.shape, views.device)
+
+    def _follow(self, tensors: Sequence[Tensor], search: Writes) -> None:
+        self._given = tensors
+        self._source = search.source
+        searched = [] if search.source is None else list(search.source.named.values())
+        self._shares_search = set(map(id, searched)) == set(map(id, tensors))
+        ordered = searched if self._shares_search else list(tensors)
+        if not all(each.is_cpu for each in ordered):
+            ordered.sort(key=lambda each: each.itemsize == 2)  # as norms() orders them
+        if list(map(id, ordered)) != list(map(id, self._tensors)):
+            self._history = None
+        self._tensors = ordered
+
+    def _present_views(self) -> Searched:
         places = addresses(self._tensors)
         if places != self._addresses:
             self._addresses = places
             self._searched = Searched(self._tensors)
-        return self._searched.checksums()
+        return self._searched
 
-    def _forget_writes(self, sums: Tensor) -> None:
-        self._since_any = torch.full_like(sums, _NEVER)  # in steps, for each searched view
-        self._since_new = torch.full_like(sums, _NEVER)
-        self._series = torch.zeros_like(sums)  # the writes so far in the present one
-        memory = [_SCALARS_MEMORY if each.numel() <= _SCALAR else _MEMORY for each in self._tensors]
-        self._memory = start_copy_to_device(np.repeat(memory, self._views()), sums.device)
+    def _checksums(self) -> Tensor:
+        return self._present_views().checksums()
 
     def _views(self) -> list[int]:
         """Return the number of each tensor's views: large matrices have a row and a column."""
-        is_sampled = len(self._searched.views) > len(self._tensors)
+        is_sampled = len(self._present_views().views) > len(self._tensors)
         return [
             1 + (is_sampled and each.is_cpu and local(each).dim() > 1) for each in self._tensors
         ]
@@ -110,31 +185,11 @@ class ScriptWrites:
             for noted, tensor, earlier in zip(self._versions, self._tensors, before, strict=True)
         ]
 
-    def count(self) -> None:
-        """Remember the writes since the last step, just before the next one."""
-        if self._sums is None:
-            return
-        is_changed = self._changed()
-        self._since_new.add_(1).masked_fill_(is_changed & (self._series < _ROUTINE), 1)
-        # A clamp seldom changes a tensor, but raises its version each time.
-        has_new_version = [
-            t._version != v for t, v in zip(self._tensors, self._versions, strict=True)
-        ]
-        if any(has_new_version):
-            of_views = np.repeat(has_new_version, self._views())
-            is_changed |= start_copy_to_device(of_views, is_changed.device)
-        self._since_any.add_(1).masked_fill_(is_changed, 0)
-        self._series.add_(is_changed).masked_fill_(self._since_any >= self._memory, 0)
-        self._sums = None
-
     def find(self) -> dict[int, Written]:
         """Return what has happened to each tensor, by its ``id``."""
-        if self._sums is None:
+        if self._sums is None or self._history is None or sum(self._views()) != len(self._sums):
             return dict.fromkeys(map(id, self._tensors), Written())
-        is_routine = self._series >= _ROUTINE
-        is_changed = self._changed()
-        steps = self._since_new.masked_fill(is_changed & ~is_routine, 0)
-        of_views = iter(torch.stack([is_routine, is_changed, steps], dim=1).tolist())
+        of_views = iter(self._history.judge(self._changed()))
         found = {}
         for tensor, count in zip(self._tensors, self._views(), strict=True):
             are_routine, are_changed, all_steps = zip(*islice(of_views, count), strict=True)

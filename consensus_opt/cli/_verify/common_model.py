@@ -109,8 +109,8 @@ def _compare_trainings(looking: _Run, blind: _Run) -> str:
     for layer, (found, expected) in enumerate(zip(looking.history, blind.history, strict=True)):
         if fault := difference(found, expected):
             return f"looking at the model has changed the training of layer {layer} {fault}"
-    statistics = (run.statistics.nan_to_num(0.0, 0.0, 0.0) for run in (looking, blind))
-    fault = difference(*statistics, first_step=1)
+    seen, unseen = (run.statistics.nan_to_num(0.0, 0.0, 0.0) for run in (looking, blind))
+    fault = difference(seen, unseen, first_step=1)
     return fault and f"looking at the model has changed BatchNorm's statistics {fault}"
 
 

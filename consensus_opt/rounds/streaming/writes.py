@@ -57,6 +57,7 @@ class Writes(NamedTuple):
         recent: For each view, a decaying count of its writes.
         is_new: Whether the last search has found a write that is not routine.
         is_pending: Whether there was such a write that no applied round has told all ranks of.
+        changed: For each view, 1 if the last search has found any write.
     """
 
     sums: Tensor | None = None
@@ -65,6 +66,7 @@ class Writes(NamedTuple):
     recent: Tensor | None = None
     is_new: Tensor | None = None
     is_pending: Tensor | None = None
+    changed: Tensor | None = None
 
     def noted(self, parameters: Participants) -> Writes:
         """Return the state with the current values as those to compare with."""
@@ -80,7 +82,7 @@ class Writes(NamedTuple):
         if self.source is not parameters:  # after a load, or tensors may have new memory
             searched = Searched((self.source or parameters).named.values())
         if self.sums is None or len(searched.views) != len(self.sums):
-            return self
+            return self._replace(changed=None)
         now = searched.checksums()
         weights = _weights(searched.views, now.device) if self.weights is None else self.weights
         sizes, decay = weights.to(now.device)
@@ -92,7 +94,7 @@ class Writes(NamedTuple):
         # Clipping may reach one more tensor at any time. So a write counts as new only if at least
         # half of the written values lie in tensors that are not written routinely.
         is_new = changed @ sizes.copysign(_ROUTINE - recent).add_(0.5) > 0
-        state = self._replace(sums=None, recent=changed.addcmul_(recent, decay))
+        state = self._replace(sums=None, changed=changed, recent=changed.addcmul(recent, decay))
         if is_new.is_cpu and not is_new:
             return state
         is_pending = is_new if self.is_pending is None else is_new | self.is_pending.to(now.device)
