@@ -10,6 +10,7 @@ nav:
   - Methods:
       - Quantized gradients: methods/quantized.md
       - Controlled streaming: methods/streaming.md
+      - Far links: methods/far_links.md
       - Consensus control and gossip: methods/gossip.md
       - DPPF: methods/dppf.md
       - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md

@@ -44,6 +44,7 @@ def _flags(**settings: object) -> str:
 UNTUNED = (
     streaming(compress="low_rank", max_bytes="link"),
     streaming(max_bytes="link"),
+    streaming(),
     streaming(exact_mean=True),
 )
 """Our contenders that have the same arguments behind every link. They take part in all races."""

@@ -25,7 +25,7 @@ from consensus_opt.patching import WeakHook
 
 def is_traced() -> bool:
     """Tell whether TorchScript or a compiler records the present call."""
-    return torch.jit.is_tracing() or torch.compiler.is_compiling()  # type: ignore[attr-defined,no-untyped-call,no-any-return]
+    return torch.jit.is_tracing() or torch.compiler.is_compiling()  # type: ignore[attr-defined,no-untyped-call]
 
 
 class OutermostCalls:
