@@ -25,6 +25,8 @@ The import also adds finders to ``sys.meta_path``, for these hooks and for old m
   length of training.
 - With local steps, ``torch.autograd.backward`` and a DeepSpeed engine's ``backward`` check the
   gradients before the script sees them: no hook runs after an engine's own end of the pass.
+- With local steps, ``torch.distributed``'s ``broadcast``, ``reduce``, all-gathers and
+  reduce-scatters tell whether the script sends its parameters or gradients itself.
 - For the common model, torch's global forward hook tells evaluations from training. ``Module``'s
   ``state_dict``, ``__getstate__``, ``load_state_dict`` and ``_apply`` put it in place, as does
   ZeRO 3's ``GatheredParameters.__enter__``; hooks for these would stay in a script's copies.

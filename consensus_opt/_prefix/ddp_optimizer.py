@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from consensus_opt._prefix.ddp import PrefixedHook, Wrappers
-from consensus_opt._prefix.guarantees.obstacles import JOINS
+from consensus_opt._prefix.guarantees.obstacles import JOINS, SHARES_PARAMETERS
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.models import find_model
@@ -41,9 +41,21 @@ def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenO
             job.fall_back(f"{type(optimizer).__name__} shards its state over all ranks")
         if any(each.is_in_join for each in found):
             job.fall_back(JOINS)
+        if job.options.has_local_steps and not _holds_same_parameters(job, optimizer, found):
+            job.fall_back(SHARES_PARAMETERS)
         if not job.options.has_local_steps:
             return None
     return _OptimizerOfDDP(job, wrappers, optimizer, found)
+
+
+def _holds_same_parameters(
+    job: PrefixedJob, optimizer: Optimizer, found: list[PrefixedHook]
+) -> bool:
+    """Tell whether all ranks' optimizers hold the same parameters of these DDPs; collective."""
+    job.agree_on_replica_size(any(each.have_met for each in found))  # it names a missing rank
+    held = set(map(id, Engine(optimizer).parameters()))
+    parameters = (p for each in found for p in each.ddp()._module_parameters if p.requires_grad)
+    return job.is_same_on_all_ranks("".join(str(int(id(p) in held)) for p in parameters))
 
 
 def _modules(found: list[PrefixedHook]) -> list[nn.Module]:

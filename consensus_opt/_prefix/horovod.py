@@ -47,6 +47,7 @@ def _patch(job: PrefixedJob, horovod: Any) -> None:
     _wrap_everywhere(horovod, "DistributedOptimizer", partial(_create_optimizer, job, guards))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
+    guards.guarded_join = horovod.join
     _wrap_everywhere(horovod, "poll", guards.poll)
     _wrap_everywhere(horovod, "synchronize", guards.synchronize)
     if _DYNAMIC not in os.environ and _may_need_process_sets(job):
@@ -101,6 +102,7 @@ class _Guards:
         self._job = job
         self._script = job.script
         self._horovod = horovod
+        self.guarded_join = horovod.join
         self._poll = horovod.poll
         self._handles = Handles()
         self._is_active: Callable[[], bool] = lambda: False
@@ -109,6 +111,7 @@ class _Guards:
         from consensus_opt.backends.horovod import initialization, is_running
 
         self._is_active = partial(is_running, initialization())
+        self._horovod.join = self.guarded_join  # the adapter's import has put its own there
 
     def call(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if is_unguarded():
@@ -126,6 +129,8 @@ class _Guards:
         if name in _REPLACED:
             return getattr(hvd, name)(*args, **kwargs)
         ranks = kwargs.get("process_set", self._horovod.global_process_set).ranks
+        if name.startswith(("broadcast", "allgather", "reducescatter")):
+            self._script.note_collective([*args, *kwargs.values()], ranks)
         with self._script.collectives.in_horovod(ranks):
             return guarded(name, original, has_handles=True)(*args, **kwargs)
 

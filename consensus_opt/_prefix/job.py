@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterable
 from dataclasses import replace
+from datetime import timedelta
 from itertools import groupby
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -80,6 +81,7 @@ class PrefixedJob:
         self.awaits_optimizer = False
         self.script = ScriptHooks()
         self._optimizers = 0
+        self._comparisons = 0
         self._logs = Logs()
         self.configure(options)
 
@@ -219,6 +221,15 @@ class PrefixedJob:
         _wait_for_ranks(store, keys, have_met)
         descriptions = [store.get(key) for key in keys]
         return self.replica_size(descriptions)
+
+    def is_same_on_all_ranks(self, text: str) -> bool:
+        """Compare a text in the store, after ``agree_on_replica_size``; collective."""
+        store = self.announce_rank()
+        self._comparisons += 1
+        keys = [f"same/{self._comparisons}/{rank}" for rank in range(dist.get_world_size())]
+        store.set(keys[dist.get_rank()], text)
+        store.wait(keys, timedelta(seconds=process_groups.job_timeout()))
+        return len(set(store.multi_get(keys))) == 1
 
     def replica_size(self, descriptions: Iterable[str | bytes]) -> ReplicaSize:
         """Check that all ranks have described the same options, and return the replica size.

@@ -80,7 +80,7 @@ class Logs:
 
     def _finish(self) -> None:
         *others, last = self._muted
-        if others:
+        if others and LOG.isEnabledFor(logging.INFO):
             sent = Quantity(sum(each.figures()["bytes_sent"] for each in others), "B")
             say_on_rank_0(
                 f"The log leaves out {len(others)} of the script's optimizers, with which this "

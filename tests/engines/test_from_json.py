@@ -97,7 +97,8 @@ def test_no_argument_or_component_is_left_out() -> None:
     annotations = [p.annotation for each in signatures for p in each.parameters.values()]
     annotations += [each.__forward_arg__ for each in Options.__annotations__.values()]
     words = {word for each in annotations for word in re.findall(r"\b\w+\b(?!\.)", each)}
-    assert words - {*TYPES, *EXPECTED} == {"None", "str", "Graph", "Unpack", "Options"}
+    others = {"None", "str", "Literal", "link", "Graph", "Unpack", "Options"}
+    assert words - {*TYPES, *EXPECTED} == others
 
     defined = {
         each

@@ -54,6 +54,21 @@ def frameworks() -> None:
         def configure_optimizers(self) -> Any:
             return [torch.optim.AdamW(layer.parameters()) for layer in self.network[::2]]
 
+    class Skipping(Module):
+        """Its backward pass runs inside DDP's forward pass, and rank 1 has one bad batch."""
+
+        automatic_optimization = False
+        skipped = 0
+
+        def training_step(self, step: torch.Tensor) -> None:
+            is_bad = (self.global_rank, self.global_step, self.skipped) == (1, 2, 0)
+            self.zero_grad()
+            self.manual_backward(super().training_step(step) * (torch.nan if is_bad else 1))
+            if nn.utils.clip_grad_norm_(self.parameters(), 1.0).isfinite():
+                self.optimizers().step()
+            else:
+                self.skipped += 1
+
     def fit(module: Module, checkpoint: Any = None, **options: Any) -> None:
         quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
         trainer = lightning.Trainer(devices=2, strategy="ddp", **quiet, **options)
@@ -74,12 +89,15 @@ def frameworks() -> None:
         fit(Module(), FOLDER / "last.ckpt", max_epochs=4, accumulate_grad_batches=2)
         case("two optimizers", rank)
         fit(Manual(), max_steps=14)
+        case("a bad step", rank)
+        fit(skipping := Skipping(), max_epochs=2)
+        assert skipping.skipped == 1
 
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
 
 
 def accelerate() -> None:
-    """It takes 7 steps, of which rank 1 skips one."""
+    """It takes 7 steps. Rank 1 overflows in the second, and both ranks skip a later one."""
     from accelerate import Accelerator
 
     def forked_rank(rank: int) -> None:
@@ -89,17 +107,21 @@ def accelerate() -> None:
         accelerator.scaler = torch.amp.GradScaler("cpu")  # Accelerate makes one only for a GPU
         model = network()
         model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        skipped = []
         for batch in range(14):
             assert are_identical(model) == (batch < 4)
-            overflows = (rank, batch) == (1, 7)
+            overflows = (rank, batch) == (1, 3)
             with accelerator.accumulate(model):
                 accelerator.backward(loss_of(model, rank, batch) * (torch.inf if overflows else 1))
                 optimizer.step()
                 optimizer.zero_grad()
-            assert batch % 2 == 0 or optimizer.step_was_skipped == overflows
+            if batch % 2 and optimizer.step_was_skipped:
+                skipped.append(batch)
             if batch == 5 and rank == 0:
                 accelerator.save_state(FOLDER / "state")
         assert are_identical(model)
+        assert skipped == [9]
+        assert accelerator.scaler.get_scale() == 2**15
 
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
 
@@ -138,6 +160,18 @@ def horovod() -> None:
             train(*each, hvd.rank(), steps=1)
             assert hvd.allreduce(torch.tensor(float(hvd.rank()))) == 0.5
         assert equal_tensors(each[0]) == {True}
+
+
+def uneven_horovod() -> None:
+    """The ranks take turns in running out of data."""
+    import horovod.torch as hvd
+
+    hvd.init()
+    model = network()
+    optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters()))
+    for epoch in range(3):
+        train(model, optimizer, hvd.rank(), steps=6 + 5 * ((hvd.rank() + epoch) % 2))
+        assert hvd.join() == 1 - epoch % 2
 
 
 def behind_firewall() -> None:

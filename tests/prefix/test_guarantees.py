@@ -9,7 +9,7 @@ import copy
 import io
 import math
 from collections.abc import Callable
-from contextlib import redirect_stderr
+from contextlib import nullcontext, redirect_stderr
 from typing import Any
 from unittest import mock
 
@@ -195,6 +195,74 @@ def weights_that_each_step_normalizes_are_common(rank: int) -> None:
         assert step < 12 or are_equal(outputs_of(ddp))
 
     trained(normalize)
+
+
+@CHECKS.add
+def a_new_write_after_routine_ones_is_saved(rank: int) -> None:
+    for access in Tensor.detach, lambda weight: weight.data:
+        Prefix.restart()
+        ddp = DDP(network())
+        optimizer = adam(ddp)
+        weight = ddp.module[0].weight
+        for step in range(12):
+            train(ddp, optimizer, steps=range(step, step + 1))
+            access(weight).clamp_(-0.2, 0.2)
+        access(weight).copy_(0.2 * weight.detach().sign())
+        assert len(ddp.module.state_dict()["0.weight"].unique()) == 2
+
+
+@CHECKS.add
+def the_log_says_if_writes_leave_no_common_model(rank: int) -> None:
+    def decay(ddp: DDP, step: int) -> None:
+        for each in ddp.parameters():
+            each.data.mul_(0.999)
+        if step == 10:
+            outputs_of(ddp)
+
+    with saying("each rank evaluates and saves its own values"):
+        trained(decay)
+
+
+@torch.no_grad()
+def small_outputs_of(model: nn.Module, batches: int = 2) -> Tensor:
+    """Evaluate with the batch size of the training."""
+    model.eval()
+    outputs = [model(INPUTS[:8]) for _ in range(batches)]
+    model.train()
+    return torch.stack(outputs)
+
+
+@CHECKS.add
+def an_evaluation_is_told_from_pseudo_labels(rank: int) -> None:
+    for zeroes_first in True, False:
+        Prefix.restart()
+        ddp = DDP(network())
+        optimizer = adam(ddp)
+        for step in range(14):
+            if zeroes_first:
+                optimizer.zero_grad()
+            small_outputs_of(ddp, batches=1)
+            train(ddp, optimizer, steps=range(step, step + 1))
+        with nullcontext() if zeroes_first else saying("a larger batch for evaluations"):
+            first, second = small_outputs_of(ddp)
+        assert are_equal(first) == zeroes_first
+        assert are_equal(second)
+
+
+@CHECKS.add
+def an_evaluation_may_follow_a_dropped_loss_or_have_gradients(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    for epoch in range(3):
+        train(ddp, optimizer, steps=range(6 * epoch, 6 * epoch + 6))
+        if epoch == 2:
+            loss_of(ddp.module, 0)
+            assert are_equal(small_outputs_of(ddp.module))
+        else:
+            assert are_equal(outputs_of(ddp.module))
+            with_gradients = ddp.module.eval()(INPUTS).detach()
+            ddp.train()
+            assert are_equal(with_gradients) or epoch == 0  # it might have gone on to train
 
 
 @CHECKS.add
@@ -393,6 +461,28 @@ def parameters_that_train_beside_the_optimizer_get_quantized_gradients(rank: int
 
 
 @CHECKS.add
+def owners_that_broadcast_after_the_step_get_quantized_gradients(rank: int) -> None:
+    reasons = {True: "holds other parameters", False: "update communicates"}
+    for holds_own_share, reason in reasons.items():
+        Prefix.restart()
+        ddp = DDP(network())
+        parameters = list(ddp.parameters())
+        optimizer = torch.optim.AdamW(parameters[rank::2] if holds_own_share else parameters)
+        with saying("falls back on quantized gradients", reason):
+            for step in range(12):
+                ddp.zero_grad()
+                loss_of(ddp, step).backward()
+                were_averaged = are_equal(parameters[0].grad)
+                for each in parameters[1 - rank :: 2]:
+                    each.grad = None
+                optimizer.step()
+                for index, each in enumerate(parameters):
+                    dist.broadcast(each.data, index % 2)
+        assert were_averaged
+        assert are_equal(own_weights(ddp))
+
+
+@CHECKS.add
 def no_other_habit_changes_the_method(rank: int) -> None:
     """It has a layer that nothing trains, and logs through collective calls around its update."""
     ddp = DDP(network())
@@ -407,6 +497,9 @@ def no_other_habit_changes_the_method(rank: int) -> None:
 
     for step in range(STEPS):
         optimizer.step(lambda step=step: closure(step))
+        dist.broadcast(batch(step), 0)
+        if step % 4 == 3:
+            dist.broadcast(ddp.module[3].bias.data, 0)
     assert Prefix.job.options.has_local_steps
     assert hidden(optimizer).workers.has_rounds
 

@@ -40,7 +40,7 @@ def test_trainer_and_lightning_tell_their_last_step(tmp_path: Path) -> None:
     assert_no_warning(output)
 
 
-def test_accelerate_accumulates_and_skips_a_step_on_one_rank(tmp_path: Path) -> None:
+def test_accelerate_accumulates_and_skips_a_step_on_all_ranks(tmp_path: Path) -> None:
     output = output_of(*RUN, "--method=dppf(2)", "--total-steps=7", *PYTHON, "accelerate", tmp_path)
     assert "Gradients that were still averaged between workers took 132 kB" in output
     assert_no_warning(output)
@@ -66,6 +66,13 @@ def test_nodes_of_several_ranks_fall_back_to_horovod(tmp_path: Path) -> None:
     output = output_of(*RUN, *flags, *launcher, *PYTHON, "behind_firewall", tmp_path)
     assert "rounds go through Horovod" in output
     assert_no_warning(output)
+
+
+@pytest.mark.horovod
+def test_ranks_may_wait_in_horovods_join(tmp_path: Path) -> None:
+    launcher = BIN / "horovodrun", "--gloo", "-np", 2, "-H", "localhost:2"
+    command = *launcher, *PYTHON, "uneven_horovod", tmp_path
+    assert "with AdamW ended" in output_of(*RUN, "--method=controlled_streaming", *command)
 
 
 @pytest.mark.mpi

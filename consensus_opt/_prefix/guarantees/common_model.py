@@ -32,6 +32,10 @@ OWN = "worker 0's model"
 LARGE_LAG = 0.1
 """A lag of this share of the steps so far is reported; ``benchmarks.guarantees`` judges it."""
 _LEAST_LAG = 4.0
+_REWRITTEN = (
+    "The script writes weights between its steps, and the common model would hide that. So each "
+    "rank evaluates and saves its own values of those weights, and the ranks' results may differ."
+)
 
 
 @dataclass
@@ -214,11 +218,13 @@ class CommonModel:
         values = self._values if is_converted else self._converted(source.rows())
         age = source.age + (self._values_age if is_converted else 0)
         self._swapped = []
-        self._shows_weights = bool(values)
         with self._writing():
             writes = self._writes.find()
             weights = zip(self.weights.tensors(source.x), values, strict=True) if values else ()
             pairs = unwritten(weights, writes, age, self._has_new_writes)
+            self._shows_weights = bool(pairs)
+            if values and len(pairs) < len(values) and any(w.is_routine for w in writes.values()):
+                say_on_rank_0(_REWRITTEN)
             if all(each.steps > self.statistics.age(self._step) for each in writes.values()):
                 pairs += self.statistics.common_values()
             for tensor, common in pairs:

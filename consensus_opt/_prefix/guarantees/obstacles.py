@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils._pytree import tree_leaves
 
 from consensus_opt._prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -23,6 +24,9 @@ from consensus_opt.transports.tensors import local, norms
 COMMUNICATES = "the optimizer's update communicates with other workers"
 UNAVERAGED = "the script trains parameters that no optimizer holds, as with master copies"
 JOINS = "in DDP's join() a rank without data would miss the rounds"
+SHARES_PARAMETERS = "each rank's optimizer holds other parameters"
+_TRANSFERS = 3
+"""A script may broadcast its weights now and then; in so many steps in a row, it shards updates."""
 _CHANGES = 2
 """One change of a parameter may be a load; so many show that it is trained."""
 
@@ -36,7 +40,10 @@ def workers_differ(workers: Any) -> bool:
 
 
 class UpdateWatch:
-    """Notices collective calls inside an optimizer's update that reach beyond this worker.
+    """Notices collective calls of an optimizer's update that reach beyond this worker.
+
+    That is any call inside ``step()``. Outside of it, only a transfer of the parameters or their
+    gradients counts, in several steps in a row.
 
     Attributes:
         has_communicated: Whether there was such a call.
@@ -50,6 +57,8 @@ class UpdateWatch:
         self._worker = set(worker)
         self._before = 0
         self._depth = 0
+        self._has_transferred = False
+        self._steps_with_transfer = 0
         if "_optimizer_step_pre_hooks" not in vars(optimizer):  # it has skipped torch's constructor
             return
         optimizer.register_step_pre_hook(self._begin)
@@ -58,8 +67,20 @@ class UpdateWatch:
         optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
 
     def begin_step(self) -> None:
-        """Forget an earlier update that has raised."""
+        """Count the transfers since the last step, and forget an update that has raised."""
         self._depth = 0
+        self._steps_with_transfer = self._steps_with_transfer + 1 if self._has_transferred else 0
+        self._has_transferred = False
+        self.has_communicated |= self._steps_with_transfer >= _TRANSFERS
+
+    def note_transfer(
+        self, arguments: list[Any], ranks: Collection[int], parameters: Callable[[], list[Tensor]]
+    ) -> None:
+        """Take note of the script's call, if it sends some of these parameters or gradients."""
+        if self._has_transferred or self._worker.issuperset(ranks):
+            return
+        own = _storages([tensor for each in parameters() for tensor in (each, each.grad)])
+        self._has_transferred = not own.isdisjoint(_storages(tree_leaves(arguments)))
 
     def _count(self) -> int:
         groups = self._collectives.counts().values()
@@ -100,6 +121,14 @@ class UpdateWatch:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _compare(self) -> None:
         self.has_communicated |= self._count() != self._before
+
+
+def _storages(values: Iterable[Any]) -> set[int]:
+    """Return the addresses of the memory of the plain tensors among these values."""
+    tensors = (local(each) for each in values if isinstance(each, Tensor))
+    plain = (each for each in tensors if type(each) in (Tensor, torch.nn.Parameter))
+    dense = (each for each in plain if each.layout == torch.strided and each.numel())
+    return {each.untyped_storage().data_ptr() for each in dense}
 
 
 class UnaveragedParameters:

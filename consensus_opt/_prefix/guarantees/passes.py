@@ -7,6 +7,7 @@ generator's, and has to see the worker's own weights. A step is a cycle of all o
 
 from __future__ import annotations
 
+from collections import Counter
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -18,6 +19,8 @@ from consensus_opt.rounds.parameters import WRAPPERS
 
 _ROUTINE = 3
 """After this many steps in a row, a kind of pass belongs to the training."""
+_SETTLED = 10
+"""After this many steps with the same number of them, further ones in a step are an evaluation."""
 
 
 class Purpose(Enum):
@@ -38,6 +41,22 @@ class _Kind(NamedTuple):
     has_gradients: bool
     is_inference: bool
     awaits_backward: bool
+    follows_zero_grad: bool
+
+    @property
+    def anywhere(self) -> _Kind:
+        """The same kind, regardless of its place in a step."""
+        return self._replace(awaits_backward=False, follows_zero_grad=False)
+
+
+class _Streak(NamedTuple):
+    """The steps in a row with a kind of pass, and its passes in each, or 0 if that has varied."""
+
+    steps: int = 0
+    passes: int = 0
+
+    def with_step(self, passes: int) -> _Streak:
+        return _Streak(self.steps + 1, passes if passes == self.passes or not self.steps else 0)
 
 
 class Passes:
@@ -45,20 +64,26 @@ class Passes:
 
     Attributes:
         awaits_backward: Whether a training pass has come since the last backward pass.
+        has_mistaken_evaluation: Whether the first batches of one have passed for a teacher's.
     """
 
     def __init__(self) -> None:
         self.awaits_backward = False
+        self.has_mistaken_evaluation = False
         self._age = 0  # the steps since the latest optimizer began
         self._stepped: set[int] = set()
-        self._streaks: dict[_Kind, int] = {}  # of the steps before this one
+        self._streaks: dict[_Kind, _Streak] = {}  # of the steps before this one
         self._seen: dict[_Kind, int] = {}  # in this step, each with its batch size
+        self._counts = Counter[_Kind]()  # of the passes in this step
+        self._occasional: set[_Kind] = set()  # those that have come and gone, as evaluations do
         self._teachers_sizes: dict[_Kind, int] = {}
         self._batch_size = 0  # the largest of a training pass
         self._has_training = False
         self._had_training = False
         self._is_evaluating = False
         self._evaluates_with_gradients = True  # until the script shows otherwise
+        self._has_guessed_training = False  # for a pass with gradients in evaluation mode
+        self._has_guessed_wrong = False
 
     @property
     def sees_training(self) -> bool:
@@ -68,14 +93,23 @@ class Passes:
     def classify(self, module: nn.Module, arguments: Any) -> Purpose:
         """Return the purpose of an outermost pass that begins now."""
         has_gradients = torch.is_grad_enabled()
-        if not any(each.requires_grad or not has_gradients for each in module.parameters()):
+        parameters = (
+            each for each in module.parameters() if each.requires_grad or not has_gradients
+        )
+        if (first := next(parameters, None)) is None:
             return Purpose.OTHER
         size = _batch_size(arguments)
         is_training = _unwrapped(module).training
         is_inference = torch.is_inference_mode_enabled()
-        kind = _Kind(id(module), is_training, has_gradients, is_inference, self.awaits_backward)
+        place = self.awaits_backward, first.is_leaf and first.grad is None
+        kind = _Kind(id(module), is_training, has_gradients, is_inference, *place)
         if has_gradients and (is_training or self._may_train_in_eval_mode()):
+            self._has_guessed_wrong |= is_training and self._has_guessed_training
+            self._has_guessed_training = not is_training and (
+                self._has_guessed_training or not self.awaits_backward
+            )
             return self._train(size)
+        self._counts[kind] += 1
         is_teaching = self._is_teaching(kind, size)
         self._seen[kind] = size
         self._is_evaluating = not is_teaching
@@ -85,7 +119,9 @@ class Passes:
         return Purpose.EVALUATION
 
     def _may_train_in_eval_mode(self) -> bool:
-        return self.awaits_backward or not self._evaluates_with_gradients
+        return self.awaits_backward or not (
+            self._evaluates_with_gradients or self._has_guessed_wrong
+        )
 
     def _train(self, size: int) -> Purpose:
         self.awaits_backward = True
@@ -97,9 +133,15 @@ class Passes:
     def _is_teaching(self, kind: _Kind, size: int) -> bool:
         """Judge a pass by the earlier ones; a teacher gets no larger batch than the student."""
         is_like_training = kind.is_in_training_mode or size == self._batch_size
-        if kind.awaits_backward and is_like_training:
+        streak = self._streaks.get(kind, _Streak())
+        has_evaluated = kind.anywhere in self._occasional and not kind.is_in_training_mode
+        if kind.awaits_backward and is_like_training and (streak.steps or not has_evaluated):
             return True
-        if self._streaks.get(kind, 0) < min(_ROUTINE, self._age - 1):
+        if streak.steps < (_ROUTINE if has_evaluated else min(_ROUTINE, self._age - 1)):
+            return False
+        is_surplus = streak.steps >= _SETTLED and 0 < streak.passes < self._counts[kind]
+        if is_surplus and not kind.is_in_training_mode:
+            self.has_mistaken_evaluation = True
             return False
         if self._is_evaluating and size != self._teachers_sizes.get(kind):
             return False  # the last batch of an evaluation is smaller than the others
@@ -112,13 +154,18 @@ class Passes:
         """Take note that the latest passes were for training, whatever they looked like."""
         if not self.awaits_backward and self._is_evaluating:
             self._evaluates_with_gradients = False
+            self._has_guessed_wrong = False
+        self._has_guessed_training = False
         self.awaits_backward = False
 
     def note_step(self, optimizer: int, is_first: bool) -> None:
         """End a step of the optimizer with this number."""
         self.awaits_backward = False
         if is_first or optimizer in self._stepped:
-            self._streaks = {kind: self._streaks.get(kind, 0) + 1 for kind in self._seen}
+            ended = self._streaks.keys() - self._seen.keys()
+            self._occasional.update(k.anywhere for k in ended if self._streaks[k].steps == 1)
+            self._streaks = {kind: self._longer_streak(kind) for kind in self._seen}
+            self._counts.clear()
             self._teachers_sizes = self._seen
             self._seen = {}
             self._stepped = set()
@@ -126,6 +173,13 @@ class Passes:
             self._had_training = self._has_training or (is_first and self._had_training)
             self._has_training = False
         self._stepped.add(optimizer)
+
+    def _longer_streak(self, kind: _Kind) -> _Streak:
+        """An evaluation beside a teacher does not change the teacher's number of passes."""
+        streak = self._streaks.get(kind, _Streak())
+        passes = self._counts[kind]
+        is_settled = streak.steps >= _SETTLED and streak.passes > 0
+        return streak.with_step(min(passes, streak.passes) if is_settled else passes)
 
 
 def _unwrapped(module: nn.Module) -> nn.Module:

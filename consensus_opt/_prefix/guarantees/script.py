@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
@@ -15,7 +15,7 @@ from torch.compiler import is_dynamo_compiling
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt._prefix.guarantees.calls import OutermostCalls, is_traced
-from consensus_opt._prefix.guarantees.collectives import ScriptCollectives
+from consensus_opt._prefix.guarantees.collectives import ScriptCollectives, report_transfers
 from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.passes import Passes, Purpose
 from consensus_opt._prefix.guarantees.watchdog import Watchdog
@@ -26,6 +26,11 @@ from consensus_opt.patching import wrap
 _UNSEEN = (
     "The script's training pass runs no hook of a module, as inside a compiled function. So there "
     "is no common model, and until the last step each rank evaluates and saves its own."
+)
+_LIKE_TEACHER = (
+    "The script's evaluations begin with the same kind of pass as each of its steps, which gets "
+    "the worker's own weights. So the ranks' results may differ; a larger batch for evaluations "
+    "tells the two apart."
 )
 
 
@@ -38,6 +43,7 @@ class Listener(Protocol):
     def is_active(self) -> bool: ...
     def before_backward(self) -> None: ...
     def after_backward(self) -> None: ...
+    def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None: ...
 
 
 class ScriptHooks:
@@ -69,6 +75,7 @@ class ScriptHooks:
         wrap(torch.autograd, "backward", self.backward)
         wrap(nn.Module, "state_dict", self._read)
         wrap(nn.Module, "__getstate__", self._read)
+        report_transfers(self.note_collective)
         if not has_common_model:
             return
         wrap(torch.autograd, "grad", self._differentiate)
@@ -84,6 +91,11 @@ class ScriptHooks:
         """Take note of a step, and of the thread that trains."""
         self._calls.thread = threading.get_ident()
         self.passes.note_step(optimizer, is_first)
+
+    def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None:
+        """Take note of a call in which the script sends these tensors between these ranks."""
+        for each in self._active():
+            each.note_collective(arguments, ranks)
 
     @contextmanager
     def own_weights(self) -> Iterator[None]:
@@ -124,6 +136,8 @@ class ScriptHooks:
         self._purpose = self.passes.classify(module, arguments)
         if self._purpose is Purpose.EVALUATION:
             self._show([each for each in list(self.common_models) if _is_in(each, module)])
+            if self.passes.has_mistaken_evaluation and self._active():
+                say_on_rank_0(_LIKE_TEACHER)
         elif self._purpose is not Purpose.OTHER:
             self.hide()
         if self._purpose is Purpose.TRAINING:
@@ -162,8 +176,6 @@ class ScriptHooks:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_backward(self) -> None:
-        if self._calls.depth:  # a module differentiates inside its forward pass
-            return
         self.has_shown_nan = False
         for each in self._active():
             each.after_backward()

@@ -8,7 +8,7 @@ buffers, and falling back on identical workers.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from itertools import count
 from typing import Any, NamedTuple, Protocol
@@ -140,6 +140,9 @@ class Supervisor:
         self.bad_steps.after_backward()
         self._script.has_shown_nan |= self.bad_steps.is_due
         self._unaveraged.compare()
+
+    def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None:
+        self._update.note_transfer(arguments, ranks, self._workers.engine.parameters)
 
     # ------------------------------------------------------------------ a step
 

@@ -33,6 +33,8 @@ _ROUTINE = 2
 """A write is routine after so many earlier ones in its series."""
 _BEYOND_BOUND = 16
 """If so many common values exceed a bound, then each worker has some at it, and so knows it."""
+_FAR_SHARE, _FAR_FACTOR = 0.25, 2
+"""A lag explains no gap above this share of the values and this multiple of other tensors' gaps."""
 _NEVER = -1_000_000
 
 
@@ -98,6 +100,7 @@ class ScriptWrites:
         self._searched = Searched([])
         self._sums: Tensor | None = None
         self._versions: list[int] = []
+        self._usual_writes: list[int] = []  # the most by which a step has raised each version
         self._history: _History | None = None
         self._uncounted: tuple[Tensor | None, np.ndarray[Any, Any] | None] | None = None
 
@@ -108,7 +111,9 @@ class ScriptWrites:
         versions = [each._version for each in self._tensors]
         has_new_version = None
         if versions != self._versions:
-            has_new_version = np.repeat(np.not_equal(versions, self._versions), self._views())
+            writes = np.subtract(versions, self._versions)
+            self._usual_writes = np.maximum(self._usual_writes, writes).tolist()
+            has_new_version = np.repeat(writes != 0, self._views())
         self._uncounted = None if self._shares_search else self._changed(), has_new_version
         self._sums = None
 
@@ -149,6 +154,7 @@ class ScriptWrites:
             ordered.sort(key=lambda each: each.itemsize == 2)  # as norms() orders them
         if list(map(id, ordered)) != list(map(id, self._tensors)):
             self._history = None
+            self._usual_writes = [0] * len(ordered)
         self._tensors = ordered
 
     def _present_views(self) -> Searched:
@@ -191,9 +197,12 @@ class ScriptWrites:
             return dict.fromkeys(map(id, self._tensors), Written())
         of_views = iter(self._history.judge(self._changed()))
         found = {}
-        for tensor, count in zip(self._tensors, self._views(), strict=True):
+        known = zip(self._tensors, self._views(), self._versions, self._usual_writes, strict=True)
+        for tensor, count, version, usual_writes in known:
             are_routine, are_changed, all_steps = zip(*islice(of_views, count), strict=True)
-            found[id(tensor)] = Written(any(are_routine), any(are_changed), min(all_steps))
+            written = Written(any(are_routine), any(are_changed), min(all_steps))
+            has_further_write = written.is_changed and tensor._version > version + usual_writes
+            found[id(tensor)] = Written() if has_further_write else written
         return found
 
 
@@ -206,7 +215,8 @@ def unwritten(
     """Return the weights whose common values hide no write of the script, with those values.
 
     Behind a routine write another may hide, as when a script copies in its moving average. That is
-    assumed if there is a new write beside it, or if all tensors have changed without a constraint.
+    assumed if the tensor is far from its common values, if there is a new write beside it, or if
+    all tensors have changed without a constraint.
 
     Args:
         weights: Each tensor with its common values.
@@ -229,7 +239,38 @@ def unwritten(
         if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
             common = torch.where(own.isfinite(), common.to(own), own)
         found.append((tensor, common))
-    return [] if may_be_replaced else found
+    return [] if may_be_replaced else _near(found, writes)
+
+
+def _near(
+    weights: list[tuple[Tensor, Tensor]], writes: dict[int, Written]
+) -> list[tuple[Tensor, Tensor]]:
+    """Leave out the changed tensors that only a new write can have moved so far.
+
+    That finds a write through ``.data``, which raises no version.
+    """
+    changed = {id(tensor) for tensor, _ in weights if writes[id(tensor)].is_changed}
+    if not changed:
+        return weights
+    gaps = {}
+    for tensor, common in weights:
+        own = storage_of(tensor)
+        gaps[id(tensor)] = _magnitudes(own - common.to(own))
+    of_lag = np.max([gaps[key] for key in gaps.keys() - changed] or [(0, 0)], axis=0)
+
+    def is_far(tensor: Tensor) -> bool:
+        usual = np.maximum(_FAR_SHARE * _magnitudes(storage_of(tensor)), _FAR_FACTOR * of_lag)
+        return id(tensor) in changed and bool((gaps[id(tensor)] > usual).any())
+
+    return [(tensor, common) for tensor, common in weights if not is_far(tensor)]
+
+
+def _magnitudes(values: Tensor) -> np.ndarray[Any, Any]:
+    """Return the mean and the largest magnitude of the finite values."""
+    if not values.numel():
+        return np.zeros(2)
+    sizes = values.abs().float().nan_to_num_(0.0, 0.0, 0.0)
+    return torch.stack([sizes.mean(), sizes.max()]).cpu().numpy()
 
 
 def _constrained(common: Tensor, own: Tensor) -> Tensor:

@@ -46,7 +46,9 @@ _EXAMPLES = json.loads("""{
 
 
 def _is_recipe(value: object) -> TypeGuard[Recipe]:
-    return inspect.isfunction(value) and inspect.signature(value).return_annotation == "Method"
+    if not inspect.isfunction(value) or value.__name__.startswith("_"):
+        return False
+    return bool(inspect.signature(value).return_annotation == "Method")
 
 
 RECIPES = {name: value for name, value in vars(recipes).items() if _is_recipe(value)}

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import main
 from consensus_opt.cli._verify import prefix
@@ -25,6 +24,7 @@ from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._residuals import Residuals
 from consensus_opt.quantized._self_check import has_kernels
 from consensus_opt.rounds import plan
+from consensus_opt.transports.compressors.one_bit import OneBit
 from consensus_opt.transports.compressors.operations import Operations
 from consensus_opt.transports.transport import Then
 
@@ -91,13 +91,8 @@ def wrong_formulas() -> None:
 
 
 def no_rounds() -> None:
-    """Each worker takes its steps, and skips those that overflow, as if it were alone."""
-
-    def step(_: Any, hidden: HiddenOptimizer, scaling: dict[str, Any]) -> None:
-        if not scaling.get("found_inf"):
-            hidden.inner.step()
-
-    wrap(HiddenOptimizer, "step_scaled", step)
+    """Rounds are sent, but move no worker."""
+    wrap(OneBit, "apply", lambda original, signs, x, _, gate: original(signs, x, 0.0, gate))
 
 
 def no_mean_model() -> None:

@@ -22,7 +22,7 @@ METHOD = "consensus-opt run --method: DDP"
 COMMON = "the common model: DDP"
 NOTICES = (
     "Step 16 averages the workers|With --replica-size|FSDP's replicas have different weights|"
-    r"By step 4, rank \d had a gradient that was not finite|The script made \d+ further optimizers"
+    r"By step 4, rank \d had a gradient that was not finite"
 )
 """What the prefix tells every script that trains as those of the last rows do."""
 

@@ -118,7 +118,7 @@ def test_ranks_decide_alike_and_follow_the_link_across_a_resume(
     settled = {
         "fast": (first["fast"][10:], FAST * hidden),
         "slow": (first["slow"][5:], SLOW * hidden),
-        "resumed": (first["resumed"], SLOW * hidden),
+        "resumed": (first["resumed"][3:], SLOW * hidden),
         "freed": (first["freed"][5:], FAST * hidden),
         "joined": (first["joined"][5:], FAST * 0.1 * STEP),
     }
@@ -127,6 +127,8 @@ def test_ranks_decide_alike_and_follow_the_link_across_a_resume(
             assert record.budget == pytest.approx(budget, rel=0.01), name
             assert 0.5 * budget < record.bytes_sent * ranks_per_worker <= budget, name
             assert not record.is_awaited
+    # The round that a resume sends again waits for its header, which lowers the next budget.
+    assert all(0.8 <= each.budget / (SLOW * hidden) < 1.01 for each in first["resumed"])
     assert first["slow"][-1].limit == "max_bytes='link'"
 
 
