@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Iterable
 from dataclasses import replace
-from datetime import timedelta
 from itertools import groupby
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -46,7 +45,7 @@ LACKS_COMMAND = (
     "did not start with consensus-opt run; write it on every node, or after mpirun and srun, and "
     "install the package at the same path on all nodes"
 )
-_POLL_SECONDS = 0.2
+_POLL_SECONDS = 0.05
 _NO_OPTIMIZER = (
     "because no torch.optim.Optimizer updates the parameters of DistributedDataParallel, which "
     "goes on averaging gradients; leave --method out, so that these are quantized"
@@ -228,7 +227,7 @@ class PrefixedJob:
         self._comparisons += 1
         keys = [f"same/{self._comparisons}/{rank}" for rank in range(dist.get_world_size())]
         store.set(keys[dist.get_rank()], text)
-        store.wait(keys, timedelta(seconds=process_groups.job_timeout()))
+        _wait_for_ranks(store, keys, have_met=False)
         return len(set(store.multi_get(keys))) == 1
 
     def replica_size(self, descriptions: Iterable[str | bytes]) -> ReplicaSize:

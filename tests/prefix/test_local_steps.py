@@ -189,8 +189,11 @@ def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
                     loss_of(ddp, passes * step + part).backward()
             optimizer.step()
         assert_ended_in_mean(ddp)
-        # The model has 9.5 kB with its buffers, which DDP sends again in the first passes.
-        with saying("In addition, DDP broadcast 1", "The final average took another 9.5"):
+        # The ranks have built equal weights, so DDP sends only its buffers, in the first passes.
+        with saying(
+            f"DDP broadcast {'520 B' if skips or passes == 1 else '1.56 kB'}",
+            "The final average took another 9.5",
+        ):
             hidden(optimizer).log_summary()
         return hidden(optimizer).summary()["gradient_bytes"]
 

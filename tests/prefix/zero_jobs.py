@@ -247,8 +247,9 @@ def four_ranks() -> None:
 if __name__ == "__main__":
     warnings.simplefilter("ignore", FutureWarning)
     if os.environ.get("PREFIX_OPTIONS"):  # a preloaded rank does not run the prefix's sitecustomize
-        from consensus_opt._prefix import patches
+        from consensus_opt._prefix import notices, patches
 
+        notices._LOGGED_OPTIMIZERS = sys.maxsize  # each case stands for a script
         patches.start(os.environ["PREFIX_OPTIONS"])
     deepspeed.init_distributed("gloo")
     name = sys.argv[-2]

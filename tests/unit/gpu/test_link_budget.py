@@ -38,6 +38,7 @@ def test_the_link_is_measured_and_filled_without_a_wait(nodes: int, backend: str
         hidden = bandwidth * (0.8 * STEP - (1 if nodes == 2 else 2) * LATENCY)
         assert 8 * record.bytes_sent == pytest.approx(hidden, rel=0.15)
         assert STEP <= steps.seconds <= 0.41
-        assert steps.most("host wait", "training") == 0
+        # Inside a node, gloo's all-gather of one-bit messages has to go through the host.
+        assert steps.most("host wait", "training") == (backend == "like_gloo")
         assert steps.most("blocking message", "training") == 0
         assert not steps.races

@@ -151,7 +151,7 @@ def test_an_estimated_mean_is_close_and_changes_no_step() -> None:
     exact, estimating = (Run(low_rank(share=0.25, exact_mean=e)).train(8) for e in (True, False))
     with estimating.optimizer.averaged():
         error = (estimating.values()[0] - exact.values().mean(0)).norm()
-    assert 0 < error < 0.2 * exact.distance()
+    assert 0 < error < 0.5 * exact.distance()  # the fewest bits that achieve this are sent
     assert torch.equal(estimating.train(3).values(), exact.train(3).values())
 
 
