@@ -29,7 +29,7 @@ from consensus_opt.transports.tensors import bits_of, overwrite, without_autocas
 MEAN = "the workers' mean"
 COMMON = "the workers' common model"
 OWN = "worker 0's model"
-LARGE_LAG = 0.1
+LARGE_LAG = 0.05
 """A lag of this share of the steps so far is reported; ``benchmarks.guarantees`` judges it."""
 _LEAST_LAG = 4.0
 _REWRITTEN = (
