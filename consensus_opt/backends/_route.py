@@ -77,7 +77,7 @@ class Route:
 
     def gradients(self, parameters: Iterable[Tensor]) -> list[Tensor]:
         """Return the values from which this rank would compute the update of these parameters."""
-        found = (local(each.grad) for each in parameters if each.grad is not None)
+        found = (local(grad) for each in parameters if (grad := each.grad) is not None)
         return [each._values() if each.is_sparse else each for each in found]
 
     def after_clearing(self) -> None:

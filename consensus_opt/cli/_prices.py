@@ -76,7 +76,7 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
 WORKERS = (2, 8)
 LOW_RANK = {2: (1 / 16, 0.02), 8: (1 / 4, 0.02)}
 """By number of workers, a share and its gap on the GPT of ``benchmarks.low_rank``, with AdamW."""
-GAP_OF_A_LATE_STEP = 0.02
+GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there, with two workers."""
 STEPS_FOR_GAP = 2.3
 """The share of further steps that make up for a gap of 1, as in the prices of Adam."""

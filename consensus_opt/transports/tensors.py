@@ -17,6 +17,7 @@ from consensus_opt.transports._cpu import SWITCH, call, is_array, is_built
 
 _CHECKSUM_SOURCE = Path(__file__).with_name("_cpu_checksum.c")
 _KERNEL_DTYPES = torch.float32, torch.int64
+_PLAIN = Tensor, torch.nn.Parameter
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _CPU_CHUNK = 1 << 16
 _SEARCHED_BYTES = 32 << 20
@@ -38,7 +39,7 @@ def without_autocast() -> Iterator[None]:
 
 def local(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, and any other tensor as it is."""
-    if type(tensor) is torch.nn.Parameter or not hasattr(tensor, "to_local"):  # the first is fast
+    if type(tensor) in _PLAIN or not hasattr(tensor, "to_local"):  # the first test is faster
         return tensor
     with torch.no_grad():  # where it is the shard itself, and not a view of it
         shard: Tensor = tensor.to_local()
@@ -186,7 +187,7 @@ def searched_views(tensors: Iterable[Tensor]) -> list[Tensor]:
 def norms(tensors: Sequence[Tensor], order: float = 2) -> Tensor:
     """Return the tensors' norms in one vector, in fp32 or wider; half precision comes last."""
     halves = [tensor for tensor in tensors if tensor.itemsize == 2]
-    others = [tensor for tensor in tensors if tensor.itemsize != 2]
+    others = [tensor for tensor in tensors if tensor.itemsize != 2] if halves else list(tensors)
     found = list(torch._foreach_norm(others, order)) if others else []
     found += torch._foreach_norm(halves, order, dtype=torch.float32) if halves else []
     device = next((each.device for each in found if not each.is_cpu), None)

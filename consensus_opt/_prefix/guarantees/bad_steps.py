@@ -19,6 +19,8 @@ from torch import Tensor
 
 from consensus_opt.transports.tensors import clear_unless, norms
 
+_SMALL = 8192
+
 
 class BadSteps:
     """The gradients of one optimizer on this rank.
@@ -41,11 +43,12 @@ class BadSteps:
 
     def _gradients(self) -> list[Tensor]:
         found: list[Tensor] = self._workers.route.gradients(self._workers.engine.parameters())
-        return [each.detach() if each.requires_grad else each for each in found if each.numel()]
+        return found
 
     def _are_finite(self, gradients: list[Tensor]) -> Tensor:
         """Judge them by their norm as scripts do, which may overflow where no value does."""
-        norm: Tensor = torch.linalg.vector_norm(norms(gradients))
+        with torch.no_grad():
+            norm: Tensor = torch.linalg.vector_norm(norms(_in_fewer_tensors(gradients)))
         return norm < math.inf  # unlike isfinite(), this is one kernel
 
     # ------------------------------------------------------------------ a backward pass
@@ -66,8 +69,8 @@ class BadSteps:
             self.clear(is_reported=True)
             return
         for gradient in self._gradients():
-            gradient.fill_(torch.nan)
-            self._has_shown = True
+            gradient.detach().fill_(torch.nan)
+            self._has_shown |= gradient.numel() > 0
 
     def clear(self, is_reported: bool) -> None:
         """Replace the gradients by zeros unless all are finite."""
@@ -115,3 +118,13 @@ class BadSteps:
         is_healthy = self._is_healthy
         self._is_healthy = True
         return ~is_healthy if isinstance(is_healthy, Tensor) else 0
+
+
+def _in_fewer_tensors(gradients: list[Tensor]) -> list[Tensor]:
+    """Join the vectors: on a CPU the norm of each would take longer than to copy it."""
+    vectors: list[Tensor] = []
+    others: list[Tensor] = []
+    for each in gradients:
+        is_small = each.ndim == 1 and each.is_cpu and each.numel() <= _SMALL
+        (vectors if is_small else others).append(each)
+    return [*others, torch.cat(vectors)] if vectors else others

@@ -192,5 +192,7 @@ def _unwrapped(module: nn.Module) -> nn.Module:
 
 def _batch_size(arguments: Any) -> int:
     """Return the length of the first input, or 0: torch shows a global hook no keywords."""
-    tensors = (each for each in tree_leaves(arguments) if isinstance(each, Tensor))
+    is_first = bool(arguments) and isinstance(arguments[0], Tensor) and arguments[0].dim() > 0
+    leaves = arguments[:1] if is_first else tree_leaves(arguments)
+    tensors = (each for each in leaves if isinstance(each, Tensor))
     return next((each.size(0) for each in tensors if each.dim()), 0)
