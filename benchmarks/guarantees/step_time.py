@@ -97,7 +97,7 @@ def table(runs: Sequence[Run]) -> str:
         timed, lambda run: (run["against"], run["method"], run["task"], run["round_trip"])
     )
     rows = []
-    for (against, method, task, round_trip), own in groups.items():
+    for (against, method, task, round_trip), own in sorted(groups.items()):
         cells = [cell for name in ("ms", "cpu_ms") for cell in _cells([run[name] for run in own])]
         rows.append([against, f"`{method}`", task, f"{1000 * round_trip:.0f} ms", *cells])
     times = ("ms per step: then; now", "ratio", "CPU ms per step: then; now", "ratio")

@@ -10,7 +10,7 @@ from statistics import fmean
 
 from benchmarks.common import cifar, report, store
 from benchmarks.common.store import Run, select
-from benchmarks.low_rank.runs import DDP, GPT, ROWS, SEEDS, Row, train
+from benchmarks.low_rank.runs import DDP, GPT, LOW_RANK, ROWS, SEEDS, Row, train
 from benchmarks.quality.tasks import TASKS
 
 _LINE = "{task}, {workers} workers, {message}, {settings}, seed {seed}: loss {loss}"
@@ -38,16 +38,19 @@ def table(runs: Sequence[Run]) -> str:
     for row in ROWS:
         if row.message != DDP and (own := select(runs, **row._asdict())):
             share = f"1/{1 / fmean(run['bytes'] for run in own):.0f}"
-            gaps = ", ".join(_gap(runs, row, seed) for seed in SEEDS)
-            rows.append([row.task, str(row.workers), row.message, str(row.settings), share, gaps])
-    return report.markdown(["task", "workers", "message", "settings", "bytes", "loss"], rows)
+            gaps = ", ".join(filter(None, (_gap(runs, row, seed) for seed in SEEDS)))
+            settings = ", ".join(f"`{name}={value}`" for name, value in row.settings.items())
+            message = "low rank" if row.message == LOW_RANK else "signs"
+            rows.append([f"`{row.task}`", str(row.workers), message, settings, share, gaps])
+    headings = "task", "workers", "message", "arguments", "share of DDP's bytes", "loss minus DDP's"
+    return report.markdown(headings, rows)
 
 
 def _gap(runs: Sequence[Run], row: Row, seed: int) -> str:
     own = select(runs, **row._asdict(), seed=seed)
     of_ddp = select(runs, task=row.task, message=DDP, seed=seed)
     if not (own and of_ddp):
-        return "-"
+        return ""
     return "diverges" if own[0]["loss"] is None else f"{own[0]['loss'] - of_ddp[0]['loss']:+.3f}"
 
 

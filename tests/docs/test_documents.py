@@ -15,6 +15,8 @@ import pytest
 import yaml
 
 from benchmarks.common import store
+from benchmarks.guarantees import lag, step_time
+from benchmarks.low_rank import __main__ as low_rank
 from benchmarks.methods import __main__ as methods
 from benchmarks.nodes import gradients
 from benchmarks.papers import report as papers
@@ -214,6 +216,9 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
         (real_size.dppf, "real_size.json", RESULTS),
         (quality.defaults, "quality.json", RESULTS),
         (gradients.table, "gradients.json", RESULTS),
+        (lag.by_method, "guarantees.json", RESULTS),
+        (step_time.table, "guarantees.json", RESULTS),
+        (low_rank.table, "low_rank.json", RESULTS),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )
