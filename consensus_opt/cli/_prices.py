@@ -74,7 +74,7 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
 }
 """By kind of optimizer, number of workers and tolerance."""
 WORKERS = (2, 8)
-LOW_RANK = {2: (1 / 16, 0.02), 8: (1 / 4, 0.02)}
+LOW_RANK = {2: (1 / 16, 0.02), 8: (1 / 4, 0.04)}
 """By number of workers, a share and its gap on the GPT of ``benchmarks.low_rank``, with AdamW."""
 GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there, with two workers."""

@@ -11,6 +11,7 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.guarantees import lag
 from benchmarks.low_rank import runs as low_rank
+from consensus_opt.cli import _prices
 
 
 def test_a_smaller_share_has_a_larger_lag(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,3 +33,13 @@ def test_a_low_rank_row_trains_within_its_bytes() -> None:
     run = low_rank.train(row, seed=0, steps=20)
     assert math.isfinite(run["loss"])
     assert 0 < run["bytes"] < 1 / 200
+
+
+def test_the_prices_of_plan_are_those_of_the_stored_runs() -> None:
+    runs = store.select(store.read(ROOT / "benchmarks" / "results" / "low_rank.json"), seed=0)
+    (ddp,) = store.select(runs, task=low_rank.GPT, message=low_rank.DDP)
+    for workers, round_trip in (2, 1), (2, 4), (8, 1):
+        price = _prices.of_low_rank(workers, round_trip)
+        settings = {"share": price.share} | ({"round_trip": round_trip} if round_trip > 1 else {})
+        (run,) = store.select(runs, task=low_rank.GPT, workers=workers, settings=settings)
+        assert price.gap == pytest.approx(run["loss"] - ddp["loss"], abs=0.005)

@@ -81,7 +81,7 @@ def _report(note: _Note, original: Callable[..., Any], /, *args: Any, **kwargs: 
     if not is_dynamo_compiling():
         arguments = [*args, *kwargs.values()]
         groups = (each for each in arguments if isinstance(each, dist.ProcessGroup))
-        group = next(groups, dist.group.WORLD)
+        group: Any = next(groups, dist.group.WORLD)
         ranks = dist.distributed_c10d._world.pg_group_ranks.get(group)
         if ranks is not None and not process_groups.is_own(group):
             note(arguments, ranks)

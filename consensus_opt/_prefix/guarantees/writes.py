@@ -256,7 +256,7 @@ def _near(
     for tensor, common in weights:
         own = storage_of(tensor)
         gaps[id(tensor)] = _magnitudes(own - common.to(own))
-    of_lag = np.max([gaps[key] for key in gaps.keys() - changed] or [(0, 0)], axis=0)
+    of_lag = np.max([gaps[key] for key in gaps.keys() - changed] or [np.zeros(2)], axis=0)
 
     def is_far(tensor: Tensor) -> bool:
         usual = np.maximum(_FAR_SHARE * _magnitudes(storage_of(tensor)), _FAR_FACTOR * of_lag)
