@@ -341,8 +341,8 @@ class Method:
         if self.topology is not None:
             raise ValueError(
                 f"compress is {LOW_RANK!r}, for which all workers have to share one reference "
-                f"copy, and with topology={self.topology} each has its own; leave the topology "
-                "out, or write compress='1bit'"
+                f"copy, and in the topology {type(self.topology).__name__} each has its own; leave "
+                "the topology out, or write compress='1bit'"
             )
 
     def _check_round_trip(self) -> None:

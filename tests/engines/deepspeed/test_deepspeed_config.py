@@ -212,8 +212,8 @@ def test_any_wrong_value_is_named_and_the_advice_is_json_that_works(name: str) -
         keys = [key for key in (*keys, *recipes.Options.__annotations__) if key != "options"]
     plain = {"method": name} | {key: NEEDED[key] for key in keys if key in NEEDED}
     others = [{key: value} for key, value in CONFLICTING.items() if key in keys]
-    if name == "controlled_streaming":  # it takes no int8 at all
-        others[others.index({"compress": "int8"})] = {"compress": "low_rank"}
+    if name == "controlled_streaming":  # it takes no int8, and low rank only without a graph
+        others[others.index({"compress": "int8"})] = {"compress": "low_rank", "topology": None}
     if name == "consensus_control":
         plain["accelerated"] = False  # its default conflicts with int8
     refused = set()

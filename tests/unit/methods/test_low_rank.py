@@ -185,7 +185,7 @@ def test_parameters_may_get_new_memory_in_every_step() -> None:
 
 
 def test_it_is_refused_with_advice_where_it_cannot_work() -> None:
-    with pytest.raises(ValueError, match=r"topology=Ring.*write compress='1bit'"):
+    with pytest.raises(ValueError, match=r"topology Ring.*write compress='1bit'"):
         low_rank(topology="ring")
     with pytest.raises(ValueError, match=r"write controlled_streaming\(compress='low_rank'\)"):
         streaming(compress="low_rank")
