@@ -16,6 +16,7 @@ from consensus_opt.methods.method import Method
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.recipes import (
+    auto,
     consensus_control,
     controlled_streaming,
     diloco,
@@ -75,6 +76,7 @@ __all__ = [
     "TensorBoard",
     "Topology",
     "Transport",
+    "auto",
     "consensus_control",
     "controlled_streaming",
     "diloco",

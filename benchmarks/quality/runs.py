@@ -25,6 +25,7 @@ from consensus_opt.quantized._exchange import Exchange
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 TWO_BITS = "quantized_gradients(bits=2)"
+AUTO = "auto(link=30)"
 WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
 
 
@@ -60,7 +61,7 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
 
 def train_with(training: Training, n: int, method: Method, seed: int) -> Run:
     """Return the score and the traffic of n workers. The seed is that of their batches."""
-    kind = _quantized if method.gradient_bits else _with_method
+    kind = _quantized if method.gradient_bits and not method.auto else _with_method
     return kind(training, n, method, seed)
 
 
@@ -97,6 +98,7 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
     optimizers = zip(workers.optimizers(), places, strict=True)
     with Warnings().listening() as heard:
         wrapped = [wrap(each, method, **place) for each, place in optimizers]
+        workers.is_averaged_later = lambda: wrapped[0].method.keeps_workers_identical
         try:
             for step in fit(workers, wrapped, batches):
                 heard.step = step
@@ -108,6 +110,8 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
     traffic = _bytes(wrapped) | waiting(records, training.steps)
     blocking = sum(record.bits or 0 for record in records if record.is_awaited)
     traffic["blocking_bits"] = round(blocking / len(wrapped) / training.steps, 3)
+    if method.auto:
+        traffic["decisions"] = [record.decision for record in records if record.decision]
     return {**score(training, workers.result()), **traffic, "warnings": heard.found}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
@@ -9,8 +10,9 @@ from typing import NamedTuple
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.quality import ablations
-from benchmarks.quality.rows import ABLATED_ROWS, ROWS, SEEDS
+from benchmarks.quality.rows import ABLATED_ROWS, AUTO_ROWS, ROWS, SEEDS
 from benchmarks.quality.runs import (
+    AUTO,
     DDP,
     FOUR_BITS,
     LINE,
@@ -72,7 +74,7 @@ def _setups(runs: Sequence[Run], seeds: Sequence[int]) -> list[_Setup]:
     """Return the setups of `ROWS` and all others that have run, without DDP and the ablations."""
     setups = {_Setup(row.task, row.workers, method) for row in ROWS for method in row.methods}
     for run in runs:
-        is_left_out = run["method"].startswith((DDP, *ablations.ABLATIONS))
+        is_left_out = run["method"].startswith((DDP, AUTO, *ablations.ABLATIONS))
         if run["task"] in TASKS and run["seed"] in seeds and not is_left_out:
             setups.add(_Setup(run["task"], run["workers"], run["method"], run.get("real", False)))
     return sorted(setups, key=lambda setup: (list(TASKS).index(setup.task), setup))
@@ -94,6 +96,21 @@ def defaults(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
         rows.append([_name(task), str(workers), *cells])
     headings = f"`{FOUR_BITS}`", f"`{LINE}`", "its bytes; blocking steps"
     return report.markdown(["task", "workers", *headings], rows)
+
+
+def of_auto(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return what `auto()` has chosen behind link 30, and the gap to DDP that has followed."""
+    rows = []
+    for task, workers, *_ in AUTO_ROWS:
+        if pairs := paired(runs, seeds, task, workers, AUTO, real=False):
+            choices = ", or ".join(dict.fromkeys(_choices(ours) for ours, _ in pairs))
+            rows.append([_name(task), str(workers), choices, _gap(pairs), str(len(pairs))])
+    return report.markdown(["task", "workers", f"`{AUTO}` chose", "loss - DDP's", "seeds"], rows)
+
+
+def _choices(run: Run) -> str:
+    calls = (re.search(r"chooses --method '(.*?)'", line)[1] for line in run["decisions"])
+    return ", then ".join(f"`{call}`" for call in calls)
 
 
 def variants(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:

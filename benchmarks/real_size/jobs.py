@@ -64,6 +64,7 @@ _EPOCH = re.compile(
 )
 _TEST = re.compile(r"^[\d.]+ .*test ([\d.]+)% \(loss ([\d.]+|nan)\)", re.M)
 _COMPARED = re.compile(r"(\d+) of (\d+) values differ from the reference")
+_DECISION = re.compile(r"consensus_opt: (At step \d+, auto.*)")
 _VALLEY = re.compile(r"training ([\d.]+)% .* norm ([\d.]+), Inverse Mean Valley ([\d.]+)")
 _STAMPED = 'while IFS= read -r line; do echo "${EPOCHREALTIME/,/.} $line"; done'
 """A shell filter that puts the time before each line of the output."""
@@ -132,6 +133,7 @@ class Job:
         flags: Further flags of the script.
         length: The steps, as a multiple of the task's. The schedule is stretched to them.
         round_trip: What the links add to the time of an answer, in milliseconds.
+        prefix: The ``--method`` of ``consensus-opt run``, which then starts the baseline's script.
     """
 
     task: str
@@ -143,6 +145,7 @@ class Job:
     flags: str = ""
     length: float = 1
     round_trip: int = 0
+    prefix: str = ""
 
     @classmethod
     def of(cls, run: store.Run) -> Job:
@@ -198,7 +201,9 @@ def commands(job: Job, images: Path, folder: Path) -> list[str]:
     if job.method == NO_NETWORK:  # each node trains a model of its own, on its part of the samples
         alone = "deepspeed --num_accelerators 1" if job.launcher == "deepspeed" else "python"
         return [f"{alone} {script}/{m}" for m in range(job.nodes)]
-    return launch.commands(job.launcher, script, folder, job.nodes, ranks=1)
+    lines = launch.commands(job.launcher, script, folder, job.nodes, ranks=1)
+    prefix = f"consensus-opt run --method {shlex.quote(job.prefix)} -- " if job.prefix else ""
+    return [prefix + line for line in lines]
 
 
 def _method_flags(job: Job, folder: Path) -> str:
@@ -315,6 +320,9 @@ def read(output: str, clock: Callable[[float], float]) -> store.Run:
     test = _TEST.search(output)
     if test:
         found |= {"test": float(test[1]), "loss": None if test[2] == "nan" else float(test[2])}
+    decisions = _DECISION.findall(output)
+    if decisions:
+        found["decisions"] = decisions
     compared = _COMPARED.findall(output)
     if compared:
         found["different"] = sum(int(different) for different, _ in compared)

@@ -11,7 +11,7 @@ from benchmarks.real_size.jobs import TASKS
 from benchmarks.real_size.measures import Timed, step_seconds, timed
 from benchmarks.real_size.races import ALONE
 from benchmarks.real_size.rivals import ESTIMATED, FP16, FP32, QUANTIZED, STREAMING, Contender
-from consensus_opt.cli.estimates import Cluster, Option, choose, estimate
+from consensus_opt._auto.estimates import Cluster, Option, choose, estimate
 
 _ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torch"}
 _LATENCY = 50e-6

@@ -63,7 +63,7 @@ def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
     if job.mbit != FAST:
         return next((run for run in runs if Job.of(run) == job), None)
     alike = select(runs, task=job.task, method=job.method, seed=job.seed, length=job.length)
-    alike = [run for run in alike if "link" not in run]
+    alike = [run for run in alike if "link" not in run and run.get("prefix", "") == job.prefix]
     return next((run for run in alike if _training(run["flags"]) == _training(job.flags)), None)
 
 

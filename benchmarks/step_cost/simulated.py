@@ -21,8 +21,8 @@ from benchmarks.simulated_gpu.cluster import (
 from benchmarks.simulated_gpu.device import HOST_COPY_SPEED, SimulatedGPU
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
+from consensus_opt._auto import estimates
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
-from consensus_opt.cli import estimates
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
 from consensus_opt.quantized._stages import Stages

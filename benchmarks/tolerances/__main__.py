@@ -13,7 +13,7 @@ from benchmarks.common.measuring import on_ranks
 from benchmarks.common.store import Run, select
 from benchmarks.tolerances.runs import TOLERANCES, make, price, wanted
 from benchmarks.tolerances.tasks import IMAGES, OPTIMIZERS, TASKS
-from consensus_opt.cli._prices import WORKERS
+from consensus_opt._auto.prices import WORKERS
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

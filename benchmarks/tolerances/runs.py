@@ -16,7 +16,7 @@ from benchmarks.common.store import Run, select
 from benchmarks.common.tasks import lengthened
 from benchmarks.tolerances.tasks import IMAGES, TASKS
 from consensus_opt import RoundRecord
-from consensus_opt.cli._prices import Price
+from consensus_opt._auto.prices import Price
 
 SEED = 3
 TOLERANCES = (0.5, 1, 3)

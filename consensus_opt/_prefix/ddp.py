@@ -160,7 +160,7 @@ class PrefixedHook(DDPHook):
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.await_optimizer()
             self._chosen_for = job.options
-            if not job.options.method.follows_link:
+            if not (job.options.method.follows_link or job.options.method.auto):
                 return self._requested
             replica_size = job.agree_on_replica_size(self.have_met)
             self._first_gradients = FirstGradients(self.ddp(), replica_size)

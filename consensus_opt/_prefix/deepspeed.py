@@ -73,9 +73,12 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
         result = start(arguments | {"config": config}, _is_scripts_own=False)
     optimizer = consensus_of(result[0])
     optimizer.workers.monitor.log.start_note = workers.note
-    supervisor = job.follow(optimizer, weights=weights_of(result[0], optimizer))
-    if supervisor is not None:
-        supervise_engine(result[0], supervisor, job.script)
+    engine = result[0]
+    job.follow(
+        optimizer,
+        weights=weights_of(engine, optimizer),
+        on_supervised=lambda supervisor: supervise_engine(engine, supervisor, job.script),
+    )
     return result
 
 

@@ -130,7 +130,8 @@ class ShardedModels:
         """Tell whether the method works with this policy; a GPU quantizes its own gradients."""
         from torch.distributed.fsdp import CPUOffloadPolicy
 
-        return self.job.options.has_local_steps or not isinstance(offload_policy, CPUOffloadPolicy)
+        quantizes = self.job.options.method.keeps_workers_identical
+        return not (quantizes and isinstance(offload_policy, CPUOffloadPolicy))
 
     def _hybrid_mesh(self, whole: DeviceMesh, size: int) -> DeviceMesh:
         """Return a mesh of the same ranks with replicas of this size; collective the first time."""

@@ -120,6 +120,8 @@ class _Guards:
             original = wraps(original)(partial(self._handles.start, original))
         # The guards give blocking calls one name, which Horovod refuses to two threads at once.
         is_beside_training = current_thread() is not main_thread() and name not in _REPLACED
+        if name == "broadcast_parameters" and not self._is_active() and self._spares_link:
+            original = partial(_broadcast_unequal, original)
         if is_beside_training or not self._is_active():
             return original(*args, **kwargs)
         from consensus_opt.integrations import horovod as hvd
@@ -134,9 +136,15 @@ class _Guards:
         with self._script.collectives.in_horovod(ranks):
             return guarded(name, original, has_handles=True)(*args, **kwargs)
 
+    @property
+    def _spares_link(self) -> bool:
+        method = self._job.given_method
+        return method.auto is not None or method.is_for_far_links
+
     def _join(self, join: Callable[[], int]) -> int:
         """Wait for the ranks that still have data, and then go on with the reports of all."""
-        if self._job.given_method.keeps_workers_identical:
+        method = self._job.given_method
+        if method.keeps_workers_identical and method.auto is None:
             return join()
         supervisors = [each for each in list(self._script.listeners) if each.is_active]
         self._script.hide()  # this rank takes part in the others' rounds
@@ -170,6 +178,13 @@ class _Guards:
 
     def _may_answer(self) -> bool:
         return current_thread() is main_thread() and self._is_active()
+
+
+def _broadcast_unequal(original: Callable[..., Any], params: Any, root_rank: int) -> Any:
+    """Precede ``hvd.broadcast_parameters``, and leave out what all ranks have already."""
+    from consensus_opt.backends._horovod_tensors import without_equal
+
+    return original(without_equal(params), root_rank)
 
 
 def _create_optimizer(

@@ -6,7 +6,7 @@ import json
 import math
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import groupby
 from multiprocessing.util import Finalize
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from consensus_opt._advice import UNDER_PREFIX
+from consensus_opt._prefix.auto import AutoFollower
 from consensus_opt._prefix.guarantees.channel import Connect
 from consensus_opt._prefix.guarantees.script import ScriptHooks
 from consensus_opt._prefix.guarantees.supervisor import Supervisor
@@ -148,25 +149,40 @@ class PrefixedJob:
         optimizer: ConsensusOptimizer,
         connect: Connect = HostTransport,
         weights: Weights | None = None,
+        on_supervised: Callable[[Supervisor], None] = lambda _: None,
     ) -> Supervisor | None:
         """Apply the options to an optimizer that a patch has created; collective.
 
+        From its first local step on, a supervisor keeps the guarantees for it. That reaches all
+        ranks through ``connect``, and writes the common model to ``weights``.
+
         Returns:
-            With local steps, what keeps the guarantees for it. That reaches all ranks through
-            ``connect``, and writes the common model to ``weights``.
+            The supervisor, if the optimizer begins with local steps.
         """
         self.is_handled = True
-        optimizer.workers.monitor.sinks = self.sinks(self._optimizers)
+        workers = optimizer.workers
+        workers.monitor.sinks = self.sinks(self._optimizers)
         self._optimizers += 1
-        if not optimizer.workers.has_rounds:
-            if optimizer.workers.saves_method:
+        if not workers.has_rounds and workers.method.auto is None:
+            if workers.saves_method:
                 self.fall_back("it had done so before its checkpoint")
             if self.options.total_steps is not None:
                 optimizer.total_steps = self.options.total_steps
             return None
-        self._logs.add(optimizer.workers.monitor.log, optimizer.workers.diagnostics)
-        supervisor = Supervisor(self, optimizer, connect, weights or Weights(optimizer.models))
-        self.training.follow(optimizer, supervisor)
+        self._logs.add(workers.monitor.log, workers.diagnostics)
+
+        def make_supervisor(number: int | None = None) -> Supervisor:
+            written = weights or Weights(optimizer.models)
+            supervisor = Supervisor(self, optimizer, connect, written, number)
+            on_supervised(supervisor)
+            return supervisor
+
+        supervisor = make_supervisor() if workers.has_rounds else None
+        followed = self.training.follow(optimizer)
+        if supervisor is not None:
+            self.training.supervise(followed, supervisor)
+        if workers.method.auto is not None:
+            AutoFollower(self, optimizer, followed, make_supervisor)
         return supervisor
 
     def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:

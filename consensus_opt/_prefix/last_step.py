@@ -113,6 +113,19 @@ class _Progress:
         return text
 
 
+@dataclass
+class Followed:
+    """An optimizer's progress and its supervisor, which ``auto()`` needs only with local steps.
+
+    Only the optimizer's hooks hold it, because the supervisor keeps the optimizer alive.
+    """
+
+    progress: _Progress
+    supervisor: Supervisor | None = None
+    hook: int = 0
+    """The key of the hook that follows a step."""
+
+
 class Training:
     """The optimizers that take local steps in this process, and the length of their training."""
 
@@ -149,33 +162,36 @@ class Training:
         self._in_loop = None
         self._length = None  # the script may go on with a loop of its own
 
-    def follow(
-        self,
-        optimizer: ConsensusOptimizer,
-        supervisor: Supervisor | None = None,
-        names_saved_model: bool = True,
-    ) -> None:
+    def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> Followed:
         """Give an optimizer the length of training, and average the workers in its last step."""
-        saves = Saves() if supervisor is None else supervisor.common_model.saves
-        progress = _Progress(saves, names_saved_model=names_saved_model)
+        followed = Followed(_Progress(Saves(), names_saved_model=names_saved_model))
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
-        monitor.log.missing_mean = progress.final_warning
-        hook = optimizer.register_step_pre_hook(partial(self._before_step, progress, supervisor))
+        monitor.log.missing_mean = followed.progress.final_warning
+        hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
         # An adapter's own hook may need total_steps already.
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
-        optimizer.register_step_post_hook(partial(self._after_step, progress, supervisor))
-        if supervisor is not None:
-            supervisor.may_skip = partial(_may_skip, progress, supervisor)
+        followed.hook = optimizer.register_step_post_hook(partial(self._after_step, followed)).id
         timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
         explain_long_wait(optimizer.workers.guard, timeout)
+        return followed
+
+    def supervise(self, followed: Followed, supervisor: Supervisor) -> None:
+        """Take note of an optimizer's supervisor, at the start or in the middle of a loop."""
+        progress = followed.progress
+        followed.supervisor = supervisor
+        progress.saves = supervisor.common_model.saves
+        supervisor.may_skip = partial(_may_skip, progress, supervisor)
+        hooks: Any = supervisor.optimizer._optimizer_step_post_hooks
+        hooks.move_to_end(followed.hook)  # the last step's average comes after the supervisor
+        if progress.loop == self._loop:
+            self._announce(followed, supervisor.optimizer)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_step(
-        self, progress: _Progress, supervisor: Supervisor | None, optimizer: Any, *_: Any
-    ) -> None:
+    def _before_step(self, followed: Followed, optimizer: Any, *_: Any) -> None:
         """Prepare for the first step of a loop. By then the script has loaded its checkpoint."""
+        progress = followed.progress
         if progress.loop == self._loop:
             return
         last_step = self._last_step(optimizer)
@@ -192,6 +208,13 @@ class Training:
         self._running.append(progress)
         for parameter in optimizer.workers.engine.parameters():
             self._trained_by[parameter] = progress
+        if followed.supervisor is not None or optimizer.method.auto is None:
+            self._announce(followed, optimizer)
+
+    def _announce(self, followed: Followed, optimizer: ConsensusOptimizer) -> None:
+        """Say which model the script will get, and let a framework's loop average the workers."""
+        progress, supervisor = followed.progress, followed.supervisor
+        last_step = progress.last_step
         text = _SAVES_NO_MEAN if last_step is None else _SAVES_MEAN
         if self._in_loop is not None and supervisor is not None:
             self._in_loop[supervisor] = progress
@@ -243,9 +266,8 @@ class Training:
         return max(counts)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_step(
-        self, progress: _Progress, supervisor: Supervisor | None, optimizer: Any, *_: Any
-    ) -> None:
+    def _after_step(self, followed: Followed, optimizer: Any, *_: Any) -> None:
+        progress, supervisor = followed.progress, followed.supervisor
         if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
             return
         progress.clock = optimizer.clock

@@ -60,8 +60,8 @@ class Options:
 
     @property
     def has_local_steps(self) -> bool:
-        """Whether the method lets the workers differ."""
-        return not self.method.keeps_workers_identical
+        """Whether the method lets the workers differ, or ``auto()`` may choose one that does."""
+        return not self.method.keeps_workers_identical or self.method.auto is not None
 
 
 def _decoded(digits: str) -> str:

@@ -6,10 +6,10 @@ import json
 import shlex
 from textwrap import fill, indent
 
-from consensus_opt.cli import _prices as prices
-from consensus_opt.cli import estimates
-from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option
+from consensus_opt._auto import estimates, optimizers, prices, rule, wording
+from consensus_opt._auto.estimates import QUANTIZED, Cluster, Option
 from consensus_opt.cli.units import scaled
+from consensus_opt.methods._auto import MAX_GAP
 
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"
@@ -56,9 +56,10 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
         return one_node(cluster)
     kind = kind_of(optimizer or "adam")
     left_out = _left_out(cluster, (optimizer or "adam").lower())
-    found = estimates.estimate(cluster, params, step, kind)
-    found = [option for option in found if _method(option) not in left_out]
-    best = estimates.choose(found, kind)
+    risk = optimizers.risk_by_name((optimizer or "adam").lower(), cluster.nodes)
+    workload = rule.Workload(params, step, kind, risk)
+    verdict = rule.decide(cluster, workload, MAX_GAP, lambda each: _method(each) not in left_out)
+    found, best = verdict.options, verdict.best
     seconds = cluster.all_reduce(4 * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
     code = "" if best is found[0] else _FP16.get(_library(cluster), "")
@@ -69,7 +70,7 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
         code = _code(cluster, best)
         loss = _loss(best, can_quantize="quantized_gradients" not in left_out)
         notes.append(f"{optimizer_note} {loss}")
-        notes.append(_round_trip(cluster, step, best))
+        notes.append(_round_trip(cluster, step))
         notes.append(_setup(cluster, best))
         notes.append(_tuned_streaming(cluster, params, best))
     elif best.name == QUANTIZED:
@@ -80,14 +81,16 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     else:
         notes.append(_accuracy_first(found, best))
         notes.append(optimizer_note)
+    if not left_out:
+        notes.append(_by_itself(verdict, risk))
     if kind in _TWO_BITS_KINDS and not left_out:
         notes.append(_two_bits(cluster, params, step))
     notes.append(long_link(cluster, params, step))
     notes.append(_source(cluster, params, step, found))
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
-    verdict = _verdict(found[0], best)
+    recommendation = _verdict(found[0], best)
     prefix = _prefix(cluster, best, (optimizer or "adam").lower())
-    parts = cost, _table(found), verdict, prefix, indent(code, "    "), *filled
+    parts = cost, _table(found), recommendation, prefix, indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
 
 
@@ -123,13 +126,18 @@ def _verdict(baseline: Option, best: Option) -> str:
 
 
 def _accuracy_first(found: list[Option], best: Option) -> str:
-    fastest = min(found, key=lambda option: option.time)
+    fastest = min((each for each in found if each.counted_gap <= MAX_GAP), key=lambda o: o.time)
     if fastest.tolerance is None or fastest.time > 0.99 * best.time:
         return ""
     return (
         f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is too small "
         "to make up for that."
     )
+
+
+def _by_itself(verdict: rule.Verdict, risk: str) -> str:
+    text = "With --method auto, or auto(), a job measures all this, and chooses by the same rule."
+    return f"{text} {wording.price_of_accuracy(verdict, risk)}".strip()
 
 
 def _two_bits(cluster: Cluster, params: int, step: float) -> str:
@@ -192,12 +200,11 @@ def _loss(best: Option, can_quantize: bool) -> str:
     )
 
 
-def _round_trip(cluster: Cluster, step: float, best: Option) -> str:
+def _round_trip(cluster: Cluster, step: float) -> str:
     if (least := cluster.overlapped(0, 0)) <= step:
         return ""
-    what = f"round of {steps} steps" if (steps := best.arguments.get("round_trip")) else "step"
     return (
-        f"With a round trip of {scaled(2 * cluster.latency, 's')}, each {what} takes at least "
+        f"With a round trip of {scaled(2 * cluster.latency, 's')}, each step takes at least "
         f"{scaled(least, 's')}, whatever delay= is. Larger batches or gradient accumulation make "
         "use of that time."
     )

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import click
 
+from consensus_opt._auto.estimates import BASELINES, Cluster
 from consensus_opt.cli import advice, check, meeting, planner, units
-from consensus_opt.cli.estimates import BASELINES, Cluster
 from consensus_opt.cli.link import PAUSE, Link
 
 _ENGINES = click.Choice(list(BASELINES))

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 
 from consensus_opt.cli.units import scaled
+from consensus_opt.deprecation import moved
 
 _WORTH_IT = 0.05
 """Fraction of the time that communication has to cost for local SGD to be recommended."""
@@ -24,14 +25,6 @@ What is known about accuracy, from trainings that waited for their rounds:
   points better (Gu et al., ICLR 2024).
 - local_sgd: a fixed period costs accuracy at scale; slowmo wins some of it back (Ortiz et al.,
   "Trade-offs of Local SGD at Scale", 2021)."""
-
-
-def all_reduce_seconds(n: int, size: float, bandwidth: float, latency: float) -> float:
-    """Return the seconds of a ring all-reduce of ``size`` bytes over n workers.
-
-    The bandwidth is that of a worker's link in each direction, in bytes/s; the latency in seconds.
-    """
-    return 2 * (n - 1) * (latency + size / n / bandwidth)
 
 
 def plan(communication: float, step: float) -> str:
@@ -57,3 +50,6 @@ A step then takes {scaled(then, "s")}: training is up to {now / then:.1f} times 
 That counts steps, not loss: local SGD needs more steps than DDP, above all with a long delay.
 
 {_KNOWN}"""
+
+
+__getattr__ = moved(__name__, all_reduce_seconds="consensus_opt._auto.estimates.all_reduce_seconds")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 
 from consensus_opt.errors import integer_field, switch_fields
+from consensus_opt.methods._auto import Auto
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -67,6 +68,7 @@ class Method:
             is stored, and otherwise None, so that ``replace`` can change the bits.
         check_identical: False turns off the check that quantized gradients keep workers identical.
         exact_mean: False sends the mean model in 4 bits, if all workers exchange one-bit messages.
+        auto: The settings of ``auto()``, if the job chooses its method itself.
     """
 
     timing: Timing = Every(1)
@@ -85,6 +87,7 @@ class Method:
     column_scales: bool | None = None
     check_identical: bool = field(default=True, repr=False)  # it changes no result
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
+    auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method
 
     @property
     def takes_plain_mean(self) -> bool:
@@ -152,6 +155,12 @@ class Method:
     def follows_link(self) -> bool:
         """Whether control takes its budget from the link, which rare messages then spare too."""
         return self.steering is not None and self.steering.follows_link
+
+    @property
+    def times_link(self) -> bool:
+        """Whether rounds are timed, for a budget or because ``auto()`` watches the link."""
+        watches_link = self.auto is not None and self.auto.link is None
+        return self.steering is not None and (self.follows_link or watches_link)
 
     @property
     def is_for_far_links(self) -> bool:
@@ -258,6 +267,7 @@ class Method:
         vars(self).update(state)
         vars(self).setdefault("check_identical", True)
         vars(self).setdefault("exact_mean", True)
+        vars(self).setdefault("auto", None)
 
     def _check_exact_mean(self) -> None:
         self._check_switch("exact_mean", recipe="controlled_streaming")
@@ -303,7 +313,7 @@ class Method:
                 f"bits={EXACT_BITS} for an exact all-reduce"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
-        own = ("gradient_bits", "column_scales", "check_identical")
+        own = ("gradient_bits", "column_scales", "check_identical", "auto")
         others = (f.name for f in fields(self) if f.name not in own)
         if given := [name for name in others if getattr(self, name) != getattr(Method, name)]:
             raise ValueError(

@@ -14,6 +14,8 @@ from consensus_opt._log import warn
 from consensus_opt.deprecation import moved
 from consensus_opt.errors import integer, not_negative
 from consensus_opt.methods import tuning
+from consensus_opt.methods._auto import MAX_GAP, Auto
+from consensus_opt.methods._streamed import streamed_pull, with_long_rounds
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -50,6 +52,21 @@ class Options(TypedDict, total=False):
     compress: str | None
 
 
+def auto(*, max_gap: float = MAX_GAP, link: float | None = None) -> Method:
+    """Measure the link and the data, and go on with the fastest method that keeps DDP's loss.
+
+    The job starts with identical workers. After a few steps it takes an exact all-reduce, quantized
+    gradients or controlled streaming, and it chooses again if its link or its data change.
+
+    Args:
+        max_gap: By how much the loss may end above DDP's, going by our benchmarks. A larger gap
+            allows faster methods.
+        link: The time of an fp32 all-reduce between two nodes, in steps. If it is given, nothing is
+            timed, so the job is bitwise repeatable.
+    """
+    return Method(gradient_bits=4, auto=Auto(max_gap, link))
+
+
 def controlled_streaming(
     *,
     target: float | None = None,
@@ -64,6 +81,7 @@ def controlled_streaming(
     exact_mean: bool = True,
     compress: str = "1bit",
     round_trip: int = 1,
+    min_share: float | None = None,
 ) -> Method:
     """Take local steps, and send just enough one-bit messages to keep the workers close.
 
@@ -90,6 +108,8 @@ def controlled_streaming(
         round_trip: The steps that a round may take to arrive, on a link whose round trip is longer
             than a step. Above 1, a round starts only every so many steps and takes the bytes of
             all of them. No step blocks, whatever ``max_exchanges`` is, and the loss rises.
+        min_share: With ``max_bytes="link"``, the budget is at least this fraction of the model's
+            signs, even if steps then wait for the link.
     """
     if compress not in (ONE_BIT, LOW_RANK):
         raise ValueError(
@@ -103,28 +123,13 @@ def controlled_streaming(
         )
     method = streaming(tuning.PARTS, translate=translate, compress="1bit", topology=topology)
     assert method.parts is not None
-    control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance)
+    control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance, min_share)
     parts = replace(method.parts, delay=delay)
     if compress == LOW_RANK:  # a round changes all values, so no other is in flight with it
         parts = replace(parts, delay=1)
     method = replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
     round_trip = integer(round_trip, "round_trip", "controlled_streaming(round_trip=4)")
-    return method if round_trip == 1 else _with_long_rounds(method, round_trip)
-
-
-def _with_long_rounds(method: Method, steps: int) -> Method:
-    """The first round comes before the first update, while the workers are still identical."""
-    assert method.steering is not None
-    assert method.parts is not None
-    if method.steering.wait or (method.steering.share or 0) > 1:
-        raise ValueError(
-            f"round_trip is {steps}, with which no step blocks, and share={method.steering.share:g}"
-            f" with wait={method.steering.wait} asks for that; write a share of at most 1 without "
-            "wait, or leave round_trip out"
-        )
-    control = replace(method.steering, max_exchanges=0)
-    parts = replace(method.parts, delay=1)
-    return replace(method, timing=PostLocal(1, steps), control=control, parts=parts)
+    return method if round_trip == 1 else with_long_rounds(method, round_trip)
 
 
 def quantized_gradients(
@@ -167,20 +172,11 @@ def streaming(
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
-    pull = _streamed_pull(average, compress) if pull is tuning.PULL else pull  # unless given
+    pull = streamed_pull(average, compress) if pull is tuning.PULL else pull  # unless given
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)
     return Method(
         average=average, overlap=True, compress=compress, parts=parts, translate=translate
     )
-
-
-def _streamed_pull(average: Average, compress: str | None) -> float:
-    if isinstance(average, AllReduce):
-        return tuning.PULL
-    if compress != "1bit":
-        return 1.0
-    is_undirected = isinstance(average.topology, Undirected)
-    return tuning.PULL_ONE_BIT_GOSSIP if is_undirected else tuning.PULL_ONE_BIT_DIRECTED
 
 
 def local_sgd(period: int, **options: Unpack[Options]) -> Method:
@@ -336,7 +332,7 @@ def dppf(
         return Method(Every(period), average, force, Fixed(exchanges), **options)
     streamed: Options = {"overlap": True, "compress": "1bit", **options}
     # Signs carry 2 / pi of a difference, so a pull of 1.5 restores the paper's strengths.
-    pull = _streamed_pull(average, "1bit") if streamed["compress"] == "1bit" else 1.0
+    pull = streamed_pull(average, "1bit") if streamed["compress"] == "1bit" else 1.0
     parts = Parts(integer(period, "period", "dppf(period=4)"), pull)
     return Method(Every(1), average, force, Fixed(exchanges), parts=parts, **streamed)
 

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from consensus_opt.errors import integer_field, positive, switch_fields
@@ -36,6 +36,7 @@ class Steering(Control):
     share: float | None = None
     wait: bool = False
     tolerance: float = 1.0
+    min_share: float | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         for name, example in ("target", 2.4), ("share", 0.25), ("tolerance", 2):
@@ -62,6 +63,19 @@ class Steering(Control):
                 f"tolerance is {self.tolerance:g}, a factor on the default target, which {other}= "
                 f"replaces; write controlled_streaming(tolerance={self.tolerance:g}) alone"
             )
+        self._check_min_share()
+
+    def _check_min_share(self) -> None:
+        if self.min_share is None:
+            return
+        example = 'controlled_streaming(max_bytes="link", min_share=0.125)'
+        share = positive(self.min_share, "min_share", example)
+        if share > 1 or not self.follows_link:
+            raise ValueError(
+                f"min_share is {share:g} and max_bytes is {self.max_bytes!r}; it must be at most "
+                f'1, and needs max_bytes="link"; write {example}'
+            )
+        object.__setattr__(self, "min_share", share)
 
     @property
     def follows_link(self) -> bool:
@@ -71,11 +85,13 @@ class Steering(Control):
     @property
     def rule(self) -> Rule:
         """The rule that these settings select."""
+        limits = self.max_bytes, self.max_exchanges
+        least = self.min_share or 0.0
         if self.share is not None:
-            return FixedShare(self.max_bytes, self.max_exchanges, self.share, self.wait)
+            return FixedShare(*limits, self.share, self.wait, min_share=least)
         if self.target is not None:
-            return StepTarget(self.max_bytes, self.max_exchanges, self.target)
-        return DefaultRule(self.max_bytes, self.max_exchanges, self.tolerance)
+            return StepTarget(*limits, self.target, min_share=least)
+        return DefaultRule(*limits, self.tolerance, min_share=least)
 
     def size(self, state: SteeringState, parts: int) -> int:
         """Return how many of the model's parts the next exchange sends; one before any reading."""

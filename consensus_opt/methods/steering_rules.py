@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from consensus_opt.methods._link import Link
@@ -43,6 +43,7 @@ class Rule(ABC):
 
     max_bytes: int | Literal["link"] | None
     max_exchanges: int
+    min_share: float = field(default=0.0, kw_only=True)
     measures_motion: ClassVar[bool] = False
     """Whether the rule keeps ``SteeringState.motion``, from the sketches of the updates."""
 
@@ -53,16 +54,35 @@ class Rule(ABC):
         state = _with_rms(state, reading.norm / math.sqrt(reading.values or 1))
         most = self.max_level(reading, parts)
         if reading.link is not None:
-            state = _with_link(reading, state, parts)
+            state = self._with_link(reading, state, parts)
+        if reading.link is not None and self.max_bytes == "link":
             if not state.link.is_known:  # until then, steps send one part in the background
                 return self.measured(reading, state)._replace(level=None, exchanges=0, made=0)
-            most = min(most, link_level(reading, state.link, parts))
+            most = min(most, self._link_level(reading, state.link, parts))
         if not state.made:
             state = self.with_level(reading, self.measured(reading, state), most, decay)
             state = state._replace(level=min(state.level or 0.0, most))
         if state.made + 1 < state.exchanges:
             return state._replace(made=state.made + 1)
         return self.decide(reading, state._replace(made=0))
+
+    def _link_level(self, reading: Reading, link: Link, parts: int) -> float:
+        return max(self.min_share, link_level(reading, link, parts))
+
+    def _with_link(self, reading: Reading, state: SteeringState, parts: int) -> SteeringState:
+        """Return the state after the link's latest sample.
+
+        A level that the budget has held down moves with that budget. Control alone would raise it
+        by a few percent in each step, so each dip of a noisy budget would last.
+        """
+        assert reading.link is not None
+        probe_bytes = _PROBE_PARTS * reading.exchange_bytes / parts + reading.spare_bytes
+        link = state.link.after(reading.link, probe_bytes)
+        level = state.level
+        has_budget = self.max_bytes == "link" and state.link.is_known
+        if level and has_budget and self._link_level(reading, state.link, parts) <= level < 1:
+            level = min(1.0, self._link_level(reading, link, parts))
+        return state._replace(link=link, level=level)
 
     def measured(self, reading: Reading, state: SteeringState) -> SteeringState:
         """Return the state with the moving averages after the workers' last update."""
@@ -164,21 +184,6 @@ def link_level(reading: Reading, link: Link, parts: int) -> float:
         return 1.0 + awaited
     share = (link.hidden_bytes - reading.spare_bytes) / reading.exchange_bytes
     return min(1.0, max(1 / parts, share))
-
-
-def _with_link(reading: Reading, state: SteeringState, parts: int) -> SteeringState:
-    """Return the state after the link's latest sample.
-
-    A level that the budget has held down moves with that budget. Control alone would raise it by a
-    few percent in each step, so each dip of a noisy budget would last.
-    """
-    assert reading.link is not None
-    probe_bytes = _PROBE_PARTS * reading.exchange_bytes / parts + reading.spare_bytes
-    link = state.link.after(reading.link, probe_bytes)
-    level = state.level
-    if level and state.link.is_known and link_level(reading, state.link, parts) <= level < 1:
-        level = min(1.0, link_level(reading, link, parts))
-    return state._replace(link=link, level=level)
 
 
 def _check_smallest_part(max_bytes: int, reading: Reading, parts: int) -> None:

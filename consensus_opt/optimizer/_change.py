@@ -1,5 +1,7 @@
 """Changes the method of a running job: by ``set_method()``, or by loading a job that called it.
 
+``auto()`` makes its changes in the same way, at the end of a step.
+
 A change makes a keeper for the new method, which takes over the clock, the transports, the log and
 the gradient route of the old one. That sends no message, so a load can do it. What is collective
 follows at once in ``set_method()``, and after a load in the next step.
@@ -8,12 +10,14 @@ follows at once in ``set_method()``, and after a load in the next step.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 from weakref import ref
 
 import torch
 
-from consensus_opt.methods import Method, _description
+from consensus_opt._auto.tuner import Tuner
+from consensus_opt.methods import Method, _description, recipes
 from consensus_opt.optimizer.arguments import check_method, warn_of_sync_batch_norm
 from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import scalers_of
@@ -37,6 +41,14 @@ def keeper_for(
     return rounds(inventory, method)
 
 
+def _as_set_later(choice: Method) -> Method:
+    """Mark a choice of an ``auto()`` that came from ``set_method()``, so that a resume keeps it."""
+    assert choice.auto is not None
+    assert choice.auto.decision is not None
+    decision = replace(choice.auto.decision, is_initial=False)
+    return replace(choice, auto=replace(choice.auto, decision=decision))
+
+
 class MethodChanges(Collectives):
     """``set_method()``, and all else that depends on the method outside of its keeper."""
 
@@ -46,6 +58,7 @@ class MethodChanges(Collectives):
     """The earlier keepers whose connections are still open."""
     _scalers: Sequence[ref[Any]] | None = None
     _loads: Loads | None = None
+    _tuner: Tuner | None = None
     _has_model = False  # whether the constructor got one
 
     @property
@@ -70,6 +83,7 @@ class MethodChanges(Collectives):
         optimizer = self._itself()
         assert optimizer is not None
         optimizer._set_method(method)
+        optimizer._tuner = None
 
     def _set_method(self, method: Method) -> None:
         self._check_between_steps()
@@ -95,6 +109,36 @@ class MethodChanges(Collectives):
             self._first_method = method  # a state that names none loads as under the constructor
         new.begin_period(agreed.clock, agreed.lr)
         self._settle()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _tune(self) -> None:
+        """Under ``auto()``, follow a step, and choose the method after it if that is due."""
+        if self._keeper.context.transport.size > 1:
+            self._tuner = self._tuner or Tuner(self._keeper)
+            if self._tuner.note_step(self._keeper):
+                self._defer(self._choose_method)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _choose_method(self) -> None:
+        assert self._tuner is not None
+        present = self._keeper.context.method
+        choice = self._tuner.choose(self._keeper, self._can_stream(), not self.step_applied)
+        if choice is None:
+            return
+        self._first_method = self._first_method or present
+        if self._first_method.auto is None:
+            choice = _as_set_later(choice)
+        if replace(choice, auto=None) == replace(present, auto=None):
+            self._keeper.configure(method=choice, saves_method=True)
+        else:
+            self._set_method(choice)
+
+    def _can_stream(self) -> bool:
+        try:
+            self._checked_keeper(recipes.controlled_streaming())
+        except (TypeError, ValueError, RuntimeError):
+            return False
+        return True
 
     def _check_between_steps(self) -> None:
         self._keeper.workers.check(Call.SET_METHOD)
@@ -158,16 +202,23 @@ class MethodChanges(Collectives):
     def follow_saved_method(self, saved: dict[str, Any]) -> None:
         """Take the method that a loaded ``"consensus"`` entry asks for, without communicating.
 
-        A state that names none is from before the first change, or of a job that made none.
+        A state that names none is from before the first change, or of a job that made none. What
+        ``auto()`` has chosen holds only for a job that is started with ``auto()`` again.
         """
         text = saved["history"].get(METHOD)
         active = self._keeper.context.method
+        first = self._first_method or active
         if text is None:
-            method = self._first_method or active
+            method = first
         elif text == _description.describe(active):
             method = active
         else:
             method = _description.rebuild(text)
+        decision = None if method.auto is None else method.auto.decision
+        if decision is not None and first.auto is not None:  # its arguments may have changed
+            method = replace(method, auto=replace(first.auto, decision=decision))
+        elif decision is not None and decision.is_initial:
+            method, text = first, None
         if not _description.are_same(method, active):
             self._keeper.workers.check(Call.SET_METHOD)
             self._install(self._checked_keeper(method), is_named=text is not None)

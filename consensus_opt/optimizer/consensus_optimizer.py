@@ -51,7 +51,7 @@ class ConsensusOptimizer(MethodChanges):
 
     Args:
         optimizer: Any optimizer. With local steps, do not all-reduce its gradients yourself.
-        method: For example ``quantized_gradients()``, ``controlled_streaming()`` or ``dppf()``.
+        method: For example ``auto()``, ``quantized_gradients()`` or ``controlled_streaming()``.
         model: The module, with or without DistributedDataParallel. Ranks match parameters by its
             names, and the mean model includes its buffers.
         replica_size: Number of ranks per worker, or "node" for all ranks of a node; default 1.
@@ -285,6 +285,8 @@ class ConsensusOptimizer(MethodChanges):
         if loss is not None:
             self.report_loss(loss)
         self._keeper.after_update(step)
+        if self._keeper.context.method.auto is not None:
+            self._tune()
         return loss
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

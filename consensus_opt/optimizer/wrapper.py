@@ -57,18 +57,20 @@ class Wrapper(torch.optim.Optimizer):
                 result = hooked(self, *arguments, **keywords)
             except BaseException:
                 forget(self)
+                own.pop("_deferred", None)
                 raise
             finally:
                 own.update(_scaled=None, _is_stepping=False)
             if "_deferred" in own:
-                own.pop("_deferred")()
+                for action in own.pop("_deferred"):
+                    action()
             return result
 
         return step
 
     def _defer(self, action: Callable[[], None]) -> None:
         """Run this after the present step and all of its hooks, so that it may add hooks."""
-        vars(self)["_deferred"] = action
+        vars(self).setdefault("_deferred", []).append(action)
 
     @property
     def inner(self) -> torch.optim.Optimizer:

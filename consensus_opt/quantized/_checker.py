@@ -29,7 +29,8 @@ class Checker:
     """What an optimizer or a hook tells the comparisons of its exchange.
 
     Attributes:
-        is_on: Whether there are checks. All ranks must agree on it.
+        is_on: Whether each pass sends a message. All ranks must agree on it.
+        compares: Whether those messages compare checksums; ``auto()`` needs them anyway.
         expects_identical: False while another method has left the workers apart.
         step: The number of the current step.
         loads: How often the optimizer has loaded a state.
@@ -37,10 +38,19 @@ class Checker:
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.
         comparisons: One for each source of buckets, such as each DDP.
+        request: The number of the survey for which this rank's ``auto()`` asks, or 0.
+        granted: The highest request in the latest pass, if all ranks had data in it.
+        is_urgent: Whether each step without a survey may be dear, so that no message is left out.
+        is_in_join: Whether the script uses DDP's ``join()``, in which ranks cannot stop together.
     """
 
     def __init__(self) -> None:
         self.is_on = False
+        self.compares = True
+        self.request = 0
+        self.granted = 0
+        self.is_urgent = False
+        self.is_in_join = False
         self.expects_identical = True
         self.step = 1
         self.loads = 0

@@ -10,7 +10,8 @@ that all ranks have read. A check has three phases:
 3. The next pass sends them behind its last bucket. If no update has come, or a GPU has not
    delivered them yet, the following pass tries again.
 
-Between checks a message has only its header, which tells the other ranks of a load.
+Between checks a message has only its header, which tells the other ranks of a load, and lets
+``auto()`` ask them for a survey.
 """
 
 from __future__ import annotations
@@ -114,13 +115,13 @@ class Comparison:
         if self._captured or is_capturing(parameters[0].device):
             self._captured = parameters
             return Done()
-        self._start_pass(parameters)
+        self._start_pass(parameters, has_data)
         return Then(Done(), partial(self._end_pass, parameters, has_data))
 
     def stand_in_for_replay(self) -> None:
         """Count a step as a pass once a CUDA graph exists, because replays run no Python."""
         if self._captured:
-            self._start_pass(self._captured)
+            self._start_pass(self._captured, has_data=True)
             self._end_pass(self._captured, has_data=True)
 
     @property
@@ -134,7 +135,7 @@ class Comparison:
         check = self._check
         if check is None or not self.awaited or is_capturing(check.parameters[0].device):
             return
-        takes_part = check.has_data and self._checker.expects_identical
+        takes_part = check.has_data and self._checker.expects_identical and self._checker.compares
         stored = self._checker.stored_values()
         values = []
         for parameter in check.parameters:
@@ -143,15 +144,15 @@ class Comparison:
         check.checksums = Checksums(values)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _start_pass(self, parameters: Sequence[Tensor]) -> None:
+    def _start_pass(self, parameters: Sequence[Tensor], has_data: bool) -> None:
         self._passes += 1
         self._receive()
         if self._check is not None and self._passes >= self._check.deadline:
             self.compute()
         self._has_loaded |= self._detector.has_unusual_writes(parameters)
         interval = _NCCL_HEADER_INTERVAL if self._checker.across.waits_on_device else 1
-        if self._check is not None or self._passes % interval == 0:
-            self._send()
+        if self._check is not None or self._checker.is_urgent or self._passes % interval == 0:
+            self._send(has_data)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_pass(self, parameters: Sequence[Tensor], has_data: bool) -> None:
@@ -170,12 +171,12 @@ class Comparison:
             deadline = self._passes + _PATIENCE if has_data else following
             self._check = _Check(parameters, has_data, deadline)
 
-    def _own_message(self) -> Rows:
+    def _own_message(self, has_data: bool) -> Rows:
         checker = self._checker
         has_loaded = self._has_loaded or self._loads != checker.loads
         self._has_loaded = False
         self._loads = checker.loads
-        header = Header(checker.step, has_loaded, has_checksums=False)
+        header = Header(checker.step, has_loaded, False, checker.request, has_data)
         check = self._check
         if check is None:
             return _differences.message([], header)
@@ -184,10 +185,10 @@ class Comparison:
         return _differences.message(check.checksums.read(), header._replace(has_checksums=True))
 
     @torch.inference_mode(False)  # another thread writes to the rows
-    def _send(self) -> None:
+    def _send(self, has_data: bool) -> None:
         """Merge the messages inside the worker, and start to gather those of all workers."""
         checker = self._checker
-        own = self._own_message()
+        own = self._own_message(has_data)
         with self._exchange.waiting(_HOST):
             if checker.shards.size > 1:
                 of_shards = checker.shards.gather(torch.from_numpy(own))
@@ -212,6 +213,7 @@ class Comparison:
             gather.pending.wait()
         self._checker.log.read_check(gather.find_difference)
         header = Header.of(gather.rows)
+        self._checker.granted = header.request if header.has_data else 0
         if header.has_checksums:
             self._check = None
         if header.has_loaded:

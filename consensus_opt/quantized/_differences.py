@@ -29,17 +29,27 @@ class Header(NamedTuple):
         step: The current step. A rank that has joined lags behind the others.
         has_loaded: Whether something was loaded since the last message.
         has_checksums: Whether the message has its checksums, which a GPU may deliver later.
+        request: The number of the survey for which ``auto()`` asks; 0 if it asks for none.
+        has_data: Whether the ranks will take a step after this pass, and so can join a survey.
     """
 
     step: int
     has_loaded: bool
     has_checksums: bool
+    request: int = 0
+    has_data: bool = True
 
     @classmethod
     def of(cls, rows: Rows) -> Header:
         """Merge the headers of several messages."""
-        steps, loaded, complete = rows[:, -len(cls._fields) :].T
-        return cls(int(steps.max()), bool(loaded.any()), bool(complete.all()))
+        steps, loaded, complete, requests, have_data = rows[:, -len(cls._fields) :].T
+        return cls(
+            step=int(steps.max()),
+            has_loaded=bool(loaded.any()),
+            has_checksums=bool(complete.all()),
+            request=int(requests.max()),
+            has_data=bool(have_data.all()),
+        )
 
 
 def message(checksums: Sequence[int] | Rows, header: Header) -> Rows:

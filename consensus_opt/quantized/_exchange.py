@@ -27,6 +27,7 @@ from consensus_opt.quantized._messages import BucketMessages
 from consensus_opt.quantized._resharding import Resharding
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
 from consensus_opt.quantized._stages import Stages
+from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
@@ -55,6 +56,7 @@ class Exchange:
             with the squared norms of its error and of its gradients. None measures nothing.
         timing: Returns a context manager that times how long a device waits.
         checker: Sets up the check that the workers are identical, which is off at first.
+        sketch: If set, it gets this rank's own gradients before they are averaged.
     """
 
     def __init__(self, bits: int, column_scales: bool = True) -> None:
@@ -68,6 +70,7 @@ class Exchange:
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
         self.checker = Checker()
+        self.sketch: GradientSketch | None = None
         self._captured: dict[str, Messages] = {}
         self._stages: Stages | None = None
         self._residuals_of: str  # the key under which the residuals were made
@@ -123,6 +126,11 @@ class Exchange:
         return self._place.workers * self._place.ranks
 
     @property
+    def is_captured(self) -> bool:
+        """Whether a CUDA graph has captured buckets, which its replays will go on sending."""
+        return bool(self._captured)
+
+    @property
     def is_alone(self) -> bool:
         """Whether this rank is the only one of its node."""
         return self._place.ranks == 1
@@ -134,6 +142,9 @@ class Exchange:
     def start(self, flat: Tensor, gradients: Sequence[Gradient]) -> Pending:
         """Start to average ``flat`` in place, which holds these gradients one after the other."""
         place = self._place
+        if self.sketch is not None and not is_capturing(flat.device):
+            views = flat.split_with_sizes([each.size for each in gradients], -1)
+            self.sketch.add({each.name: view for each, view in zip(gradients, views, strict=True)})
         reduced: Pending = Done()
         if place.ranks > 1:  # the node first averages in full precision
             reduced = self._inside.start_mean(flat, flat)

@@ -27,6 +27,7 @@ from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import idle_settings
+from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
@@ -90,6 +91,8 @@ class GradientSteps(Keeper):
         self.exchange = Exchange.of(method)
         self.exchange.timing = self.context.timer.waiting
         self._recorder = StepRecorder(self.exchange)
+        if method.auto is not None:
+            self.exchange.sketch = GradientSketch()
 
     @property
     def are_identical(self) -> bool:
@@ -106,7 +109,7 @@ class GradientSteps(Keeper):
 
     @property
     def needs_own_state(self) -> bool:
-        return self.context.saves_method
+        return self.context.saves_method or self.context.method.auto is not None
 
     # ------------------------------------------------------------------ the start
 
@@ -149,7 +152,7 @@ class GradientSteps(Keeper):
             has_kernels(device)  # the first call waits for the GPU, which no backward pass should
         self.route.across_workers(self.exchange)
         self.begin_call()
-        if self.context.method.check_identical:
+        if self.context.method.check_identical or self.context.method.auto is not None:
             self._turn_on_check()
 
     def open(self) -> None:
@@ -163,6 +166,7 @@ class GradientSteps(Keeper):
         context = self.context
         checker = self.exchange.checker
         checker.turn_on(self.monitor.log, context.transport, context.shards)
+        checker.compares = context.method.check_identical
         self.monitor.log.set_rank(context.job)  # a rank without data never starts its log
         parameters = (p for model in context.inventory.models for p in model.parameters())
         checker.names |= {id(p): name for name, p in context.inventory.named(parameters).items()}
@@ -299,6 +303,7 @@ class GradientSteps(Keeper):
             reals = torch.view_as_real(dense) if dense.is_complex() else dense
             rows = reals.view(len(reals), reals[0].numel())
             self.exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
+        self.exchange.checker.granted = self.exchange.checker.request
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()

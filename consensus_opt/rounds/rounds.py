@@ -79,6 +79,8 @@ class Rounds(RoundKeeper):
         self._needs_gradient_norm = method.uses_gradients and self.context.has_rounds
         if self._needs_gradient_norm and step.has_gradients:
             self._measure_gradients()
+        if step.has_gradients:
+            self.monitor.sketch_gradients(self.context, self.route)
         if self._is_flight_due():
             self.apply_flight(before_step=True)
         if method.mix_first:
@@ -112,6 +114,8 @@ class Rounds(RoundKeeper):
         for extension in self._extensions:
             self.assign(**extension.after_update(context, self.state, step) or {})
         self.monitor.after_update(context, self.state)
+        if not step.has_gradients:
+            self.monitor.sketch_gradients(context, self.route)
         if self._needs_gradient_norm:
             self._measure_gradients()
         if self._before_update is not None:

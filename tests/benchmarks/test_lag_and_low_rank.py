@@ -11,7 +11,8 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.guarantees import lag
 from benchmarks.low_rank import runs as low_rank
-from consensus_opt.cli import _prices
+from benchmarks.real_size.jobs import TASKS
+from consensus_opt._auto import prices
 
 
 def test_a_smaller_share_has_a_larger_lag(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,11 +36,12 @@ def test_a_low_rank_row_trains_within_its_bytes() -> None:
     assert 0 < run["bytes"] < 1 / 200
 
 
-def test_the_prices_of_plan_are_those_of_the_stored_runs() -> None:
+def test_the_prices_of_plan_are_a_little_above_the_stored_runs() -> None:
     runs = store.select(store.read(ROOT / "benchmarks" / "results" / "low_rank.json"), seed=0)
     (ddp,) = store.select(runs, task=low_rank.GPT, message=low_rank.DDP)
-    for workers, round_trip in (2, 1), (2, 4), (8, 1):
-        price = _prices.of_low_rank(workers, round_trip)
-        settings = {"share": price.share} | ({"round_trip": round_trip} if round_trip > 1 else {})
+    params = TASKS[low_rank.GPT].parameters
+    for workers, share, round_trip in (2, 1 / 16, 1), (2, 1 / 16, 4), (8, 1 / 4, 1):
+        price = prices.of_low_rank(params, workers, share, round_trip)
+        settings = {"share": share} | ({"round_trip": round_trip} if round_trip > 1 else {})
         (run,) = store.select(runs, task=low_rank.GPT, workers=workers, settings=settings)
-        assert price.gap == pytest.approx(run["loss"] - ddp["loss"], abs=0.005)
+        assert 0 <= price.gap - (run["loss"] - ddp["loss"]) <= 0.025

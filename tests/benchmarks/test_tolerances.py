@@ -20,7 +20,7 @@ from benchmarks.tolerances import runs
 from benchmarks.tolerances.__main__ import main
 from benchmarks.tolerances.muon import MuonWithAdamW
 from benchmarks.tolerances.tasks import OPTIMIZERS, TASKS
-from consensus_opt.cli import _prices as prices
+from consensus_opt._auto import prices
 from tests.support.harness import run_ranks
 
 KEPT = ROOT / "benchmarks" / "results" / "tolerances.json"

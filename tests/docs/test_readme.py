@@ -14,7 +14,8 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
 from benchmarks.real_size import measures, report, rivals_report
-from consensus_opt.cli import estimates, units
+from consensus_opt._auto import estimates
+from consensus_opt.cli import units
 
 README = (ROOT / "README.md").read_text()
 

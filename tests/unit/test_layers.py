@@ -18,6 +18,7 @@ LAYERS = (
     "checkpoint",
     "sharpness",
     "optimizer",
+    "_auto",
     "_routes",
     "quantized",
     "elastic",

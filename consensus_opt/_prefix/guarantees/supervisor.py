@@ -41,7 +41,8 @@ _STATISTICS_INTERVAL = 8
 """The steps between two means of the running statistics."""
 _STALE_SHARE = 1 / 16
 """Early in training, what is refreshed only at times may be this share of the steps old."""
-_NUMBERS = count()
+NUMBERS = count()
+"""They identify the optimizers of a job."""
 
 
 class Job(Protocol):
@@ -68,14 +69,20 @@ class Supervisor:
     """Keeps the guarantees for one optimizer, whose hooks keep it alive; making it is collective.
 
     Attributes:
-        number: Identifies it among those of the job.
+        number: Identifies it among those of the job. It is given if the optimizer has had steps.
         may_skip: Tells whether the script can skip the next step, and still reach its last one.
     """
 
     def __init__(
-        self, job: Job, optimizer: ConsensusOptimizer, connect: Connect, weights: Weights
+        self,
+        job: Job,
+        optimizer: ConsensusOptimizer,
+        connect: Connect,
+        weights: Weights,
+        number: int | None = None,
     ) -> None:
-        self.number = next(_NUMBERS)
+        self.number = next(NUMBERS) if number is None else number
+        self._is_new = number is None
         self.optimizer = optimizer
         self.may_skip: Callable[[], bool] = lambda: True
         self._job = job
@@ -87,6 +94,7 @@ class Supervisor:
         period = getattr(optimizer.method.timing, "period", 1)
         self._travel = min(max(period, _LEAST_TRAVEL), _MOST_TRAVEL)
         self._steps = 0
+        self._first_step = 1  # of the present method
         self._reported_at = 0
         self._refreshed_at = 0
         self._is_reading = False
@@ -124,6 +132,10 @@ class Supervisor:
     def is_active(self) -> bool:
         """Whether the optimizer takes local steps, and no other has taken over its parameters."""
         return self._workers.has_rounds and not (self._is_superseded or Connection.is_in_use)
+
+    @property
+    def _is_first_step(self) -> bool:
+        return self._steps == self._first_step
 
     @property
     def is_waiting(self) -> bool:
@@ -189,13 +201,13 @@ class Supervisor:
         if not self._is_stepping:
             return
         self._steps += 1
-        self._script.note_step(self.number, is_first=self._steps == 1)
+        self._script.note_step(self.number, is_first=self._is_new and self._steps == 1)
         if not self._workers.has_rounds:
             self.common_model.note_equal()
             return
         has_waited = self._ends_skip or not self.bad_steps.is_alert
         self.bad_steps.after_step(self._ends_skip)
-        if self._steps == 1 or not (has_waited or self.bad_steps.is_due):
+        if self._is_first_step or not (has_waited or self.bad_steps.is_due):
             self._report(waits=True)
         elif not self.bad_steps.is_alert:
             self._report(waits=False)
@@ -312,7 +324,7 @@ class Supervisor:
     def _follow_buffer_rule(self) -> None:
         rule = self._workers.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
-        if rule and (self._buffers.may_differ or self._steps == 1):
+        if rule and (self._buffers.may_differ or self._is_first_step):
             with self._reading():
                 self._buffers.broadcast(self._channel.transport)
 
@@ -322,13 +334,13 @@ class Supervisor:
         """Give it the values of this step; what takes a message is refreshed only at times."""
         statistics = self.common_model.statistics
         interval = self._interval(self._travel, _STATISTICS_INTERVAL)
-        is_due = self._steps == 1 or self._steps >= self._refreshed_at + interval
+        is_due = self._is_first_step or self._steps >= self._refreshed_at + interval
         if is_due:
             self._refreshed_at = self._steps
         if is_due and not self._is_paused:
             with self._reading():
                 statistics.send(self._steps)
-                if self._steps == 1:
+                if self._is_first_step:
                     statistics.receive()
         self.common_model.after_step(self._workers, self._steps, is_due)
 
@@ -378,6 +390,17 @@ class Supervisor:
             self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
         self._obstacle = ""
         self.common_model.note_equal()
+
+    def after_change(self) -> None:
+        """Follow a new method of ``auto()``; the old one's common values are gone. Collective."""
+        self._drain()
+        self._first_step = self._steps + 1
+        if not self._workers.has_rounds:
+            self.common_model.note_equal()
+            return
+        self.common_model.forget()
+        self._buffers.may_differ = True  # DDP would have broadcast them in the next pass
+        self._follow_buffer_rule()
 
     # ------------------------------------------------------------------ hvd.join()
 

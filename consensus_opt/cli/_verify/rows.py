@@ -16,6 +16,7 @@ import torch
 
 from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
 from consensus_opt.cli._verify import (
+    auto,
     common_model,
     engines,
     gradients,
@@ -98,11 +99,13 @@ def _between_ranks() -> Iterator[Row]:
     yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
     yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
     yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
+    yield Row("FSDP2: auto", _auto(engines.fsdp2), needs_torch)
     stages = [partial(zero.train, stage=stage) for stage in range(4)]
     for stage, train in enumerate(stages):
         checks = _quantized(train)
         yield Row(f"ZeRO-{stage}: quantized gradients", checks, needs_deepspeed)
     yield Row("ZeRO: local steps", _in_shards(stages[3], stages[2]), needs_deepspeed)
+    yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
     yield from _of_backend("MPI", engines.mpi, needs_mpi)
     yield from _of_backend("Horovod", engines.horovod, needs_horovod)
 
@@ -168,6 +171,15 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
         "delayed local SGD": partial(check, method=local_sgd(2, delay=1)),
     }
     yield Row(f"{name}: DPPF and local SGD", periodic, needs)
+    yield Row(f"{name}: auto", _auto(train), needs)
+
+
+def _auto(train: Trainer) -> dict[str, Check]:
+    return {
+        "the real link": partial(auto.check_measured, train=train),
+        "a slow link": partial(auto.check_change, train=train),
+        "data that differ": partial(auto.check_unequal_data, train=train),
+    }
 
 
 def _quantized(train: Trainer) -> dict[str, Check]:

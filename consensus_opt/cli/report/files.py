@@ -36,7 +36,7 @@ _NUMBERS = (
     *("total_steps", "ddp_step_bytes", "seconds", "idle_seconds", "time", "started"),
     *("gradient_bytes", "quantization_error"),
 )
-_TEXTS = "distance_source", "method", "limit", "new_method"
+_TEXTS = "distance_source", "method", "limit", "new_method", "decision"
 _COLUMNS = np.dtype([*((name, float) for name in _NUMBERS), *((name, object) for name in _TEXTS)])
 _IN_FOLDERS = "*.jsonl*", "*.ndjson*", "*rounds*.json"
 _FLAT_OBJECT = re.compile(r"\{[^{}]*\}")

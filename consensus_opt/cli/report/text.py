@@ -36,12 +36,16 @@ def report(run: Run, notes: list[str]) -> str:
     found = [*distance.findings(latest), traffic.finding(run), *waiting.findings(latest)]
     notes = [*_method_changes(run), *notes]
     advice = [each.advice for each in found if each.advice] or ["These figures suggest no change."]
+    decisions = [("Decision", str(line)) for line in run.rounds["decision"] if line]
+    if decisions:
+        advice = ["auto() chooses the method. Where accuracy makes the job wait, its line says so."]
     blocks = [
         [("Run", _summary(run)), *(("Note", note) for note in (*notes, *run.notes, *_gaps(run)))],
+        decisions,
         [(each.topic, each.text) for each in found],
         [("Change", each) for each in advice],
     ]
-    return "\n\n".join("\n".join(_paragraph(*each) for each in block) for block in blocks)
+    return "\n\n".join("\n".join(_paragraph(*each) for each in block) for block in blocks if block)
 
 
 def _paragraph(topic: str, text: str) -> str:
@@ -70,7 +74,10 @@ def _summary(run: Run) -> str:
 
 
 def _method_changes(run: Run) -> Iterator[str]:
-    if len(changes := run.method_changes):
+    changes = run.method_changes
+    if len(changes) and any(run.rounds["decision"]):
+        yield "The bytes below are those of the whole run, and all else is of its last method."
+    elif len(changes):
         each = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in changes]
         yield (
             f"The job began with {run.rounds['method'][0]}, and changed {listed(each)}. The bytes "

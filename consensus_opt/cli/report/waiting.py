@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from consensus_opt.cli import _prices as prices
+from consensus_opt._auto import prices
 from consensus_opt.cli.report import distance
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run, steps_of

@@ -40,7 +40,7 @@ _EXAMPLES = json.loads("""{
     "average": "mean", "target": 0.5, "accelerated": false, "alpha": 0.1, "lam": 0.5,
     "outer": "auto", "state": "local", "overlap": false, "compress": "fp16", "replace": {},
     "replica_size": "node", "total_steps": 10000, "timeout": 600, "broadcast": true,
-    "telemetry": "rounds.jsonl"
+    "telemetry": "rounds.jsonl", "link": 30
 }""")
 """The values that errors advise; for other keys they advise the recipe's default."""
 
@@ -148,7 +148,8 @@ def _recipe(block: Mapping[str, Any]) -> Recipe:
     """Find a recipe by ``getattr``, which also knows the names of earlier releases."""
     if isinstance(name := block.get("method"), Method):  # a dict can hold any method
         return lambda: name
-    recipe = getattr(recipes, name_of(name), None) or getattr(recipes, snake_case(name), None)
+    bare = str(name).removesuffix("()")  # Accelerate raises on an "auto" that it cannot fill in
+    recipe = getattr(recipes, name_of(bare), None) or getattr(recipes, snake_case(bare), None)
     if not _is_recipe(recipe):
         raise ValueError(
             f"the {BLOCK!r} block has {spell('method', name)}{guess(name, RECIPES)}; "

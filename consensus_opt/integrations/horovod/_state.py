@@ -17,12 +17,12 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
+from consensus_opt.backends._horovod_tensors import without_equal
 from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
 from consensus_opt.backends.horovod import hvd
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.patching import patched
 from consensus_opt.rounds.extensions.control_variates import MEAN, STEPS, VARIATE
-from consensus_opt.transports.tensors import can_be_averaged, checksum
 
 OPTIMIZERS: WeakSet[ConsensusOptimizer] = WeakSet()
 _elastic = hvd.elastic.state
@@ -44,7 +44,7 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
     written = _addresses(p for each in own for p in each.workers.engine.written())
     if isinstance(params, list):  # unnamed calls would not match: see _horovod_guards.py
         params = [p if isinstance(p, tuple) else (f"unnamed {i}", p) for i, p in enumerate(params)]
-    hvd.broadcast_parameters(_without_equal(params), root_rank)
+    hvd.broadcast_parameters(without_equal(params), root_rank)
     tensors = [p for _, p in (sorted(params.items()) if isinstance(params, dict) else params)]
     loaded = [i for i, tensor in enumerate(tensors) if tensor.data_ptr() in written]
     loaded = hvd.broadcast_object(loaded, root_rank, "consensus_opt loaded")
@@ -53,21 +53,6 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
         if addresses & _addresses(optimizer.workers.engine.parameters()):
             optimizer.reset_memory()
         optimizer.workers.engine.refresh()
-
-
-def _without_equal(params: Any) -> Any:
-    """Leave out the tensors that all ranks have already; collective over the whole job."""
-    if not isinstance(params, dict | list):  # Horovod refuses it
-        return params
-    named = sorted(params.items()) if isinstance(params, dict) else params
-    own = {
-        name: (each.shape, each.stride(), each.dtype, int(checksum(each)))
-        for name, each in named
-        if isinstance(each, Tensor) and can_be_averaged(each)
-    }
-    of_ranks = hvd.allgather_object(own, "consensus_opt checksums")
-    equal = {name for name in own if all(each.get(name) == own[name] for each in of_ranks)}
-    return [(name, each) for name, each in named if name not in equal]
 
 
 @in_scripts_call(Call.COLLECTIVE)

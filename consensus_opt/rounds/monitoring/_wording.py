@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from statistics import median
 from typing import NamedTuple
 
@@ -40,6 +40,7 @@ class Summary(NamedTuple):
         limit: The argument that kept control from sending more when the distance was measured.
         rescaled: The changes of the optimizer's settings.
         difference: Sentences on workers that should be identical, and are not.
+        choices: The methods that ``auto()`` has chosen, each with its step.
     """
 
     figures: dict[str, float]
@@ -58,6 +59,7 @@ class Summary(NamedTuple):
     limit: str | None
     rescaled: Rescaled
     difference: str
+    choices: tuple[str, ...] = ()
 
     def text(self) -> str:
         """Return the summary as one line."""
@@ -92,7 +94,9 @@ class Summary(NamedTuple):
 
     def _results(self) -> Iterator[str]:
         found = self.figures
-        if self.changes:
+        if self.choices:
+            yield f"auto() chose {listed(list(self.choices))}."
+        if self.changes and (self.change_bytes or not self.choices):
             cost = f", which took another {_size(self.change_bytes)}" if self.change_bytes else ""
             yield f"It made {_counted(self.changes, 'change')} of the method{cost}."
         if changes := self.rescaled.changes("up to "):
@@ -146,6 +150,9 @@ def _size(number: float) -> str:
 
 def named(method: Method) -> str:
     """Return the name of a method, with the settings that differ from its recipe's defaults."""
+    if method.auto is not None:
+        chosen = named(replace(method, auto=None))
+        return "auto" if method.auto.decision is None else f"{chosen}, chosen by auto()"
     graph = {} if method.topology is None else {"topology": method.topology}
     try:
         default = getattr(recipes, method.name)(**graph)

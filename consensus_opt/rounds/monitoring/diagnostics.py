@@ -16,6 +16,7 @@ from consensus_opt.methods.force import Force
 from consensus_opt.rounds._agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.monitoring._rescaled import Rescaled
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
+from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
@@ -44,6 +45,7 @@ class Diagnostics:
     Attributes:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
         gradients: Samples the gradients, which workers compare once their parameters differ.
+        gradient_sketch: What the next header tells of the gradients, to find data that differ.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
@@ -55,6 +57,7 @@ class Diagnostics:
         self.routine_level = logging.INFO
         self.watched: int | None = None
         self.gradients = GradientSample()
+        self.gradient_sketch = GradientSketch()
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
         self.rescaled = Rescaled()

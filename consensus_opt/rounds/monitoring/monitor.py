@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.util import Finalize
 
+from consensus_opt.backends._route import Route
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
@@ -24,10 +25,14 @@ from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.parts import repeats
+from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.tensors import in_memory_order
 
 _PATIENCE = 20
 """Steps for which a limit keeps the distance above its target before the warning."""
+_SKETCHED_STEPS, _SKETCH_PERIOD = 2 * heterogeneity.STEPS, 256
+"""For the warning of data that differ, it suffices to look at the first steps of such periods."""
 
 
 class Monitor:
@@ -39,6 +44,7 @@ class Monitor:
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
         reading: What the latest streamed round has measured.
+        heterogeneity: What the latest streamed rounds show of the workers' data.
         checks_unaveraged: Whether it warns of tensors that change and are in no round.
     """
 
@@ -49,11 +55,13 @@ class Monitor:
         self.waited = 0.0
         self.expected_steps: int | None = None
         self.reading: Reading | None = None
+        self.heterogeneity = heterogeneity.Heterogeneity()
         self.checks_unaveraged = True
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
-        self._heterogeneity: heterogeneity.Heterogeneity | None = None  # under the default rule
+        self._steps = 0  # of the present method
+        self._has_named_gaps = False
         self._link_log = LinkLog()
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
@@ -64,10 +72,12 @@ class Monitor:
         self.log.rescaled = context.diagnostics.rescaled
         self._limited = state.steering.limited
         self.start_log(context, state)
-        if (steering := context.method.steering) is not None and steering.rule.measures_motion:
-            if self._heterogeneity is None:  # a load does not repeat the advice
+        steering = context.method.steering
+        is_users_choice = context.method.auto is None
+        if steering and steering.rule.measures_motion and is_users_choice:
+            if not self._has_named_gaps:  # a load does not repeat the advice
                 known_gaps.check(context, steering.tolerance)
-            self._heterogeneity = heterogeneity.Heterogeneity(context.engine.momentum())
+            self._has_named_gaps = True
         idle_settings.check_workers(context)
         self.saves.start(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
@@ -89,7 +99,9 @@ class Monitor:
         """Go on under a new method, and forget what was measured of the old one."""
         self.waited = 0.0
         self._first = None
-        self._heterogeneity = None
+        self._steps = 0
+        self._has_named_gaps = False
+        self.heterogeneity = heterogeneity.Heterogeneity()
         self._link_log = LinkLog()
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
@@ -113,6 +125,22 @@ class Monitor:
         if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
+    def sketch_gradients(self, context: Context, route: Route) -> None:
+        """Sketch a step's gradients: in each step for ``auto()``, and otherwise only at times."""
+        method = context.method
+        if method.steering is None or not context.has_rounds:
+            return
+        self._steps += 1
+        if method.auto is None and self._steps % _SKETCH_PERIOD > _SKETCHED_STEPS:
+            return
+        batch = context.transport.batch
+        found = {name: p.grad for name, p in context.inventory.shared().items()}
+        dense = {name: g for name, g in found.items() if g is not None and not g.is_sparse}
+        if all(each is None for each in found.values()):  # ZeRO keeps them elsewhere
+            dense = {str(i): g for i, g in enumerate(route.gradients(context.engine.parameters()))}
+        flat = {name: in_memory_order(g, batch).reshape(*batch, -1) for name, g in dense.items()}
+        context.diagnostics.gradient_sketch.add(flat)
+
     def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
         """Record a step of identical workers."""
         record = self._add_to_log(record, context, context.participants(state.moved).x)
@@ -125,11 +153,8 @@ class Monitor:
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
-        if self._heterogeneity and self.reading and context.is_rank_0:
-            found = self._heterogeneity.find(self.reading.updates)
-            if found is not None:
-                text = heterogeneity.warning(found, state.clock)
-                context.diagnostics.warn_once("heterogeneity", text)
+        if flight.plan.measured is not None:
+            self._judge_data(context, state, flight.plan.measured.gradients)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
         self._first = record if repeats(context, state) else None
@@ -148,15 +173,26 @@ class Monitor:
         self.saves.check(context)
         self.saves.are_workers_equal = self.log.are_workers_equal
 
+    def _judge_data(self, context: Context, state: State, sketches: Matrix) -> None:
+        """Warn if the workers' data differ; ``auto()`` changes the method instead."""
+        found = self.heterogeneity
+        is_first_verdict = found.steps < heterogeneity.STEPS
+        found.add(sketches)
+        is_clear = is_first_verdict or found.cosine > heterogeneity.LATE_THRESHOLD
+        if context.is_rank_0 and context.method.auto is None and found.is_found and is_clear:
+            text = heterogeneity.warning(found.cosine, state.clock)
+            context.diagnostics.warn_once("heterogeneity", text)
+
     def _report_limits(self, context: Context, state: State, record: RoundRecord) -> None:
         """Say so if a limit keeps the distance above its target."""
         steering = context.method.steering
         link = state.steering.link
         is_by_link = False
-        if steering and self.reading and context.times_link and link.is_known:
+        if steering and steering.follows_link and self.reading and link.is_known:
             is_by_link = steering.is_capped_by_bytes(self.reading, link)
             self._link_log.note(record, steering, link, self.reading)
-        if state.steering.limited == _PATIENCE and not is_by_link:
+        is_users_limit = context.method.auto is None and not is_by_link
+        if state.steering.limited == _PATIENCE and is_users_limit:
             context.diagnostics.warn_once("limited", _above_target(context, record))
 
 
@@ -257,7 +293,7 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         is_awaited=plan.part.is_awaited or not (context.method.overlap or context.method.delay),
         limit=limit,
         bits=_bits(flight),
-        budget=round(link.hidden_bytes) if knows_link else None,
+        budget=round(link.hidden_bytes) if knows_link and context.method.follows_link else None,
         bandwidth=link.bandwidth if knows_link else None,
         round_trip=link.round_trip if knows_link else None,
     )

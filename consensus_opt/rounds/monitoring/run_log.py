@@ -77,6 +77,8 @@ class RunLog:
         self._changes = 0
         self._changed_at = 0.0
         self._new_method: str | None = None  # for the next record
+        self._decision: str | None = None  # the same
+        self._choices: list[str] = []  # of auto(), each with its step
         # Its progress.
         self._first_clock = 0
         self._clock = 0
@@ -173,7 +175,21 @@ class RunLog:
         self._over_target.clear()
         self._are_averaged = False
         self._local_ddp_bytes = self._ddp_bytes - self._gradient_bytes
-        self._print(logging.INFO, f"After step {clock}, training goes on with {self._new_method}.")
+        if job.method.auto is None or job.method.auto.decision is None:  # else it has its line
+            text = f"After step {clock}, training goes on with {self._new_method}."
+            self._print(logging.INFO, text)
+
+    def note_decision(self, line: str, choice: str = "") -> None:
+        """Print a line of ``auto()``; the next record gets it, and the summary the ``choice``."""
+        self._print(logging.INFO, line)
+        self._decision = line
+        if choice:
+            self._choices.append(choice)
+
+    @property
+    def waited(self) -> float:
+        """The seconds that this process has lost to waiting for communication."""
+        return self._waited
 
     def set_rank(self, job: JobDescription) -> None:
         """Decide whether this process prints."""
@@ -289,8 +305,10 @@ class RunLog:
             started=self._started,
             gradient_bytes=self._count_gradients(are_averaged),
             new_method=self._new_method,
+            decision=self._decision,
         )
         self._new_method = None
+        self._decision = None
         self._recorded_at = self._last_step
         return record
 
@@ -360,6 +378,7 @@ class RunLog:
             final_average_bytes=self.final_average_bytes,
             changes=self._changes,
             change_bytes=self.change_bytes,
+            choices=tuple(self._choices),
             measured_at=None if measured is None or measured is self._last else measured.step,
             over_target=tuple(self._over_target),
             limit=None if measured is None else measured.limit,

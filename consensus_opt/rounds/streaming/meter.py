@@ -19,6 +19,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds._agreement.handshake import Agreement
+from consensus_opt.rounds.monitoring import heterogeneity
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
@@ -65,7 +66,8 @@ class Scalars(NamedTuple):
     group: Matrix
 
 
-_SKETCHES = _POSITION + _UPDATE
+_GRADIENT_START = _POSITION + _UPDATE
+_SKETCHES = _GRADIENT_START + heterogeneity.WIDTH
 WIDTH = _SKETCHES + len(Scalars._fields)
 """The fp32 values of a measurement; an even number, because they are sent as fp64."""
 
@@ -74,13 +76,14 @@ class Measured(NamedTuple):
     """A round's reading, each worker's sketch of its update, and what has become of the reference.
 
     It ``is_written`` if the script has written parameters on any rank, and ``is_split`` if ranks
-    disagree about it.
+    disagree about it. ``gradients`` has the sketches of the workers' gradients, or zeros.
     """
 
     reading: Reading
     updates: Matrix
     is_written: bool
     is_split: bool
+    gradients: Matrix
 
 
 class Meter:
@@ -110,6 +113,7 @@ class Meter:
         self.runs.append((0, 0, padding))
         self._zero = self._weights.new_zeros(*x.batch, 1)
         self._no_update = self._zero.expand(*x.batch, _UPDATE)
+        self._no_gradient = self._zero.expand(*x.batch, heterogeneity.WIDTH)
         self._no_integer = self._zero.view(torch.int32)[..., 0]
         counts = Counter[float]()
         for row in x.rows:
@@ -130,18 +134,24 @@ class Meter:
 
     @torch.no_grad()
     def start(
-        self, update: Tensor | None, probe: Probe, is_written: Tensor | None, normalizes: bool
+        self,
+        update: Tensor | None,
+        probe: Probe,
+        is_written: Tensor | None,
+        normalizes: bool,
+        gradient: Tensor | None = None,
     ) -> Callable[[], Tensor]:
         """Start a measurement; return what waits for it, shape ``batch + (WIDTH,)``, on the CPU."""
         sample = self.sample() if self.latest is None else self.latest
         self.latest = None
         facts = update is not None, normalizes, self._epsilon, probe.blocks, probe.group
         update = self._no_update if update is None else update.to(sample)
+        gradient = self._no_gradient if gradient is None else gradient.to(sample)
         position = [_fold(_POSITION, sample)] if update.shape[-1] == _UPDATE else []
         exact = (self._no_integer if t is None else t for t in (is_written, probe.checksum))
         columns = [each.to(sample.device).expand(self._x.batch) for each in exact]
         integers = torch.stack(columns, -1).to("cpu", non_blocking=True)  # done before the floats
-        measured = torch.cat([*position, update, *self._of(probe, sample)], -1)
+        measured = torch.cat([*position, update, gradient, *self._of(probe, sample)], -1)
         floats = start_copy_to_host(measured)
 
         def result() -> Tensor:
@@ -181,7 +191,7 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
     rows = agreed.measurements[:, :, 0]  # the ranks of a node follow its first one
     first = Scalars(*scalars[..., 0])
     positions = rows[..., :_POSITION].reshape(n, -1)
-    by_shard = rows[..., _POSITION:_SKETCHES]
+    by_shard = rows[..., _POSITION:_GRADIENT_START]
     updates = by_shard.reshape(n, -1)
     centred = positions - positions.mean(0)
     mixing = next(iter(method.average.matrices(n, phase) or ()), None)
@@ -212,7 +222,9 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
         error = _norm(mixing.weights @ first.reference - first.reference - first.correction)
         is_split |= error > _GOSSIP_ROUNDING * norm * agreed.clock**0.5 + 0.1 * reading.distance
     is_common = agreed.clocks_match and agreed.extras_match  # else there is a new reference already
-    return Measured(reading, updates, bool(every.is_written.any()), is_split and is_common)
+    gradients = rows[..., _GRADIENT_START:_SKETCHES].sum(1)
+    is_written = bool(every.is_written.any())
+    return Measured(reading, updates, is_written, is_split and is_common, gradients)
 
 
 def _norm(rows: Matrix) -> float:

@@ -21,12 +21,12 @@ from benchmarks.real_size import predictions, report
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
+from consensus_opt._auto import prices
+from consensus_opt._auto.estimates import QUANTIZED, Cluster, Option, choose, estimate
+from consensus_opt._auto.prices import Price
 from consensus_opt._prefix.options import read_method
-from consensus_opt.cli import _prices as prices
 from consensus_opt.cli import main, units
-from consensus_opt.cli._prices import Price
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.estimates import QUANTIZED, Cluster, Option, choose, estimate
 
 PARAMS = 10**8
 RACED = 10**6
@@ -113,10 +113,10 @@ def test_latency_is_free_in_the_background_and_paid_once_by_a_step_that_waits(
 
 def test_no_round_is_shorter_than_the_round_trip() -> None:
     where = replace(cluster(10), latency=2.0)
-    *others, long_rounds = estimate(where, PARAMS, 1.0)
+    *others, long_rounds = estimate(where, PARAMS, 1.0, max_gap=0.3)
     assert min(option.seconds for option in others) > 4
     assert long_rounds.seconds * float(long_rounds.arguments["round_trip"]) > 4
-    assert re.search(r"round trip of 4 s, each round of \d steps takes at least 4", said(where))
+    assert re.search(r"Accuracy makes the job wait: auto\(max_gap=0.\d+\) would save", said(where))
     assert "round trip of 4 s, each step takes at least 4" in said(where, "muon")
     horovod = replace(where, latency=0.1, engine="horovod")
     assert "takes at least 1.61 s" in said(replace(horovod, through_horovod=True))
@@ -124,7 +124,7 @@ def test_no_round_is_shorter_than_the_round_trip() -> None:
     assert "round trip" not in said(replace(where, latency=0.4))
 
 
-TRADE = {1: Price(0, 1, 0, 1, 1), 2: Price(0.08, 1.3, 0.25, 0, 0)}
+TRADE = {1: Price(0, 1, 0, 1, 1), 2: Price(0.02, 1.3, 0.25, 0, 0)}
 """By default each step waits for link / 30 steps; with the tolerance none does."""
 
 
@@ -133,7 +133,7 @@ def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -
     assert "Use controlled_streaming():" in said(cluster(10))
     assert "reached the baseline's loss" in said(cluster(10))
     assert "Use controlled_streaming(tolerance=2):" in said(cluster(48))
-    assert "0.080 above the baseline's loss, which corresponds to about 30%" in said(cluster(48))
+    assert "0.020 above the baseline's loss, which corresponds to about 30%" in said(cluster(48))
 
 
 def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,15 +152,15 @@ def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(link: int, is_elastic
     assert f" {prices.PRICES['SGD'][2][1].points:.1f} points below" in shown
 
 
-@pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (8, 60, 1 / 4)])
+@pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (4, 80, 0.177)])
 def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, share: float) -> None:
-    method = controlled_streaming(compress="low_rank", share=share)
+    method = controlled_streaming(compress="low_rank", max_bytes="link", min_share=share)
     model = torch.nn.Linear(2, 1)
     script = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
     exec(code(advise(cluster(link, nodes), PARAMS, 1.0)), script)
     assert script["optimizer"].method == method
     block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
-    assert {"compress": "low_rank", "share": share}.items() <= block["consensus"].items()
+    assert {"compress": "low_rank", "min_share": share}.items() <= block["consensus"].items()
     assert estimate(cluster(link, nodes), PARAMS, 1.0)[-1].seconds == pytest.approx(1, abs=0.02)
     assert "low_rank" not in said(cluster(link, nodes), "sgd") + said(cluster(10, nodes))
 

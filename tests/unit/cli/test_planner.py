@@ -7,7 +7,8 @@ import re
 import pytest
 
 from consensus_opt import Method, local_sgd
-from consensus_opt.cli.planner import all_reduce_seconds, plan
+from consensus_opt._auto.estimates import all_reduce_seconds
+from consensus_opt.cli.planner import plan
 
 
 def recommended(text: str) -> Method:

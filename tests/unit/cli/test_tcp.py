@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from consensus_opt._auto.estimates import BYTES, Cluster
+from consensus_opt._auto.prices import Price
 from consensus_opt.cli import main, tcp
-from consensus_opt.cli._prices import Price
-from consensus_opt.cli.estimates import BYTES, Cluster
 from consensus_opt.cli.link import Link
 
 GBIT = 1e9 / 8

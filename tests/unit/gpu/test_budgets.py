@@ -38,9 +38,9 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
+from consensus_opt._auto import estimates
+from consensus_opt._auto.prices import Price
 from consensus_opt.backends.base import HostStaging
-from consensus_opt.cli import estimates
-from consensus_opt.cli._prices import Price
 from tests.support.harness import run_ranks
 from tests.support.shared_jobs import needs, selected
 

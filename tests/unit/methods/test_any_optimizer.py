@@ -195,11 +195,12 @@ def test_each_further_bit_leaves_less() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("inner", [ADAM, SGD])
-def test_data_that_differ_are_found_and_noise_is_not(inner: Any) -> None:
-    bias = 0.5 * torch.randn(4, 4000, generator=torch.Generator().manual_seed(1))
+def test_data_that_differ_are_found_and_noise_or_a_mild_bias_is_not(inner: Any) -> None:
+    bias = 1.5 * torch.randn(4, 4000, generator=torch.Generator().manual_seed(1))
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
         Run(controlled_streaming(), 4, inner).train(80)
+        Run(controlled_streaming(), 4, inner).train(30, lambda x, _: x.grad.add_(bias / 3))
     with pytest.warns(UserWarning, match=r"data differ.*Shuffle.*quantized_gradients"):
         Run(controlled_streaming(), 4, inner).train(60, lambda weight, _: weight.grad.add_(bias))
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, controlled_streaming
+from consensus_opt._auto.prices import PRICES
 from consensus_opt._prefix.options import read_method
-from consensus_opt.cli._prices import PRICES
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.methods._link import Link, LinkSample, RoundTimes
 from consensus_opt.methods.steering import Steering

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from benchmarks.common.shapes import Shapes, resnet50, values, vit_b
-from consensus_opt.cli.estimates import Cluster
+from consensus_opt._auto.estimates import Cluster
 from consensus_opt.quantized import _codec
 from consensus_opt.quantized._columns import BLOCK, Run
 from consensus_opt.quantized._layout import Gradient, _partitions

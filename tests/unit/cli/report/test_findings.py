@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import consensus_opt as co
-from consensus_opt.cli import _prices as prices
-from consensus_opt.cli._prices import Price
+from consensus_opt._auto import prices
+from consensus_opt._auto.prices import Price
 from tests.unit.cli.report.records import SAMPLES, by_formula, said, simulated, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "error::RuntimeWarning")

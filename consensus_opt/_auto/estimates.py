@@ -12,12 +12,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from consensus_opt.cli import _prices as prices
-from consensus_opt.cli.planner import all_reduce_seconds
+from consensus_opt._auto import prices
+from consensus_opt.methods import tuning
+from consensus_opt.methods._auto import MAX_GAP
 from consensus_opt.quantized._codec import BLOCK, row_bytes
 from consensus_opt.quantized._columns import SHIFT_BITS
 from consensus_opt.quantized._layout import BUCKET_VALUES, bucket_values
 from consensus_opt.quantized._partition import header_rows
+from consensus_opt.transports.compressors._matrices import MAX_SHARE
 
 BASELINES = {
     "torch": "DDP",
@@ -33,10 +35,14 @@ SMALL = 0.25
 """Shares vary in a run: a larger mean counts as a mix of this share and of the whole model."""
 SEARCHED, PACKED = 12, 26
 """Bytes of GPU memory moved for a parameter: in each step, and for each bit that it sends."""
-FACTORED = {False: 133, True: 50}
+FACTORED = {False: 133, True: 25}
 """The same for a low-rank round, by whether it runs on a CPU, whose cache holds each matrix."""
+MULTIPLIED = 400
+"""On a CPU its products take as long as so many more bytes, times the share that it sends."""
 LONGEST_ROUND_TRIP = 8
 """In steps. Longer rounds are not advised."""
+LEAST_SHARE = 1 / 64
+"""Control never sends less."""
 MEMORY_SPEED, HOST_COPY_SPEED = 1.5e12, 12e9
 """Bytes/s of a kernel, and of a copy between the host and the GPU, as on an A100."""
 CPU_SPEED = 5e9
@@ -63,6 +69,14 @@ COPIED = 16
 """Bytes moved for an fp32 value that is copied into its bucket and back."""
 HALF_DUPLEX = 1.5
 """Over a single TCP flow, Open MPI sends half of an all-reduce in one direction at a time."""
+
+
+def all_reduce_seconds(n: int, size: float, bandwidth: float, latency: float) -> float:
+    """Return the seconds of a ring all-reduce of ``size`` bytes over n workers.
+
+    The bandwidth is that of a worker's link in each direction, in bytes/s; the latency in seconds.
+    """
+    return 2 * (n - 1) * (latency + size / n / bandwidth)
 
 
 @dataclass(frozen=True)
@@ -204,7 +218,8 @@ class Cluster:
         """Return the mean seconds of a step, of which so many share one low-rank round."""
         sent = min(1.0, round_trip * share) * params
         behind = self.overlapped(sent, round_trip * step, is_delayed=False)
-        kernels = FACTORED[self.on_cpus] * params / self.shards / self.kernel_speed
+        moved = FACTORED[self.on_cpus] + self.on_cpus * MULTIPLIED * sent / params
+        kernels = moved * params / self.shards / self.kernel_speed
         return (behind + kernels) / round_trip
 
     def baseline(self, size: float, step: float) -> float:
@@ -260,7 +275,8 @@ class Option(NamedTuple):
     """A training option: seconds per step, and its steps to the baseline's loss, relative.
 
     One that streams also has its ``tolerance``, and its cost after as many steps: the ``gap`` in
-    loss, and the ``points`` of accuracy. ``arguments`` has those of its method.
+    loss, and the ``points`` of accuracy. ``arguments`` has those of its method, ``budget`` the
+    bytes of a step under ``max_bytes="link"``, and ``risk`` a gap that the prices do not know of.
     """
 
     name: str
@@ -270,6 +286,21 @@ class Option(NamedTuple):
     gap: float = 0.0
     points: float = 0.0
     arguments: Mapping[str, str | float] = {}
+    budget: int | None = None
+    risk: float = 0.0
+
+    @property
+    def is_loose(self) -> bool:
+        """Whether it lets the workers drift further apart than the default control does."""
+        return self.is_low_rank or (self.tolerance or 1) > 1
+
+    @property
+    def counted_gap(self) -> float:
+        """The gap by which it is judged.
+
+        A price is that of one seed. Over several, the default control has kept the default gap.
+        """
+        return max(self.risk, self.gap if self.is_loose else min(self.gap, MAX_GAP))
 
     @property
     def is_low_rank(self) -> bool:
@@ -282,8 +313,13 @@ class Option(NamedTuple):
         return self.seconds * self.steps
 
 
-def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> list[Option]:
-    """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node."""
+def estimate(
+    cluster: Cluster, params: int, step: float, kind: str = "Adam", max_gap: float = MAX_GAP
+) -> list[Option]:
+    """Estimate each option, the simplest first; ``step`` is the seconds of a step on one node.
+
+    Low-rank messages get the least budget with which they keep ``max_gap``.
+    """
     baseline = cluster.baseline_name
     # ZeRO also all-gathers the new parameters, which takes half as long as their all-reduce.
     uses_zero = cluster.is_sharded and cluster.engine == "deepspeed"
@@ -301,18 +337,37 @@ def estimate(cluster: Cluster, params: int, step: float, kind: str = "Adam") -> 
         found.append(_streaming(cluster.step(params, step, price), price, tolerance, arguments))
     if kind == "Adam" and cluster.exchange(params) > step:  # no step hides all signs
         trips = range(1, LONGEST_ROUND_TRIP + 1)
-        options = (_low_rank(cluster, params, step, each) for each in trips)
-        found.append(min(options, key=lambda option: option.time))
+        options = filter(None, (_low_rank(cluster, params, step, each, max_gap) for each in trips))
+        found += sorted(options, key=lambda option: option.time)[:1]
     return found
 
 
-def _low_rank(cluster: Cluster, params: int, step: float, round_trip: int) -> Option:
-    price = prices.of_low_rank(cluster.nodes, round_trip)
-    arguments: dict[str, str | float] = {"compress": "low_rank", "share": price.share}
+def _low_rank(
+    cluster: Cluster, params: int, step: float, round_trip: int, max_gap: float
+) -> Option | None:
+    """Return None if such rounds cannot keep the gap, or would be sent as signs."""
+    needed = prices.low_rank_share(params, cluster.nodes)
+    gap = max_gap - prices.GAP_OF_A_LATE_STEP * (round_trip - 1)
+    if gap <= 0 or needed > MAX_SHARE:
+        return None
+    least = float(f"{max(LEAST_SHARE, needed * MAX_GAP / gap):.3g}")
+    latency = cluster.exchange(0) / round_trip
+    hidden = (tuning.LINK_FILL * step - latency) / (cluster.transfer(params) or math.inf)
+    share = max(least, min(1.0, hidden))
+    if share * round_trip > 1:
+        return None
+    price = prices.of_low_rank(params, cluster.nodes, share, round_trip)
+    price = price._replace(gap=min(price.gap, max_gap))  # the share is rounded
+    arguments: dict[str, str | float] = {
+        "compress": "low_rank",
+        "max_bytes": "link",
+        "min_share": least,
+    }
     if round_trip > 1:
         arguments["round_trip"] = round_trip
-    seconds = cluster.low_rank_step(params, step, price.share, round_trip)
-    return _streaming(seconds, price, 1, arguments)
+    seconds = cluster.low_rank_step(params, step, share, round_trip)
+    budget = share * BYTES * params * 2 * (cluster.nodes - 1) / cluster.nodes
+    return _streaming(seconds, price, 1, arguments)._replace(budget=round(budget))
 
 
 def _streaming(
@@ -323,15 +378,16 @@ def _streaming(
     return Option(name, seconds, price.steps, tolerance, price.gap, price.points, arguments)
 
 
-def choose(found: list[Option], kind: str = "Adam") -> Option:
-    """Return the simplest option that is nearly as fast as the fastest.
+def choose(found: list[Option], kind: str = "Adam", max_gap: float = MAX_GAP) -> Option:
+    """Return the simplest option within ``max_gap`` that is nearly as fast as the fastest.
 
     Accuracy comes first: an option that lets the workers drift apart needs a clear lead. With
-    SGD no lead is enough for a tolerance above 1, which can cost several points. A tolerance below
-    1 is taken where it lowers the loss and takes no more time than the default.
+    SGD a tolerance above 1 can cost several points, so it needs more than the default gap. A
+    tolerance below 1 is taken where it lowers the loss and takes no more time than the default.
     """
-    if kind == "SGD":
-        found = [option for option in found if (option.tolerance or 1) <= 1]
+    found = [option for option in found if option.counted_gap <= max_gap]
+    if kind == "SGD" and max_gap <= MAX_GAP:
+        found = [option for option in found if not option.is_loose]
     bound = prices.CLEAR * min(option.time for option in found)
     found = [each for each in found if each.tolerance is None and each.time <= bound] or found
     fastest = min(option.time for option in found)

@@ -1,12 +1,15 @@
 """What each ``tolerance`` of ``controlled_streaming()`` sent and cost in ``benchmarks.tolerances``.
 
-``plan`` and ``report`` give their advice from these figures, which a test compares with the kept
-runs. No decision of the method depends on them.
+``auto()`` and ``plan`` choose a method by these figures, and ``report`` gives its advice from them.
+A test compares them with the kept runs.
 """
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
+
+from consensus_opt.methods._auto import MAX_GAP
 
 
 class Price(NamedTuple):
@@ -74,8 +77,8 @@ PRICES: dict[str, dict[int, dict[float, Price]]] = {
 }
 """By kind of optimizer, number of workers and tolerance."""
 WORKERS = (2, 8)
-LOW_RANK = {2: (1 / 16, 0.02), 8: (1 / 4, 0.04)}
-"""By number of workers, a share and its gap on the GPT of ``benchmarks.low_rank``, with AdamW."""
+LOW_RANK_SHARE, LOW_RANK_PARAMS = 1 / 16, 3.2e6
+"""With this share, two workers kept the GPT of ``benchmarks.low_rank`` within the default gap."""
 GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there, with two workers."""
 STEPS_FOR_GAP = 2.3
@@ -104,10 +107,20 @@ def measured_as(workers: int) -> int:
     return min(WORKERS) if workers <= min(WORKERS) else max(WORKERS)
 
 
-def of_low_rank(workers: int, round_trip: int) -> Price:
-    """Return the price of low-rank messages, which never block."""
-    share, gap = LOW_RANK[measured_as(workers)]
-    gap += GAP_OF_A_LATE_STEP * (round_trip - 1)
+def low_rank_share(params: int, workers: int) -> float:
+    """Return the share of the signs' bytes with which low-rank messages keep the default gap.
+
+    The same rank takes a larger share of a narrower model. We count on no gain from a wider one,
+    because none was measured. Eight workers needed about eight times the share of two.
+    """
+    narrower = max(1.0, math.sqrt(LOW_RANK_PARAMS / params))
+    return LOW_RANK_SHARE * narrower * math.pow(workers / 2, 1.5)
+
+
+def of_low_rank(params: int, workers: int, share: float, round_trip: int) -> Price:
+    """Return the price of low-rank messages with Adam; their gap falls as the share rises."""
+    gap = MAX_GAP * low_rank_share(params, workers) / share + GAP_OF_A_LATE_STEP * (round_trip - 1)
+    gap = round(gap, 3)
     return Price(gap, 1 + STEPS_FOR_GAP * gap, share, waits=0, bits=0)
 
 

@@ -1,0 +1,1 @@
+"""How well `auto()` chooses: by the data of simulated workers, and by the clock."""

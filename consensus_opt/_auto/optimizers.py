@@ -1,0 +1,77 @@
+"""Tells for which optimizers and numbers of workers local steps have kept DDP's loss."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Any, NamedTuple
+
+from consensus_opt._auto import prices
+from consensus_opt.rounds.extensions._trust_ratio import TrustRatio
+
+
+class Risk(NamedTuple):
+    """What speaks against local steps: about the gap in loss that they may cause, and why."""
+
+    gap: float
+    reason: str
+
+
+RISKS = {
+    "": Risk(0.0, ""),
+    "workers": Risk(0.05, "local steps ended above DDP's loss with so many workers"),
+    "optimizer": Risk(0.1, "our benchmarks do not vouch for local steps with this optimizer"),
+    "unseen": Risk(0.1, "too few gradients were finite to tell whether the workers' data differ"),
+    "distance": Risk(0.3, "control could not hold the consensus distance"),
+    "trust ratio": Risk(0.5, "local steps end far above DDP's loss with LARS"),
+    "data": Risk(1.2, "the workers' data differ"),
+    "route": Risk(math.inf, "this job cannot change to local steps"),
+}
+"""From the least to the worst. The gaps are those of ``benchmarks.quality``, rounded up."""
+LASTING = "distance", "data"
+"""These risks are found at one moment, and hold for the rest of the job."""
+_MOST_WORKERS = 32
+_VOUCHED = re.compile(
+    r"(fused|deepspeedcpu)?(adamw?|sgd)|nesterov|(singledevice)?muon(withauxadam)?"
+)
+
+
+def worst(*risks: str) -> str:
+    """Return the worst of these names of risks."""
+    return max(risks, key=list(RISKS).index, default="")
+
+
+def risk_by_name(name: str, workers: int) -> str:
+    """Return the risk of local steps, given the optimizer's name in small letters."""
+    if name == "lars":
+        return "trust ratio"
+    if not _VOUCHED.fullmatch(name):
+        return "optimizer"
+    return "workers" if workers > _MOST_WORKERS else ""
+
+
+def kind_by_name(name: str) -> str:
+    """Return the kind of optimizer whose prices count; Muon's stand for unknown ones."""
+    return "SGD" if name.endswith("sgd") else prices.KINDS.get(name, "Muon")
+
+
+def examine(optimizer: Any, workers: int) -> tuple[str, str]:
+    """Return the kind of an optimizer, and the risk of local steps with it.
+
+    A subclass counts as the class whose update it takes. A wrapper around SGD may rescale the
+    gradients, as LARC does, so the benchmarks vouch only for SGD without one.
+    """
+    owner = next((each for each in type(optimizer).__mro__ if _has_own_step(each)), type(optimizer))
+    name = owner.__name__.lower()
+    kind = kind_by_name(name)
+    has_trust_ratio = TrustRatio(optimizer).is_found
+    if has_trust_ratio:
+        return kind, "trust ratio"
+    is_wrapped = kind == "SGD" and has_trust_ratio is None and owner is type(optimizer)
+    return kind, "optimizer" if is_wrapped else risk_by_name(name, workers)
+
+
+def _has_own_step(kind: type) -> bool:
+    """Tell whether a class defines ``step``; torch also gives each subclass a wrapper of it."""
+    step = vars(kind).get("step")
+    return step is not None and step.__qualname__.rpartition(".")[0] == kind.__qualname__

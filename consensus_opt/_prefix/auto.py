@@ -1,0 +1,74 @@
+"""``consensus-opt run --method auto``: the guarantees follow the method that the job chooses.
+
+Identical workers need none. So the supervisor is made only when the job takes local steps. Until
+then the script's hooks still count the steps, so that they can tell its evaluations at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+
+from consensus_opt._prefix.guarantees import supervisor as supervision
+from consensus_opt._prefix.guarantees.supervisor import Supervisor
+from consensus_opt._prefix.last_step import Followed, Training
+from consensus_opt._prefix.notices import say_on_rank_0
+from consensus_opt.optimizer import ConsensusOptimizer
+
+
+class _Job(supervision.Job, Protocol):
+    training: Training
+
+
+class AutoFollower:
+    """Looks at the method after each step, when ``auto()`` has had its turn.
+
+    Args:
+        job: The job, which may fall back on quantized gradients.
+        optimizer: Its hook keeps this object alive.
+        followed: Has the optimizer's supervisor, once there is one.
+        make_supervisor: Makes that for the optimizer's number; collective.
+    """
+
+    def __init__(
+        self,
+        job: _Job,
+        optimizer: ConsensusOptimizer,
+        followed: Followed,
+        make_supervisor: Callable[[int], Supervisor],
+    ) -> None:
+        self._job = job
+        self._followed = followed
+        self._make_supervisor = make_supervisor
+        self._number = next(supervision.NUMBERS)
+        self._has_stepped = False
+        self._clock = optimizer.clock
+        optimizer.register_step_post_hook(self._after_step)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, optimizer: Any, *_: Any) -> None:
+        only_accumulates = optimizer.clock == self._clock  # as DeepSpeed's engine may
+        if optimizer.method.auto is None or only_accumulates:
+            return
+        if self._followed.supervisor is None:
+            self._job.script.note_step(self._number, is_first=not self._has_stepped)
+        self._has_stepped = True
+        self._clock = optimizer.clock
+        optimizer._defer(partial(self._follow, optimizer, optimizer._keeper))
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _follow(self, optimizer: Any, keeper: object) -> None:
+        """``keeper`` is the one that has taken the step."""
+        if not self._job.options.has_local_steps:  # another optimizer has met an obstacle
+            optimizer.set_method(self._job.options.method)
+        if self._followed.supervisor is None and optimizer.workers.has_rounds:
+            log = optimizer.workers.monitor.log
+            log.start_note = ""  # the start line has been printed
+            supervisor = self._make_supervisor(self._number)
+            say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
+            self._job.training.supervise(self._followed, supervisor)
+        if self._followed.supervisor is not None and optimizer._keeper is not keeper:
+            self._followed.supervisor.after_change()

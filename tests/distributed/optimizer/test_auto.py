@@ -1,0 +1,159 @@
+"""``auto()`` on real ranks. Where a decision is asserted, its measurements are given."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt import ConsensusOptimizer, auto, checkpoint
+from consensus_opt._auto import survey
+from consensus_opt._auto.pace import Pace
+from consensus_opt.integrations import fsdp
+from consensus_opt.methods._link import Link
+from tests.prefix.auto_applications import loss_of, network
+from tests.support.harness import run_ranks
+from tests.support.problems import flat
+
+PARAMS = sum(each.numel() for each in network().parameters())
+
+
+def train(model: Any, optimizers: list[Any], rank: int, steps: int, **data: Any) -> list[str]:
+    """Return the name of the method after each step."""
+    names = []
+    for _ in range(steps):
+        model.zero_grad()
+        loss_of(model, rank, optimizers[0].clock, **data).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        names.append(" and ".join(each.method.name for each in optimizers))
+    return names
+
+
+def changes(names: list[str]) -> list[tuple[int, str]]:
+    pairs = enumerate(pairwise(names), 2)
+    return [(step, now) for step, (before, now) in pairs if now != before]
+
+
+def _throttled(rank: int) -> tuple[list[tuple[int, str]], torch.Tensor]:
+    """Steps take a second. Only rank 1's clock notices that the link is throttled."""
+    model = DDP(network())
+    optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
+
+    def link() -> float:
+        return 15 if 40 <= optimizer.clock < 100 else 1.5
+
+    def measure(context: Any, *_: Any) -> Any:
+        return survey.given_cluster(context, PARAMS, link())
+
+    def change(_: Pace) -> float:
+        return 3.0 if rank == 1 and 40 <= optimizer.clock < 50 else 1.0
+
+    with (
+        patch.object(survey, "measure_cluster", measure),
+        patch.object(Pace, "step", 1.0),
+        patch.object(Pace, "steps_waited", 0.0),
+        patch.object(Pace, "change", property(change)),
+        patch.object(Link, "step", 1.0),
+        patch.object(Link, "bandwidth", property(lambda _: 4 * PARAMS / link())),
+    ):
+        return changes(train(model, [optimizer], rank, 110)), flat(model)
+
+
+def test_all_ranks_follow_a_link_that_is_throttled_tenfold_and_freed() -> None:
+    (first, weights), (second, others) = run_ranks(2, _throttled)
+    assert first == second == [(41, "controlled_streaming"), (100, "quantized_gradients")]
+    assert torch.equal(weights, others)
+
+
+def _measures(rank: int) -> str:
+    model = DDP(network())
+    optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
+    train(model, [optimizer], rank, 12)
+    return repr(optimizer.method.auto.decision)
+
+
+def test_all_ranks_measure_one_link() -> None:
+    found = run_ranks(3, _measures)
+    assert len(set(found)) == 1
+    assert found[0].startswith("Decision(")
+
+
+def _sorted_halfway(rank: int, layout: str) -> list[tuple[int, str]]:
+    """Ranks 0 and 1 are one worker, and ranks 2 and 3 the other."""
+    model: Any = network()
+    method = auto(link=15)
+    if layout == "FSDP2":
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
+        fully_shard(model, mesh=mesh["shard"])
+        optimizer = fsdp.consensus(model, torch.optim.AdamW(model.parameters()), method, mesh)
+    else:
+        model = DDP(model)
+        inner = torch.optim.AdamW(model.parameters())
+        optimizer = ConsensusOptimizer(inner, method, model=model, replica_size=2)
+    names = train(model, [optimizer], rank, 20)
+    return changes(names + train(model, [optimizer], rank, 12, classes_of=rank // 2))
+
+
+@pytest.mark.parametrize("layout", ["nodes", "FSDP2"])
+def test_workers_of_several_ranks_notice_data_that_become_sorted(layout: str) -> None:
+    found = run_ranks(4, _sorted_halfway, layout)
+    assert found[1:] == found[:1] * 3
+    (streams_at, first), (_, second) = found[0]
+    assert (streams_at, first, second) == (9, "controlled_streaming", "quantized_gradients")
+
+
+def _two_optimizers(rank: int) -> tuple[list[tuple[int, str]], torch.Tensor]:
+    model = DDP(network())
+    layers = [each for each in model.module if isinstance(each, nn.Linear)]
+    inner = torch.optim.AdamW(layers[0].parameters()), torch.optim.SGD(layers[1].parameters(), 0.01)
+    optimizers = [ConsensusOptimizer(each, auto(link=15), model=model) for each in inner]
+    return changes(train(model, optimizers, rank, 14)), flat(model)
+
+
+def test_two_optimizers_in_one_ddp_change_together() -> None:
+    (first, weights), (second, others) = run_ranks(2, _two_optimizers)
+    assert first == second
+    assert first[-1][1] == "controlled_streaming and controlled_streaming"
+    assert not torch.equal(weights, others)
+
+
+def _joins(rank: int) -> str:
+    model = DDP(network())
+    inner = torch.optim.AdamW(model.parameters())
+    optimizer = ConsensusOptimizer(inner, auto(link=15), model=model)
+    with model.join():
+        train(model, [optimizer], rank, 8 + 6 * rank)
+    return optimizer.method.name
+
+
+def test_in_ddps_join_no_rank_waits_for_a_survey() -> None:
+    assert run_ranks(2, _joins) == ["quantized_gradients"] * 2
+
+
+def _resumes(rank: int, folder: Path) -> bool:
+    def start() -> tuple[Any, Any]:
+        model = DDP(network())
+        inner = torch.optim.AdamW(model.parameters())
+        return model, ConsensusOptimizer(inner, auto(link=15), model=model)
+
+    model, optimizer = start()
+    train(model, [optimizer], rank, 15)
+    checkpoint.save(folder, model, optimizer)
+    train(model, [optimizer], rank, 12)
+    resumed, new = start()
+    checkpoint.load(folder, resumed, new)
+    assert set(train(resumed, [new], rank, 12)) == {"controlled_streaming"}
+    return torch.equal(flat(resumed), flat(model))
+
+
+def test_with_a_given_link_a_resumed_job_is_bitwise_identical(tmp_path: Path) -> None:
+    assert run_ranks(2, _resumes, tmp_path) == [True, True]
