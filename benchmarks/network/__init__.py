@@ -23,6 +23,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from benchmarks.network.delay import cable
 _PREFIX = "consensus-opt"
 _LINK = "eth0"
 _PORT = 29500
+_HANDLES = cycle(range(1, 0x8000))
 _FRAME = 1514
 PAYLOAD = 1448 / _FRAME
 """The share of a full Ethernet frame that is TCP's data."""
@@ -156,7 +158,9 @@ def _burst(bandwidth: float) -> int:
 
 
 def _limit(namespace: str, device: str, bandwidth: float) -> None:
-    _run("tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *token_bucket(bandwidth))
+    """A new handle drops the old queue, where a packet beyond the new burst would wait for ever."""
+    place = "dev", device, "root", "handle", f"{next(_HANDLES):x}:"
+    _run("tc", "-n", namespace, "qdisc", "replace", *place, *token_bucket(bandwidth))
 
 
 def _remove(*names: str) -> None:

@@ -58,17 +58,21 @@ def kind_by_name(name: str) -> str:
 def examine(optimizer: Any, workers: int) -> tuple[str, str]:
     """Return the kind of an optimizer, and the risk of local steps with it.
 
-    A subclass counts as the class whose update it takes. A wrapper around SGD may rescale the
+    A subclass that inherits its step counts as its base. A wrapper around SGD may rescale the
     gradients, as LARC does, so the benchmarks vouch only for SGD without one.
     """
-    owner = next((each for each in type(optimizer).__mro__ if _has_own_step(each)), type(optimizer))
-    name = owner.__name__.lower()
+    names = []
+    for each in type(optimizer).__mro__:
+        names.append(each.__name__.lower())
+        if _has_own_step(each):
+            break
+    name = next(filter(_VOUCHED.fullmatch, names), names[0])
     kind = kind_by_name(name)
     has_trust_ratio = TrustRatio(optimizer).is_found
     if has_trust_ratio:
         return kind, "trust ratio"
-    is_wrapped = kind == "SGD" and has_trust_ratio is None and owner is type(optimizer)
-    return kind, "optimizer" if is_wrapped else risk_by_name(name, workers)
+    may_be_wrapped = kind == "SGD" and has_trust_ratio is None
+    return kind, "optimizer" if may_be_wrapped else risk_by_name(name, workers)
 
 
 def _has_own_step(kind: type) -> bool:
