@@ -8,6 +8,7 @@ nav:
   - Choose a method and start: choosing.md
   - ResNet-50 and ViT: recipes.md
   - Methods:
+      - Let the job choose: methods/auto.md
       - Quantized gradients: methods/quantized.md
       - Controlled streaming: methods/streaming.md
       - Far links: methods/far_links.md

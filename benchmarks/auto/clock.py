@@ -30,7 +30,7 @@ SHORTENED = {
 """Their first epoch holds the start of `auto`, and is left out of the times."""
 WHOLE = [
     Job(task, "torchrun", "fp32", 0, prefix=f"auto(link={link})")
-    for task, link in (("gpt", 30), ("gpt", 300), ("vit", 300), ("resnet", 30), ("vit", 30))
+    for task, link in (("gpt", 30), ("gpt", 300), ("vit", 300), ("vit", 30))
 ]
 """These give the losses. They are not timed, so their link is given."""
 

@@ -334,7 +334,9 @@ def estimate(
     found.append(Option(QUANTIZED, cluster.quantized(params, step) + copies, 1))
     for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
         arguments = {} if tolerance == 1 else {"tolerance": tolerance}
-        found.append(_streaming(cluster.step(params, step, price), price, tolerance, arguments))
+        option = _streaming(cluster.step(params, step, price), price, tolerance, arguments)
+        is_risky = option.is_loose and kind != "Adam"
+        found.append(option._replace(risk=prices.LOOSE_GAP) if is_risky else option)
     if kind == "Adam" and cluster.exchange(params) > step:  # no step hides all signs
         trips = range(1, LONGEST_ROUND_TRIP + 1)
         options = filter(None, (_low_rank(cluster, params, step, each, max_gap) for each in trips))
@@ -381,9 +383,9 @@ def _streaming(
 def choose(found: list[Option], kind: str = "Adam", max_gap: float = MAX_GAP) -> Option:
     """Return the simplest option within ``max_gap`` that is nearly as fast as the fastest.
 
-    Accuracy comes first: an option that lets the workers drift apart needs a clear lead. With
-    SGD a tolerance above 1 can cost several points, so it needs more than the default gap. A
+    Accuracy comes first: an option that lets the workers drift apart needs a clear lead. A
     tolerance below 1 is taken where it lowers the loss and takes no more time than the default.
+    With SGD, one above 1 can cost several points, whatever its price says.
     """
     found = [option for option in found if option.counted_gap <= max_gap]
     if kind == "SGD" and max_gap <= MAX_GAP:

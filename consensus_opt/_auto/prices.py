@@ -81,6 +81,8 @@ LOW_RANK_SHARE, LOW_RANK_PARAMS = 1 / 16, 3.2e6
 """With this share, two workers kept the GPT of ``benchmarks.low_rank`` within the default gap."""
 GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there, with two workers."""
+LOOSE_GAP = 0.06
+"""The least gap of a tolerance above 1 without Adam: on another seed, Muon's was 0.051."""
 STEPS_FOR_GAP = 2.3
 """The share of further steps that make up for a gap of 1, as in the prices of Adam."""
 WORTH_IT = 0.9

@@ -62,7 +62,9 @@ def decide(
 
     def verdict(gap: float) -> Verdict:
         found = estimate(cluster, workload.params, workload.step, workload.kind, gap)
-        found = [each._replace(risk=risk) if each.tolerance else each for each in found]
+        found = [
+            each._replace(risk=max(each.risk, risk)) if each.tolerance else each for each in found
+        ]
         found = [each for each in found if is_possible(each) and each.risk < math.inf]
         return Verdict(found, choose(found, workload.kind, gap))
 

@@ -34,7 +34,7 @@ except ValueError as error:
 @click.option(
     "--method",
     metavar="TEXT",
-    help="A name or a call, such as controlled_streaming, 'dppf(period=4)' or "
+    help="A name or a call, such as auto, controlled_streaming, 'dppf(period=4)' or "
     "'consensus_control(\"ring\")'.  [default: quantized_gradients]",
 )
 @click.option(
@@ -101,7 +101,7 @@ def run(
 
     By default, the nodes send quantized gradients and stay identical. With controlled_streaming
     they take local steps under consensus control, and send about a quarter of those bytes.
-    consensus-opt check tells which of the two suits your link.
+    With auto, the job measures its link and its data, and chooses by itself.
     """  # noqa: D301
     options = f"bits={bits or 4},replica-size={replica_size or 'auto'}"
     if not check_identical:

@@ -42,7 +42,10 @@ class ExactMessages:
     def receive(self, across: PointToPoint, sent: Pending) -> Pending:
         """Average this node's slice, and start to exchange the means."""
         sent.wait()
-        self._own.copy_(_mean(self._received))
+        if self._is_pair and self._own.dtype == arithmetic_dtype(self._own.dtype):
+            self._own.add_(self._received[1 - self._worker]).div_(2)  # the same in either order
+        else:
+            self._own.copy_(_mean(self._received))
         if self._is_pair:
             return Done()
         means = [self._own] * len(self._slices)
