@@ -21,7 +21,7 @@ RISKS = {
     "": Risk(0.0, ""),
     "workers": Risk(0.05, "local steps ended above DDP's loss with so many workers"),
     "optimizer": Risk(0.1, "our benchmarks do not vouch for local steps with this optimizer"),
-    "unseen": Risk(0.1, "too few gradients were finite to tell whether the workers' data differ"),
+    "unseen": Risk(0.1, "the workers' gradients have not been compared"),
     "distance": Risk(0.3, "control could not hold the consensus distance"),
     "trust ratio": Risk(0.5, "local steps end far above DDP's loss with LARS"),
     "data": Risk(1.2, "the workers' data differ"),

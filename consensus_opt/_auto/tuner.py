@@ -151,21 +151,25 @@ class Tuner:
             self._has_given_up = True
             checker.request = 0
             return False
-        checker.request = surveys + 1 if self._wants_survey(_auto_of(keeper)) else 0
+        checker.request = surveys + 1 if self._wants_survey(keeper) else 0
         checker.is_urgent = not surveys
         return checker.granted > surveys
 
-    def _wants_survey(self, auto: Auto) -> bool:
-        shared = self._shared
-        pace = shared.pace
-        if auto.decision is None or not shared.surveys:
-            waited = pace.steps_waited
-            if auto.link is not None:
-                waited = pace.steps * auto.link * QUANTIZED_BYTES / 4
-            enough = _FEWEST_STEPS if waited >= _MOST_WAITING else heterogeneity.STEPS
+    def _wants_survey(self, keeper: GradientSteps) -> bool:
+        auto = _auto_of(keeper)
+        decision = auto.decision
+        pace = self._shared.pace
+        waited = pace.steps_waited
+        if auto.link is not None:
+            waited = pace.steps * auto.link * QUANTIZED_BYTES / 4
+        enough = _FEWEST_STEPS if waited >= _MOST_WAITING else heterogeneity.STEPS
+        if decision is None or not self._shared.surveys:
             return pace.steps >= enough
+        has_to_see_data = decision.risk == "unseen" and keeper.exchange.sketch is not None
+        if has_to_see_data and pace.steps >= enough * 2**decision.checks:
+            return True
         change = pace.change if auto.link is None else 1.0
-        return decisions.is_worth_a_survey(auto.decision, pace.steps, change, _NOTICEABLE)
+        return decisions.is_worth_a_survey(decision, pace.steps, change, _NOTICEABLE)
 
     def _do_rounds_ask(self, keeper: Keeper) -> bool:
         auto = _auto_of(keeper)
@@ -212,6 +216,7 @@ class Tuner:
             shared.choice = self._decide(keeper, findings)
             shared.surveys += 1
             shared.pace = Pace(shared.pace.step)
+            shared.sketches.clear()
         self._surveys = shared.surveys
         return shared.choice
 

@@ -25,6 +25,8 @@ def line(auto: Auto, findings: Findings, outcome: Outcome, call: str) -> str:
 def price_of_accuracy(verdict: Verdict, risk: str) -> str:
     """Say how much a larger gap would save, if accuracy makes the job wait."""
     reason = RISKS[risk].reason
+    if risk == "unseen":
+        return "It will look at the workers' data in the next steps." if verdict.faster else ""
     if verdict.faster is None:
         return f"The workers stay identical, because {reason}." if reason else ""
     call = f"auto(max_gap={verdict.larger_gap:g})"

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from consensus_opt.backends._route import Route
 from consensus_opt.methods import Method
+from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.patching import WeakHook
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
@@ -91,7 +92,7 @@ class GradientSteps(Keeper):
         self.exchange = Exchange.of(method)
         self.exchange.timing = self.context.timer.waiting
         self._recorder = StepRecorder(self.exchange)
-        if method.auto is not None:
+        if method.auto is not None and method.gradient_bits != EXACT_BITS:  # that has to be lean
             self.exchange.sketch = GradientSketch()
 
     @property

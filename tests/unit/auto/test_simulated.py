@@ -108,6 +108,13 @@ def test_data_that_begin_to_differ_end_local_steps_for_good() -> None:
     assert job.resumed(auto(link=15)).train(40).are_identical
 
 
+def test_a_job_that_has_had_an_exact_all_reduce_first_looks_at_its_data(log: Any) -> None:
+    job = Job(auto(link=0.1)).train(20).resumed(auto(link=15)).train(9)
+    assert job.optimizer.method.gradient_bits == 4
+    assert "It will look at the workers' data in the next steps." in log.text
+    assert job.train(9).streams
+
+
 def test_steps_that_overflow_are_left_out_of_the_cosine() -> None:
     found = Heterogeneity()
     for step in range(12):
