@@ -24,7 +24,7 @@ _FURTHER = {0.5: [_QUANTIZED], 3: [_QUANTIZED], 30: [_LOW_RANK], 300: []}
 """Only the GPT is cheap enough for the runners-up."""
 SHORTENED = {
     "gpt": Job("gpt", "torchrun", "fp32", 0, length=0.25),
-    "resnet": Job("resnet", "torchrun", "fp32", 0, flags="--stop-after 3", length=0.25),
+    "resnet": Job("resnet", "torchrun", "fp32", 0, flags="--stop-after 2", length=0.3),
     "vit": Job("vit", "torchrun", "fp32", 0, flags="--stop-after 2", length=0.45),
 }
 """Their first epoch holds the start of `auto`, and is left out of the times."""

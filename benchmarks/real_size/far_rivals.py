@@ -49,34 +49,34 @@ UNTUNED = (
 )
 """Our contenders that have the same arguments behind every link. They take part in all races."""
 
-_RULES = False, True
-_GPT_MESSAGES = (4, 8), (8, 8), (4, 32), (8, 32), (15, 32), (15, 64)
+_OURS = [
+    *(streaming(tolerance=each) for each in (2, 3)),
+    *(streaming(compress="low_rank", max_bytes=each) for each in (20_000, 40_000, 80_000, 160_000)),
+]
 _GPT_OUTER = (0.4, 0.9, 0.5), (0.7, 0.5, 0.5), (0.7, 0.5, 0.8), (1.0, 0.0, 0.5)
-_GPT_POWERSGD = [powersgd(rank) for rank in (2, 4, 8, 12, 16, 32)]
-_GPT = (
-    [sparseloco(*message, rule) for message, rule in product(_GPT_MESSAGES, _RULES)],
-    [streaming_diloco(period, *outer) for period, outer in product((16, 32, 80), _GPT_OUTER)],
-    [*_GPT_POWERSGD, *(each.with_lr("1e-3") for each in _GPT_POWERSGD)],
-    [
-        *(streaming(tolerance=each) for each in (1.5, 2, 2.5, 3, 4, 6)),
-        *(streaming(share=each / 32) for each in (1, 2, 3, 4, 8, 16)),
-    ],
-)
-_IMAGE_MESSAGES = (2, 32), (4, 32), (8, 16)
-_IMAGE_OUTER = (0.8, 0.25, 0.5), (1.0, 0.0, 0.5)
+_GPT_TORCHFT = [
+    *(streaming_diloco(32, *outer) for outer in _GPT_OUTER),
+    *(streaming_diloco(period, 0.7, 0.5, 0.5) for period in (16, 80)),
+]
+_GPT_POWERSGD = [*(powersgd(rank) for rank in (2, 4, 8, 16, 32)), powersgd(16, start=12)]
+
+
+def _on_gpt(first: tuple[int, int], *others: tuple[int, int]) -> Sequence[Sequence[Contender]]:
+    """SparseLoCo's first message tries both rules, and the others take the better one."""
+    messages = [sparseloco(*each, over_senders=True) for each in (first, *others)]
+    return [sparseloco(*first, over_senders=False), *messages], _GPT_TORCHFT, _GPT_POWERSGD, _OURS
+
+
 _IMAGES = (
-    [sparseloco(*message, rule) for message, rule in product(_IMAGE_MESSAGES, _RULES)],
-    [streaming_diloco(period, *outer) for period, outer in product((8, 16, 32), _IMAGE_OUTER)],
-    [powersgd(rank) for rank in (2, 4, 8, 12, 16, 32)],
-    [
-        *(streaming(tolerance=each) for each in (1.5, 2, 3)),
-        *(streaming(share=1 / each) for each in (2, 4, 8)),
-    ],
+    [sparseloco(period, 32, rule) for period, rule in product((2, 4), (False, True))],
+    [streaming_diloco(period, *outer) for period, outer in product((16, 32), _GPT_OUTER[1::2])],
+    [powersgd(rank) for rank in (2, 4, 8, 16)],
+    [streaming(tolerance=3), *(streaming(compress="low_rank", share=1 / n) for n in (4, 8, 16))],
 )
 _HALF_AS_LONG = [[each.longer(0.5) for each in tried] for tried in _IMAGES]
 TRIALS: dict[str, Sequence[Sequence[Contender]]] = {
-    "gpt": _GPT,
-    FOUR_NODES: _GPT,
+    "gpt": _on_gpt((8, 32), (2, 32), (4, 8), (4, 32), (16, 32)),
+    FOUR_NODES: _on_gpt((16, 32), (4, 8), (4, 32), (8, 32), (8, 64)),
     "resnet": _HALF_AS_LONG,
     "vit": _HALF_AS_LONG,
 }

@@ -194,7 +194,7 @@ class PrefixedJob:
             monitor.log.mean_advice = f"add --total-steps to consensus-opt run, or {ADVICE}"
             return
         optimizer.total_steps = self.options.total_steps
-        if optimizer.workers.has_rounds:
+        if optimizer.workers.has_rounds or optimizer.method.auto is not None:
             self.training.follow(optimizer, names_saved_model=names_saved_model)
 
     def sinks(self, number: int = 0) -> list[Sink]:

@@ -11,7 +11,7 @@ from consensus_opt.methods.timing import PostLocal
 from consensus_opt.topology.graphs import Undirected
 
 
-def streamed_pull(average: Average, compress: str | None) -> float:
+def pull_of(average: Average, compress: str | None) -> float:
     """Return the default pull of a streamed round."""
     if isinstance(average, AllReduce):
         return tuning.PULL

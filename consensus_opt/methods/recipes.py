@@ -13,9 +13,8 @@ from typing_extensions import Unpack
 from consensus_opt._log import warn
 from consensus_opt.deprecation import moved
 from consensus_opt.errors import integer, not_negative
-from consensus_opt.methods import tuning
+from consensus_opt.methods import _streamed, tuning
 from consensus_opt.methods._auto import MAX_GAP, Auto
-from consensus_opt.methods._streamed import streamed_pull, with_long_rounds
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -129,7 +128,7 @@ def controlled_streaming(
         parts = replace(parts, delay=1)
     method = replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
     round_trip = integer(round_trip, "round_trip", "controlled_streaming(round_trip=4)")
-    return method if round_trip == 1 else with_long_rounds(method, round_trip)
+    return method if round_trip == 1 else _streamed.with_long_rounds(method, round_trip)
 
 
 def quantized_gradients(
@@ -172,7 +171,7 @@ def streaming(
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
-    pull = streamed_pull(average, compress) if pull is tuning.PULL else pull  # unless given
+    pull = _streamed.pull_of(average, compress) if pull is tuning.PULL else pull  # unless given
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)
     return Method(
         average=average, overlap=True, compress=compress, parts=parts, translate=translate
@@ -332,7 +331,7 @@ def dppf(
         return Method(Every(period), average, force, Fixed(exchanges), **options)
     streamed: Options = {"overlap": True, "compress": "1bit", **options}
     # Signs carry 2 / pi of a difference, so a pull of 1.5 restores the paper's strengths.
-    pull = streamed_pull(average, "1bit") if streamed["compress"] == "1bit" else 1.0
+    pull = _streamed.pull_of(average, "1bit") if streamed["compress"] == "1bit" else 1.0
     parts = Parts(integer(period, "period", "dppf(period=4)"), pull)
     return Method(Every(1), average, force, Fixed(exchanges), parts=parts, **streamed)
 

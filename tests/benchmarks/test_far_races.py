@@ -56,7 +56,7 @@ def test_the_package_accepts_the_settings_of_our_contenders() -> None:
     ours = [job for job in (*far_rivals.trials(), *untuned) if job.method.startswith("controlled")]
     methods = {job.flags: method_from_json(jobs.settings(job)) for job in ours}
     assert not methods[far_rivals.streaming().flags].exact_mean
-    assert methods[far_rivals.streaming(share=1 / 8).flags].control.share == 1 / 8
+    assert methods[far_rivals.streaming(tolerance=3).flags].control.tolerance == 3
 
 
 def test_a_slower_link_chooses_fewer_bytes_and_more_steps(runs: list[Run]) -> None:

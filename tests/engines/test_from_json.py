@@ -56,6 +56,7 @@ PAIRS = {
 }
 METHODS = [
     *PAIRS.values(),
+    *(co.auto(max_gap=0.1, link=30), co.controlled_streaming(max_bytes="link", min_share=0.25)),
     *(co.controlled_streaming(max_bytes=10**6, topology="star"), co.streaming(), co.post_local(9)),
     *(co.dsgd_ac(FromMatrix(MATRIX), 0.1), co.lsgd(pull=Linear(0.5)), co.mgrawa(pull=LrPower(0.1))),
     *map(co.gossip_sgd, ("complete", "exponential", "one_peer_exponential", "base3")),

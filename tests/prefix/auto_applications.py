@@ -250,6 +250,22 @@ def frameworks() -> None:
         trainer.fit(model := Classifier(), torch.utils.data.DataLoader(range(32)))
         assert len(set(map(tuple, gathered(weights(model))))) == 1
 
+        # These two have a method of their own, to which the prefix yields.
+        from consensus_opt.integrations.huggingface import ConsensusTrainer
+        from consensus_opt.integrations.lightning import ConsensusStrategy
+
+        for name, resume in ("our Trainer", None), ("ours resumes", str(FOLDER / "checkpoint-14")):
+            case(name, rank)
+            model = Classifier()
+            ours = ConsensusTrainer(model, arguments, train_dataset=samples, method="auto(link=15)")
+            ours.train(resume)
+            assert len(set(map(tuple, gathered(weights(model))))) == 1
+        case("our strategy", rank)
+        strategy = ConsensusStrategy("auto(link=15)")
+        trainer = lightning.Trainer(devices=2, strategy=strategy, max_epochs=1, **quiet)
+        trainer.fit(model := Classifier(), torch.utils.data.DataLoader(range(32)))
+        assert len(set(map(tuple, gathered(weights(model))))) == 1
+
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
 
 

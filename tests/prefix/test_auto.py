@@ -56,4 +56,7 @@ def test_trainer_and_lightning(tmp_path: Path) -> None:
     for name, last_step in ("Trainer", 24), ("Lightning", 16):
         assert choices(said[name]) == ["controlled_streaming"]
         assert f"Step {last_step} averages the workers" in said[name]
-    assert "It keeps controlled_streaming(" in said["Trainer resumes"]
+    for name in "our Trainer", "our strategy":
+        assert choices(said[name]) == ["controlled_streaming"]
+    for name in "Trainer resumes", "ours resumes":
+        assert "It keeps controlled_streaming(" in said[name]

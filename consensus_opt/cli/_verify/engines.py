@@ -214,6 +214,6 @@ def _fit(job: VerifyJob, model: nn.Module, optimizer: Any, task: Task) -> None:
         scaler.update()
     with torch.no_grad():
         model(task.steps, 0)
-    if not task.method.keeps_workers_identical:
+    if task.may_take_local_steps:
         # Leave no round in flight. Horovod's optimizer gives this method another meaning.
         ConsensusOptimizer.synchronize(optimizer)

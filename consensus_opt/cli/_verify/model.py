@@ -61,6 +61,11 @@ class Task:
     has_unequal_data: bool = False
 
     @property
+    def may_take_local_steps(self) -> bool:
+        """Whether the workers may differ at the end."""
+        return not self.method.keeps_workers_identical or self.method.auto is not None
+
+    @property
     def sizes(self) -> list[int]:
         """The number of values in each layer."""
         return [math.prod(shape) for shape in self.shapes]

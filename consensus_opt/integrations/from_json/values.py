@@ -20,6 +20,7 @@ import torch
 
 from consensus_opt import topology as graphs
 from consensus_opt.methods import Method, averaging, control, schedules, timing
+from consensus_opt.methods._auto import Auto, Decision
 from consensus_opt.methods.consensus_distance import Sketch
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.method import POLICIES
@@ -51,7 +52,7 @@ TYPES: dict[str, list[type]] = {
     "AnyTopology": _TOPOLOGIES,
     "OuterOptimizer": _classes(torch.optim, lambda each: torch.optim.Optimizer in each.__mro__[1:]),
     "Sink": [JsonLines, TensorBoard],
-    **{each.__name__: [each] for each in (Force, Outer, Parts, Sketch)},
+    **{each.__name__: [each] for each in (Auto, Decision, Force, Outer, Parts, Sketch)},
 }
 """For each name in an annotation, the classes that ``"type"`` may name."""
 

@@ -45,10 +45,10 @@ def with_fault(fault: str, *options: str) -> str:
 @pytest.mark.parametrize(
     ("launcher", "ranks", "names", "passed", "not_run"),
     [
-        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 13, 5),
-        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 8, 0, marks=pytest.mark.deepspeed),
-        pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 6, 1, marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 7, 2, marks=pytest.mark.horovod),
+        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 15, 6),
+        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 9, 0, marks=pytest.mark.deepspeed),
+        pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 7, 1, marks=pytest.mark.mpi),
+        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 8, 2, marks=pytest.mark.horovod),
     ],
     ids=["torchrun", "deepspeed", "mpirun", "horovodrun"],
 )

@@ -118,7 +118,7 @@ def test_a_job_that_has_had_an_exact_all_reduce_first_looks_at_its_data(log: Any
 def test_steps_that_overflow_are_left_out_of_the_cosine() -> None:
     found = Heterogeneity()
     for step in range(12):
-        found.add(np.eye(2, 32) * (np.inf if step % 3 == 0 else 1) + 0.1)
+        found.add(np.eye(2, 32) + (np.inf if step % 3 == 0 else 0.1))
     assert (found.steps, found.cosine) == (8, 1.0)
 
 
