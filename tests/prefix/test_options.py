@@ -33,7 +33,7 @@ def test_a_method_is_a_name_or_a_call(text: str, method: co.Method) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("dpff", '--method names "dpff" (did you mean "dppf"?); known are controlled_streaming'),
+        ("dpff", '--method names "dpff" (did you mean "dppf"?); known are auto, contr'),
         ("dpff(4)", 'write for example --method "dppf"'),
         ("", "known are"),
         ("dppf(period=0)", "--method has period=0"),

@@ -1,0 +1,55 @@
+"""The study of ``auto()``: its runs, and what the stored ones say of its rule."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+
+from benchmarks.auto import clock, skew
+from benchmarks.common import store
+from benchmarks.common.launchers import ROOT
+from benchmarks.quality import rows, runs, tables
+from benchmarks.real_size import jobs
+from consensus_opt.methods._auto import MAX_GAP
+from consensus_opt.rounds.monitoring.heterogeneity import THRESHOLD
+
+RESULTS = ROOT / "benchmarks" / "results"
+RUNS = store.read(RESULTS / "auto.json")
+
+
+@pytest.mark.slow
+def test_text_by_source_has_a_higher_cosine_than_mixed_text() -> None:
+    by_source, mixed = (skew.measure(skew.Cell(skew.SOURCES, 2, own), steps=12) for own in (1, 0))
+    assert min(by_source["cosines"]) > 0.2 > max(mixed["cosines"])
+    assert math.isfinite(by_source["streamed"]["loss"])
+
+
+def test_streaming_has_kept_the_loss_of_all_data_below_the_threshold() -> None:
+    for cell in (*skew.CHOOSING, *skew.JUDGING):
+        (run,) = store.select(RUNS, **cell._asdict())
+        gap = run["streamed"]["loss"] - run["exact"]["loss"]
+        assert gap <= MAX_GAP or min(run["cosines"]) > THRESHOLD, cell
+
+
+def test_auto_has_kept_the_loss_of_all_small_tasks() -> None:
+    stored = store.read(RESULTS / "quality.json")
+    for task, workers, *_ in rows.AUTO_ROWS:
+        pairs = tables.paired(stored, rows.SEEDS, task, workers, runs.AUTO, real=False)
+        assert max(tables.gaps(pairs, "loss")) <= MAX_GAP, task
+
+
+def test_the_timed_jobs_are_the_baselines_script_behind_the_prefix(tmp_path: Path) -> None:
+    job = clock.WHOLE[0]
+    for line in jobs.commands(job, tmp_path, tmp_path):
+        assert line.startswith("consensus-opt run --method 'auto(link=30)' -- torchrun ")
+        assert "--baseline" in line
+
+
+def test_the_page_has_the_tables_of_the_stored_runs() -> None:
+    page = (ROOT / "docs" / "results.md").read_text()
+    whole = store.select(RUNS, launcher="torchrun")
+    losses = clock.losses(whole, store.read(RESULTS / "real_size.json"))
+    for table in skew.table(RUNS), clock.times(RUNS), losses:
+        assert f"\n\n{table}\n\n" in page
