@@ -58,8 +58,8 @@ def kind_by_name(name: str) -> str:
 def examine(optimizer: Any, workers: int) -> tuple[str, str]:
     """Return the kind of an optimizer, and the risk of local steps with it.
 
-    A subclass that inherits its step counts as its base. A wrapper around SGD may rescale the
-    gradients, as LARC does, so the benchmarks vouch only for SGD without one.
+    A subclass that inherits its step counts as its base. A trust ratio that neither names nor
+    settings reveal is found later, in the first updates.
     """
     names = []
     for each in type(optimizer).__mro__:
@@ -67,12 +67,8 @@ def examine(optimizer: Any, workers: int) -> tuple[str, str]:
         if _has_own_step(each):
             break
     name = next(filter(_VOUCHED.fullmatch, names), names[0])
-    kind = kind_by_name(name)
-    has_trust_ratio = TrustRatio(optimizer).is_found
-    if has_trust_ratio:
-        return kind, "trust ratio"
-    may_be_wrapped = kind == "SGD" and has_trust_ratio is None
-    return kind, "optimizer" if may_be_wrapped else risk_by_name(name, workers)
+    risk = "trust ratio" if TrustRatio(optimizer).is_found else risk_by_name(name, workers)
+    return kind_by_name(name), risk
 
 
 def _has_own_step(kind: type) -> bool:

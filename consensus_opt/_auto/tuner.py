@@ -129,6 +129,8 @@ class Tuner:
         x = context.participants(keeper.state.moved).x
         params = x.numel // context.transport.size if context.transport.batch else x.numel
         own = shared.members[self._number]
+        if isinstance(keeper, GradientSteps) and keeper.trust_ratio and keeper.trust_ratio.is_found:
+            own = own._replace(risk="trust ratio")
         shared.members[self._number] = own._replace(params=params, step=shared.steps)
         waited = keeper.monitor.log.waited - self._waited
         self._waited += waited

@@ -6,6 +6,7 @@ that the plain library leaves alone, and no step makes a collective call of its 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,7 +26,9 @@ from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.extensions._trust_ratio import TrustRatio
 from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.extensions.measured_translation import sample_gradients
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import idle_settings
 from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
@@ -85,6 +88,8 @@ class GradientSteps(Keeper):
 
     has_local_steps = False
     _follows_change = False  # whether the next step is the first after another method
+    trust_ratio: TrustRatio | None = None
+    """Under ``auto()``, it examines the first updates for the trust ratio of LARS."""
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
@@ -276,10 +281,15 @@ class GradientSteps(Keeper):
             self._end_start()
             self.monitor.start_log(context, self.state, self._advice())
             idle_settings.check_workers(context)
+            if context.method.auto is not None and context.transport.size > 1:
+                self.trust_ratio = TrustRatio(context.engine.base_optimizer)
         self.route.before_update()
         if context.transport.batch:
             self._average_stacked()
         self.exchange.checker.before_update()
+        if self.trust_ratio is not None and self.trust_ratio.is_found is None:
+            note = partial(self.trust_ratio.note_gradients, context.transport.batch)
+            sample_gradients(step, note)
 
     def _end_start(self) -> None:
         """Undo the broadcast outside of DDP, if no constructor has told what lies there."""
@@ -310,6 +320,8 @@ class GradientSteps(Keeper):
     @without_autocast()
     def after_update(self, step: Step) -> None:
         """Count the step, and record what its backward passes have sent."""
+        if self.trust_ratio is not None and self.trust_ratio.is_found is None:
+            self.trust_ratio.judge(rate=1.0)
         self._mark_moved()
         self.skip_step()
         self.exchange.checker.step = self.state.clock + 1

@@ -104,6 +104,16 @@ def _ddp_rank(rank: int) -> None:
     larc = LARC(torch.optim.SGD(model.parameters(), 0.1))
     assert set(fit(model, stepping(larc), rank, range(14))) == {"="}
 
+    case("a nameless trust ratio", rank)
+    model, _ = start()
+    scaled = Scaled(torch.optim.SGD(model.parameters(), 0.1, 0.9))
+    assert set(fit(model, stepping(scaled), rank, range(14))) == {"="}
+
+    case("SGD in a trainer", rank)
+    model, _ = start()
+    trainer = Holder(torch.optim.SGD(model.parameters(), 0.1, 0.9))
+    assert fit(model, stepping(trainer), rank, range(14)).endswith("x")
+
     case("join", rank)
     model, optimizer = start()
     with model.join():
@@ -112,14 +122,31 @@ def _ddp_rank(rank: int) -> None:
     assert len(set(map(tuple, gathered(weights(model))))) == 1
 
 
-class LARC:
-    """Like Apex's, it is no ``Optimizer``, and calls the step of the one inside it."""
+class Holder:
+    """Like a script's trainer, it is no ``Optimizer``, and calls the step of the one inside it."""
 
     def __init__(self, optimizer: Any) -> None:
         self.optim = optimizer
         self.zero_grad = optimizer.zero_grad
 
     def step(self) -> None:
+        self.optim.step()
+
+
+class LARC(Holder):
+    """Its name tells what it is."""
+
+
+class Scaled(Holder):
+    """Only its updates tell that it is LARC."""
+
+    def __init__(self, optimizer: Any, eta: float = 0.02) -> None:
+        super().__init__(optimizer)
+        self.eta = eta
+
+    def step(self) -> None:
+        for each in self.optim.param_groups[0]["params"]:
+            each.grad *= self.eta * each.detach().norm() / each.grad.norm()
         self.optim.step()
 
 

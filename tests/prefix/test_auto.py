@@ -31,7 +31,9 @@ def assert_whole_job_and_resume(said: dict[str, str]) -> None:
 def test_ddp(tmp_path: Path) -> None:
     said = lines_of(output_of(*AUTO, *PYTHON, "ddp", tmp_path))
     assert_whole_job_and_resume(said)
-    assert "with LARS: --method 'auto(max_gap=0.5)' would save" in said["LARC"]
+    for name in "LARC", "a nameless trust ratio":
+        assert "with LARS: --method 'auto(max_gap=0.5)' would save" in said[name]
+    assert choices(said["SGD in a trainer"]) == ["controlled_streaming"]
     assert "falls back on quantized gradients" in said["join"]
 
 

@@ -51,9 +51,11 @@ class MeasuredTranslation(Translation):
             self._trust_ratio = TrustRatio(context.engine.base_optimizer)
         if self._measures(context, state):
             where = context.engine.optimizer, context.transport.batch
-            _sample(step, partial(self._linearity.note_gradients, *where, state.clock == 1))
+            note = partial(self._linearity.note_gradients, *where, state.clock == 1)
+            sample_gradients(step, note)
         if self._trust_ratio is not None and self._trust_ratio.is_found is None:
-            _sample(step, partial(self._trust_ratio.note_gradients, context.transport.batch))
+            note = partial(self._trust_ratio.note_gradients, context.transport.batch)
+            sample_gradients(step, note)
         super().before_update(context, state, step)
 
     def after_update(self, context: Context, state: State, step: Step) -> Changes:
@@ -111,7 +113,7 @@ def alpha_cap(step: int) -> float:
     return min(tuning.MAX_BETA2, 1 - 1 / step)
 
 
-def _sample(step: Step, note: Callable[[], None]) -> None:
+def sample_gradients(step: Step, note: Callable[[], None]) -> None:
     """Note the gradients now, and again if a closure computes them."""
     note()
     if not (step.has_gradients or step.is_compiled):

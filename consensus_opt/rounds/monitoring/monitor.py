@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.util import Finalize
 
+import torch
+
 from consensus_opt.backends._route import Route
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.methods.steering_state import Reading
@@ -135,7 +137,7 @@ class Monitor:
             return
         batch = context.transport.batch
         found = {name: p.grad for name, p in context.inventory.shared().items()}
-        dense = {name: g for name, g in found.items() if g is not None and not g.is_sparse}
+        dense = {n: g for n, g in found.items() if g is not None and g.layout == torch.strided}
         if all(each is None for each in found.values()):  # ZeRO keeps them elsewhere
             dense = {str(i): g for i, g in enumerate(route.gradients(context.engine.parameters()))}
         flat = {name: in_memory_order(g, batch).reshape(*batch, -1) for name, g in dense.items()}
