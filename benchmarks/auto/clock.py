@@ -11,7 +11,7 @@ from typing import NamedTuple
 from benchmarks import network
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
-from benchmarks.real_size import jobs, measures
+from benchmarks.real_size import jobs, measures, turns
 from benchmarks.real_size.jobs import TASKS, Job
 
 AUTO, DDP = "auto", ""
@@ -36,7 +36,7 @@ WHOLE = [
 
 
 class Heat(NamedTuple):
-    """The jobs of one task behind one link, which take turns on the cores."""
+    """The jobs of one task behind one link, whose times are compared."""
 
     task: str
     link: float
@@ -59,11 +59,17 @@ def paces(runs: Sequence[Run], task: str, processor: str) -> list[Run]:
 
 
 def run(heat: Heat, alone: Run, cache: Path) -> list[Run]:
-    """Run the jobs of a heat, on idle cores; `alone` is the run of `pace`."""
+    """Run the jobs of a heat, on idle cores; `alone` is the run of `pace`.
+
+    A turn ends while its job computes. If each step with 4 bits took a turn, `auto` would count
+    the other jobs' turns as its own step, so such jobs run one after another.
+    """
     seconds = heat.link * measures.step_seconds(alone)
     mbit = round(8e-6 * network.bandwidth_for(4 * TASKS[heat.task].parameters, seconds), 2)
     timed = [replace(SHORTENED[heat.task], mbit=mbit, prefix=each) for each in heat.methods]
-    return [each | {"link": heat.link} for each in jobs.run_in_turns(timed, cache)]
+    groups = [[job] for job in timed] if seconds / 8 > turns.TURN else [timed]
+    found = (each for group in groups for each in jobs.run_in_turns(group, cache))
+    return [each | {"link": heat.link} for each in found]
 
 
 def choices(run: Run) -> str:
