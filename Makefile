@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL:
 .PHONY: run test test-all test-long test-setup check lint format bench gpu docs site reference dist engines newest oldest previous clean help
 
-run: $(STAMPS)/demo $(STAMPS)/kernels ## train a small GPT behind a slow link, with DDP and with both methods (3 minutes)
+run: $(STAMPS)/demo $(STAMPS)/kernels ## train an unedited script behind a slow link, plain and with auto (3 minutes)
 	@$(IN_ENV) python -m benchmarks.demo $(ARGS)
 
 test: test-setup ## lint, and the quick tests under every launcher (5 minutes)

@@ -5,22 +5,24 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks import network
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
-from benchmarks.real_size import jobs, measures, turns
+from benchmarks.real_size import jobs, measures
 from benchmarks.real_size.jobs import TASKS, Job
 
 AUTO, DDP = "auto", ""
 _QUANTIZED = "quantized_gradients()"
 _STREAMING = "controlled_streaming(exact_mean=False, max_exchanges=0)"
+_TOLERANT = "controlled_streaming(exact_mean=False, tolerance=3)"
 _LOW_RANK = 'controlled_streaming(compress="low_rank", max_bytes="link", exact_mean=False)'
 _NAMED = {0.5: [DDP], 3: [_STREAMING], 30: [_STREAMING], 300: [_LOW_RANK]}
 """For each link, the named method that was fastest among those that kept the loss."""
-_FURTHER = {0.5: [_QUANTIZED], 3: [_QUANTIZED], 30: [_LOW_RANK], 300: []}
+_FURTHER = {0.5: [_QUANTIZED], 3: [_QUANTIZED], 30: [_LOW_RANK, _TOLERANT], 300: []}
 """Only the GPT is cheap enough for the runners-up."""
 SHORTENED = {
     "gpt": Job("gpt", "torchrun", "fp32", 0, length=0.25),
@@ -30,7 +32,7 @@ SHORTENED = {
 """Their first epoch holds the start of `auto`, and is left out of the times."""
 WHOLE = [
     Job(task, "torchrun", "fp32", 0, prefix=f"auto(link={link})")
-    for task, link in (("gpt", 30), ("gpt", 300), ("vit", 300), ("vit", 30))
+    for task, link in product(SHORTENED, (30, 300))
 ]
 """These give the losses. They are not timed, so their link is given."""
 
@@ -59,17 +61,11 @@ def paces(runs: Sequence[Run], task: str, processor: str) -> list[Run]:
 
 
 def run(heat: Heat, alone: Run, cache: Path) -> list[Run]:
-    """Run the jobs of a heat, on idle cores; `alone` is the run of `pace`.
-
-    A turn ends while its job computes. If each step with 4 bits took a turn, `auto` would count
-    the other jobs' turns as its own step, so such jobs run one after another.
-    """
+    """Run the jobs of a heat, on idle cores; `alone` is the run of `pace`."""
     seconds = heat.link * measures.step_seconds(alone)
     mbit = round(8e-6 * network.bandwidth_for(4 * TASKS[heat.task].parameters, seconds), 2)
     timed = [replace(SHORTENED[heat.task], mbit=mbit, prefix=each) for each in heat.methods]
-    groups = [[job] for job in timed] if seconds / 8 > turns.TURN else [timed]
-    found = (each for group in groups for each in jobs.run_in_turns(group, cache))
-    return [each | {"link": heat.link} for each in found]
+    return [each | {"link": heat.link} for each in jobs.run_in_turns(timed, cache)]
 
 
 def choices(run: Run) -> str:

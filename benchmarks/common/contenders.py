@@ -1,4 +1,4 @@
-"""DDP, its fp16 hook, and the two recommended methods, each as one rank trains with it."""
+"""DDP and controlled streaming, each as one rank trains with it."""
 
 from __future__ import annotations
 
@@ -7,19 +7,14 @@ from collections.abc import Iterator
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.common.store import Run
 from benchmarks.common.tasks import Task, loss
-from consensus_opt import ConsensusOptimizer, RoundRecord, controlled_streaming, quantized_gradients
+from consensus_opt import ConsensusOptimizer, RoundRecord, controlled_streaming
 
-DDP, FP16 = "DDP", "fp16 hook"
-QUANTIZED, STREAMING = "quantized_gradients()", "controlled_streaming()"
-METHODS = {QUANTIZED: quantized_gradients, STREAMING: controlled_streaming}
-CONTENDERS = (DDP, FP16, *METHODS)
-ALONE = "no network"
+DDP, STREAMING = "DDP", "controlled_streaming()"
 BUCKETS = 12
 """DDP's 25 MB are a twelfth of distilgpt2. Small models get the same share, so DDP overlaps."""
 
@@ -27,7 +22,7 @@ BUCKETS = 12
 class Training:
     """One rank's training of a task by a contender; constructing it is a collective call.
 
-    Each rank is a node. `options` are the arguments of one of our methods.
+    Each rank is a node. `options` are the arguments of streaming.
     """
 
     def __init__(self, name: str, task: Task, seed: int, **options: float) -> None:
@@ -37,13 +32,11 @@ class Training:
         self.batches = ((x[rank], y[rank]) for x, y in task.batches(seed, size))
         self.optimizer = task.optimizer(self.model.parameters())
         self.records: list[RoundRecord] = []
-        if name in (DDP, FP16):
+        if name == DDP:
             self.network = _overlapping_ddp(self.model)
-        if name == FP16:
-            self.network.register_comm_hook(None, fp16_compress_hook)
-        if name in METHODS:
+        else:
             self.network = DistributedDataParallel(self.model)
-            method = METHODS[name](**options)
+            method = controlled_streaming(**options)
             self.optimizer = ConsensusOptimizer(
                 self.optimizer, method, model=self.network, telemetry=self.records.append
             )

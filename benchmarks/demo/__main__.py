@@ -1,4 +1,4 @@
-"""The command of `make run`. Its ranks are spawned, and cannot import a package's `__main__`."""
+"""The command of `make run`."""
 
 import sys
 

@@ -14,7 +14,7 @@ from torch.nn.functional import mse_loss
 
 from benchmarks.common import tasks as common
 from benchmarks.common.models import resnet8
-from benchmarks.demo import comparison as demo
+from benchmarks.demo import train as demo
 from benchmarks.quality import data, models
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.training import Inner, Single, Training, constant, fit, linear

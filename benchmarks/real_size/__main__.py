@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from collections.abc import Sequence
 from importlib.util import find_spec
-from itertools import product
 from pathlib import Path
 
 from benchmarks import network
 from benchmarks.common import store
 from benchmarks.nodes.launch import LAUNCHERS, shell
-from benchmarks.real_size import far_races, jobs, races, report, rivals_report, studies
+from benchmarks.real_size import far_races, far_report, jobs, races, report, studies
 
 _WEIGHTS = (
     "hf download timm/resnet50.tv_in1k model.safetensors\n"
@@ -47,16 +47,18 @@ def run_missing_jobs(options: Namespace) -> None:
             for race in *races.RACES, *races.DUELS:
                 _run_missing_heats(options, race, cache)
         if part == studies.FAR_CLOCK:
-            _run_missing_far_heats(options, cache)
-        for job in studies.PARTS[part]:
+            for course in far_races.COURSES:
+                if course.task in options.tasks:
+                    _run_missing_far_heats(options, course, cache)
+        for job in _jobs_of(part, store.read(options.json)):
             is_wanted = _is_wanted(options, job) and job.method in options.methods
             if is_wanted and not studies.run_of(job, store.read(options.json)):
                 store.extend(options, jobs.run, [(job, cache)], _DONE)
 
 
 def _needs_torchft(options: Namespace) -> bool:
-    tunes_it = studies.FAR_TUNING in options.parts and jobs.TORCHFT in options.methods
-    return tunes_it or studies.FAR_CLOCK in options.parts
+    trains = {studies.FAR_TUNING, studies.FAR_LOSSES} & set(options.parts)
+    return (bool(trains) and jobs.TORCHFT in options.methods) or studies.FAR_CLOCK in options.parts
 
 
 def _run_missing_heats(options: Namespace, race: races.Race, cache: Path) -> None:
@@ -65,18 +67,26 @@ def _run_missing_heats(options: Namespace, race: races.Race, cache: Path) -> Non
         store.extend(options, race.run, [(heat, cache) for heat in heats], _DONE)
 
 
-def _run_missing_far_heats(options: Namespace, cache: Path) -> None:
-    """All courses get their first seed before any gets its second."""
+def _run_missing_far_heats(options: Namespace, course: far_races.Course, cache: Path) -> None:
+    runs = store.read(options.json)
+    if not course.contenders(runs):
+        sys.exit(f"the task {course.task} lacks trials; run --parts {studies.FAR_TUNING} first")
+    if course.timed(runs):
+        return
     processor = jobs.processor()
-    for seed, course in product(far_races.SEEDS, far_races.COURSES):
-        runs = store.read(options.json)
-        if course.task not in options.tasks or course.timed(runs, seed):
-            continue
-        if not course.contenders(runs):
-            sys.exit(f"the task {course.task} lacks trials; run --parts {studies.FAR_TUNING} first")
-        if processor not in course.races(runs, seed):
-            runs = store.extend(options, jobs.run, [(course.pace, cache)], _DONE)
-        _run_missing_heats(options, course.races(runs, seed)[processor], cache)
+    if processor not in course.races(runs):
+        runs = store.extend(options, jobs.run, [(course.pace, cache)], _DONE)
+    _run_missing_heats(options, course.races(runs)[processor], cache)
+
+
+def _jobs_of(part: str, runs: Sequence[store.Run]) -> list[jobs.Job]:
+    """Return the jobs of a part that run one by one. Those of a far link follow its race."""
+    far = [found.race for course in far_races.COURSES if (found := course.timed(runs))]
+    if part == studies.FAR_CLOCK:
+        return [race.job(each) for race in far for each in race.extrapolated]
+    if part == studies.FAR_LOSSES:
+        return [job for race in far for job in race.loss_jobs()]
+    return studies.PARTS[part]
 
 
 def _is_wanted(options: Namespace, job: jobs.Job | races.Race) -> bool:
@@ -91,13 +101,13 @@ def main() -> None:
     add("--tasks", nargs="+", choices=jobs.TASKS, default=list(jobs.TASKS), help="to run")
     add("--launchers", nargs="+", choices=LAUNCHERS, help="to run; all by default")
     add("--methods", nargs="+", choices=_METHODS, default=_METHODS, help="to run outside races")
-    add("--figure", type=Path, default=Path("runs/real_size.png"), help="loss over minutes")
+    add("--figure", type=Path, default=Path("runs/real_size.png"), help="minutes over links")
     options = store.parse(parser)
     if not options.kept:
         run_missing_jobs(options)
     runs = store.read(options.json)
     print(*report.tables(runs), sep="\n\n")
-    rivals_report.draw(options.figure, runs)
+    far_report.draw(options.figure, runs)
 
 
 if __name__ == "__main__":

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from itertools import chain
 
 from benchmarks import network
 from benchmarks.common.store import Run
 from benchmarks.real_size import far_rivals, jobs, measures
 from benchmarks.real_size.jobs import FOUR_NODES, TASKS, Job
 from benchmarks.real_size.races import ALONE, Heat, Race
-from benchmarks.real_size.rivals import TUNING_SEED, Contender
+from benchmarks.real_size.rivals import FP16, FP32, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of
 
 SEEDS = 0, 1
 _BLOCKING = jobs.SPARSELOCO, "PowerSGD"
+_EXTRAPOLATED = "PowerSGD", "fp16"
 _LONGEST = 2
 """No contender takes more than this multiple of the task's steps."""
 _IN_MEMORY = {"gpt": 16, FOUR_NODES: 8, "resnet": 4, "vit": 2}
@@ -24,7 +25,7 @@ _IN_MEMORY = {"gpt": 16, FOUR_NODES: 8, "resnet": 4, "vit": 2}
 
 @dataclass(frozen=True, kw_only=True)
 class FarRace(Race):
-    """A race whose losses come from its own runs, because a method may adapt to the link."""
+    """A race on one seed. Further jobs, which are not timed, give the losses of another."""
 
     course: Course
 
@@ -35,13 +36,20 @@ class FarRace(Race):
     def job(self, contender: Contender) -> Job:
         return replace(super().job(contender), round_trip=self.course.round_trip)
 
-    def run(self, heat: Heat, cache: Path) -> list[Run]:
-        return [run | {"link": self.course.link} for run in super().run(heat, cache)]
+    def loss_job(self, contender: Contender, seed: int) -> Job:
+        """Return the job that gives a loss. Only our methods adapt to the link, and need it."""
+        if contender in far_rivals.OURS:
+            return replace(self.job(contender), seed=seed)
+        return (FP32 if contender == FP16 else contender).job(self.task, seed)
+
+    def loss_jobs(self) -> list[Job]:
+        contenders = [each for each in chain(*self.heats, self.extrapolated) if each != ALONE]
+        return [self.loss_job(each, seed) for seed in SEEDS for each in contenders]
 
 
 @dataclass(frozen=True)
 class Course:
-    """A task behind a link, with one race for each seed.
+    """A task behind a link.
 
     Attributes:
         link: The time of an fp32 all-reduce between two nodes, in steps without a network.
@@ -66,24 +74,29 @@ class Course:
     def contenders(self, runs: Sequence[Run]) -> Heat:
         """Return all contenders, or none unless all trials have run."""
         tuned = [self._tuned(runs, tried) for tried in far_rivals.TRIALS[self.task]]
-        return (ALONE, *tuned, *far_rivals.UNTUNED) if all(tuned) else ()
+        return (ALONE, *far_rivals.OURS, *tuned, FP16) if all(tuned) else ()
 
-    def races(self, runs: Sequence[Run], seed: int) -> dict[str, FarRace]:
-        """Return the race for each processor whose pace is known."""
+    def races(self, runs: Sequence[Run]) -> dict[str, FarRace]:
+        """Return the race for each processor whose pace is known.
+
+        The link alone decides the steps of PowerSGD and fp16, so a few of them are enough.
+        """
         contenders = self.contenders(runs)
+        short = [each for each in contenders if each.method in _EXTRAPOLATED]
+        whole = tuple(each for each in contenders if each not in short)
         size = _IN_MEMORY[self.task]
-        heats = [contenders[first : first + size] for first in range(0, len(contenders), size)]
+        heats = [whole[first : first + size] for first in range(0, len(whole), size)]
         return {
             run["processor"]: FarRace(
-                self.task, "torchrun", self._mbit(run), seed, heats, course=self
+                self.task, "torchrun", self._mbit(run), SEEDS[0], heats, short, course=self
             )
             for run in runs
             if heats and Job.of(run) == self.pace
         }
 
-    def timed(self, runs: Sequence[Run], seed: int) -> measures.Timed | None:
-        """Return the race of a seed with its runs, if some processor has completed it."""
-        return next(measures.timed(runs, [*self.races(runs, seed).values()]), None)
+    def timed(self, runs: Sequence[Run]) -> measures.Timed | None:
+        """Return the race with its runs, if some processor has completed it."""
+        return next(measures.timed(runs, [*self.races(runs).values()]), None)
 
     def best(self, runs: Sequence[Run], tried: Sequence[Contender]) -> Contender | None:
         """Return the trial that should reach fp32's loss first, unless some have not run."""

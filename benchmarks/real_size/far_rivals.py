@@ -1,4 +1,4 @@
-"""The contenders behind far links, and the trials that tune them with equal effort."""
+"""The contenders behind far links, and the trials that tune the rivals with equal effort."""
 
 from __future__ import annotations
 
@@ -29,30 +29,20 @@ def streaming_diloco(period: int, lr: float, momentum: float, mixing: float) -> 
     return Contender(title, jobs.TORCHFT, f"{rounds} {outer}")
 
 
-def streaming(**settings: object) -> Contender:
-    """Return `controlled_streaming` with these arguments. Like the rivals, it has no exact mean."""
-    settings = {"exact_mean": False} | settings
-    arguments = ", ".join(f"{key}={value!r}" for key, value in settings.items())
-    method = "controlled_streaming"
-    return Contender(f"`{method}({arguments})`", method, _flags(**settings))
-
-
 def _flags(**settings: object) -> str:
     return " ".join(f"--set {key}={json.dumps(value)}" for key, value in settings.items())
 
 
-UNTUNED = (
-    streaming(compress="low_rank", max_bytes="link"),
-    streaming(max_bytes="link"),
-    streaming(),
-    streaming(exact_mean=True),
+AUTO = Contender("`auto`", "fp32", prefix="auto")
+LOW_RANK = Contender(
+    'low rank, `max_bytes="link"`',
+    "controlled_streaming",
+    _flags(exact_mean=False, compress="low_rank", max_bytes="link"),
 )
-"""Our contenders that have the same arguments behind every link. They take part in all races."""
+OURS = AUTO, LOW_RANK
+"""They get no trials, and the same arguments behind every link. Like the rivals, they evaluate
+without an exact mean."""
 
-_OURS = [
-    *(streaming(tolerance=each) for each in (2, 3)),
-    *(streaming(compress="low_rank", max_bytes=each) for each in (20_000, 40_000, 80_000, 160_000)),
-]
 _GPT_OUTER = (0.4, 0.9, 0.5), (0.7, 0.5, 0.5), (0.7, 0.5, 0.8), (1.0, 0.0, 0.5)
 _GPT_TORCHFT = [
     *(streaming_diloco(32, *outer) for outer in _GPT_OUTER),
@@ -61,26 +51,33 @@ _GPT_TORCHFT = [
 _GPT_POWERSGD = [*(powersgd(rank) for rank in (2, 4, 8, 16, 32)), powersgd(16, start=12)]
 
 
-def _on_gpt(first: tuple[int, int], *others: tuple[int, int]) -> Sequence[Sequence[Contender]]:
-    """SparseLoCo's first message tries both rules, and the others take the better one."""
+def _sparseloco_trials(first: tuple[int, int], *others: tuple[int, int]) -> list[Contender]:
+    """The first message tries both rules, and the others take the better one."""
     messages = [sparseloco(*each, over_senders=True) for each in (first, *others)]
-    return [sparseloco(*first, over_senders=False), *messages], _GPT_TORCHFT, _GPT_POWERSGD, _OURS
+    return [sparseloco(*first, over_senders=False), *messages]
 
 
 _IMAGES = (
     [sparseloco(period, 32, rule) for period, rule in product((2, 4), (False, True))],
     [streaming_diloco(period, *outer) for period, outer in product((16, 32), _GPT_OUTER[1::2])],
     [powersgd(rank) for rank in (2, 4, 8, 16)],
-    [streaming(tolerance=3), *(streaming(compress="low_rank", share=1 / n) for n in (4, 8, 16))],
 )
 _HALF_AS_LONG = [[each.longer(0.5) for each in tried] for tried in _IMAGES]
 TRIALS: dict[str, Sequence[Sequence[Contender]]] = {
-    "gpt": _on_gpt((8, 32), (2, 32), (4, 8), (4, 32), (16, 32)),
-    FOUR_NODES: _on_gpt((16, 32), (4, 8), (4, 32), (8, 32), (8, 64)),
+    "gpt": (
+        _sparseloco_trials((8, 32), (2, 32), (4, 8), (4, 32), (16, 32)),
+        _GPT_TORCHFT,
+        _GPT_POWERSGD,
+    ),
+    FOUR_NODES: (
+        _sparseloco_trials((16, 32), (4, 32), (8, 32)),
+        [streaming_diloco(period, *outer) for period, outer in product((16, 32), _GPT_OUTER[:2])],
+        _GPT_POWERSGD[:4],
+    ),
     "resnet": _HALF_AS_LONG,
     "vit": _HALF_AS_LONG,
 }
-"""For each task, the trials of each tuned contender. All contenders have the same number."""
+"""For each task, the trials of SparseLoCo, torchft and PowerSGD. All have the same number."""
 
 
 def trials() -> Iterator[Job]:

@@ -82,4 +82,5 @@ def _options(found: Timed, launcher: str) -> list[Option]:
     cluster = Cluster(
         task.nodes, 1, found.bandwidth, _LATENCY, engine, is_sharded=is_sharded, on_cpus=True
     )
-    return estimate(cluster, task.parameters, step_seconds(found.runs[ALONE]), task.optimizer)
+    options = estimate(cluster, task.parameters, step_seconds(found.runs[ALONE]), task.optimizer)
+    return [each for each in options if not each.never_blocks]

@@ -64,6 +64,7 @@ class Race:
             mbit=self.mbit,
             flags=contender.flags,
             length=0.025 if is_short else round(self.length * contender.length, 3),
+            prefix=contender.prefix,
         )
 
     def _launcher(self, contender: Contender) -> str:

@@ -22,6 +22,7 @@ class Contender:
     method: str
     flags: str = ""
     length: float = 1
+    prefix: str = ""
 
     def job(self, task: str, seed: int) -> Job:
         """Return the job that gives its loss, which does not depend on the link.
@@ -32,7 +33,8 @@ class Contender:
             task = jobs.on_two_nodes(task)
         launcher = jobs.SIMULATED if task == EIGHT_NODES else "torchrun"
         nodes = TASKS[task].nodes
-        return Job(task, launcher, self.method, seed, nodes, flags=self.flags, length=self.length)
+        job = Job(task, launcher, self.method, seed, nodes, flags=self.flags, length=self.length)
+        return replace(job, prefix=self.prefix)
 
     def longer(self, length: float) -> Contender:
         return replace(self, length=length)

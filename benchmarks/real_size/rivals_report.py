@@ -1,13 +1,10 @@
-"""The tables and the figure that compare our methods with tuned rivals."""
+"""The tables that compare our methods with tuned rivals near link 10."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from functools import partial
-from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
@@ -17,16 +14,6 @@ from benchmarks.real_size.measures import Timed, timed
 from benchmarks.real_size.races import ALONE, DUELS, ON_FASTER_LINK
 from benchmarks.real_size.rivals import FP32, NEVER_BLOCKING, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
-
-_COLOURS = {
-    "fp32": "#4c4c4c",
-    "fp16": "#a6a6a6",
-    "PowerSGD": "#cc79a7",
-    "local_sgd": "#009e73",
-    "diloco": "#56b4e9",
-    "quantized_gradients": "#e69f00",
-    "controlled_streaming": "#0072b2",
-}
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
@@ -144,39 +131,3 @@ def _minutes_to_loss(runs: Sequence[Run], found: Timed, contender: Contender) ->
 def _name(contender: Contender) -> str:
     """Return its title without a rival's settings."""
     return contender.title if contender in rivals.OURS else contender.title.partition(",")[0]
-
-
-def draw(path: Path, runs: Sequence[Run]) -> None:
-    """Draw the validation loss over minutes, for each race of whole jobs that has a tuned rival."""
-    panels = [
-        partial(_panel, runs, found)
-        for found in timed(runs)
-        if found.race.length == 1 and found.runs.keys() & rivals.TUNED[found.race.task]
-    ]
-    if panels:
-        report.figure(path, panels, columns=1 if len(panels) % 2 else 2)
-
-
-def _panel(runs: Sequence[Run], found: Timed, axes: Any) -> None:
-    """The epochs of a job are spread evenly over the time that the table gives it."""
-    race = found.race
-    for contender, own in found.runs.items():
-        is_short = contender in race.extrapolated
-        whole = run_of(FP32.job(race.task, race.seed), runs) if is_short else own
-        if whole is None or contender == ALONE:
-            continue
-        values = whole["val_loss"]
-        epoch = found.seconds(contender) / len(values) / 60
-        minutes = [epoch * (number + 1) for number in range(len(values))]
-        line = ".--"
-        if contender in rivals.OURS:
-            line = "s:" if contender.flags else "o-"
-        label = _name(contender).strip("`")
-        axes.plot(minutes, values, line, color=_COLOURS[contender.method], label=label)
-    if baseline := run_of(FP32.job(race.task, race.seed), runs):
-        axes.axhline(baseline["val_loss"][-1], color=_COLOURS["fp32"], linewidth=0.6)
-    labels = {"xlabel": "estimated minutes", "ylabel": "validation loss after each quarter"}
-    report.style(axes, race.title, xscale="log", **labels)
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.xaxis.set_minor_formatter(lambda x, _: f"{x:g}" if f"{x:e}"[0] in "25" else "")
-    axes.legend(frameon=False, fontsize=8, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.2))

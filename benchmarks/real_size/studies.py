@@ -41,8 +41,8 @@ def dppf() -> Iterator[Job]:
 CLOCK = "clock"
 """This part also has the races. Later parts use their losses."""
 FAR_TUNING = "far-tuning"
-FAR_CLOCK = "far-clock"
-"""This part has only races, whose contenders follow from the trials of `FAR_TUNING`."""
+FAR_CLOCK, FAR_LOSSES = "far-clock", "far-losses"
+"""The jobs of these parts follow from the trials of `FAR_TUNING`."""
 PARTS = {
     "scatter": [*rivals.noise()],
     "tuning": [*tuning(), *rivals.trials(), *rivals.step_trials()],
@@ -52,24 +52,22 @@ PARTS = {
     "dppf": [*dppf()],
     FAR_TUNING: [*far_rivals.trials()],
     FAR_CLOCK: [],
+    FAR_LOSSES: [],
 }
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
-    """Return the run of a job. For one that is not timed, any run of the same training will do.
-
-    Runs behind a far link are the exception, because a method may adapt to that link.
-    """
+    """Return the run of a job. For one that is not timed, any run of the same training will do."""
     if job.mbit != FAST:
         return next((run for run in runs if Job.of(run) == job), None)
     alike = select(runs, task=job.task, method=job.method, seed=job.seed, length=job.length)
-    alike = [run for run in alike if "link" not in run and run.get("prefix", "") == job.prefix]
+    alike = [run for run in alike if run.get("prefix", "") == job.prefix]
     return next((run for run in alike if _training(run["flags"]) == _training(job.flags)), None)
 
 
 def _training(flags: str) -> list[str]:
     """Return the flags that change the training."""
-    return flags.replace(rivals.ESTIMATED.flags, "").split()
+    return flags.replace(rivals.ESTIMATED.flags, "").replace("--buckets 1", "").split()
 
 
 def runs_of(jobs: Iterable[Job], runs: Sequence[Run]) -> list[Run]:

@@ -83,6 +83,8 @@ def after_survey(auto: Auto, findings: Findings) -> Outcome:
         present = _named(_decide(auto, findings, risk, trust), before.name)
         if present is not None and present.is_loose:
             trust = rounded(min(trust, present.counted_gap / auto.max_gap) / 2)
+        elif present is not None and present.never_blocks:
+            risk = worst(risk, "overlap")
         else:
             risk = worst(risk, "distance")
     verdict = _decide(auto, findings, risk, trust)

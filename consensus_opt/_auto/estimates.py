@@ -65,6 +65,9 @@ QUANTIZED_BYTES = row_bytes(4) / BLOCK
 """Of a gradient's value in 4 bits, with its share of a block's scale, but without column scales."""
 ENCODED, DECODED = 14, 5
 """Bytes of GPU memory moved for a value: by the rank that sends it, and by each that holds it."""
+SHARED_CORE = 20
+"""On a CPU, the threads that send a value delay the backward pass like so many more bytes, unless
+it has to wait for the link anyway. From whole jobs near link 3."""
 COPIED = 16
 """Bytes moved for an fp32 value that is copied into its bucket and back."""
 HALF_DUPLEX = 1.5
@@ -268,7 +271,8 @@ class Cluster:
             after = stages * self.latency
         else:  # the buckets' latencies overlap; then the GPU waits while the ranks negotiate
             after = HOST + (stages + 1) * self.host_message
-        return step + max(LAST_BUCKET * sending, sending - HIDDEN * step) + kernels + after
+        delayed = SHARED_CORE * params / CPU_SPEED if self.on_cpus else 0.0
+        return step + max(LAST_BUCKET * sending, sending - HIDDEN * step, delayed) + kernels + after
 
 
 class Option(NamedTuple):
@@ -303,6 +307,11 @@ class Option(NamedTuple):
         return max(self.risk, self.gap if self.is_loose else min(self.gap, MAX_GAP))
 
     @property
+    def never_blocks(self) -> bool:
+        """Whether its control may not wait for a round, however large the distance is."""
+        return "max_exchanges" in self.arguments
+
+    @property
     def is_low_rank(self) -> bool:
         """Whether it sends low-rank messages."""
         return "compress" in self.arguments
@@ -332,12 +341,19 @@ def estimate(
         seconds = cluster.baseline(2 * params + gathered, step) + copies
         found.append(Option(f"{baseline}, fp16 gradients", seconds, 1))
     found.append(Option(QUANTIZED, cluster.quantized(params, step) + copies, 1))
-    for tolerance, price in prices.PRICES[kind][prices.measured_as(cluster.nodes)].items():
+    by_tolerance = prices.PRICES[kind][prices.measured_as(cluster.nodes)]
+    is_pair = cluster.nodes == 2
+    price = prices.without_blocking(by_tolerance[1])
+    seconds = cluster.step(params, step, price)
+    if is_pair and prices.LEAD * seconds < cluster.step(params, step, by_tolerance[1]):
+        found.append(_streaming(seconds, price, 1, {"max_exchanges": 0}))
+    for tolerance, price in by_tolerance.items():
         arguments = {} if tolerance == 1 else {"tolerance": tolerance}
         option = _streaming(cluster.step(params, step, price), price, tolerance, arguments)
         is_risky = option.is_loose and kind != "Adam"
         found.append(option._replace(risk=prices.LOOSE_GAP) if is_risky else option)
-    if kind == "Adam" and cluster.exchange(params) > step:  # no step hides all signs
+    has_low_rank = kind == "Adam" or (kind == "SGD" and is_pair)  # no other was measured
+    if has_low_rank and cluster.exchange(params) > step:  # no step hides all signs
         trips = range(1, LONGEST_ROUND_TRIP + 1)
         options = filter(None, (_low_rank(cluster, params, step, each, max_gap) for each in trips))
         found += sorted(options, key=lambda option: option.time)[:1]
@@ -383,15 +399,19 @@ def _streaming(
 def choose(found: list[Option], kind: str = "Adam", max_gap: float = MAX_GAP) -> Option:
     """Return the simplest option within ``max_gap`` that is nearly as fast as the fastest.
 
-    Accuracy comes first: an option that lets the workers drift apart needs a clear lead. A
-    tolerance below 1 is taken where it lowers the loss and takes no more time than the default.
-    With SGD, one above 1 can cost several points, whatever its price says.
+    Accuracy comes first: an option that lets the workers drift apart needs a lead. A tolerance
+    below 1 is taken where it lowers the loss and takes no more time than the default. With SGD, one
+    above 1 can cost several points, whatever its price says.
     """
     found = [option for option in found if option.counted_gap <= max_gap]
     if kind == "SGD" and max_gap <= MAX_GAP:
-        found = [option for option in found if not option.is_loose]
-    bound = prices.CLEAR * min(option.time for option in found)
-    found = [each for each in found if each.tolerance is None and each.time <= bound] or found
+        found = [option for option in found if (option.tolerance or 1) <= 1]
+    identical = [option for option in found if option.tolerance is None]
+    bound = prices.LEAD * min(option.time for option in found)
+    if any(option.time <= bound for option in identical):
+        found = identical
+    else:
+        found = [option for option in found if option.tolerance is not None]
     fastest = min(option.time for option in found)
     best = next(option for option in found if fastest >= prices.WORTH_IT * option.time)
     closer = (each for each in found if each.gap < best.gap and each.time <= best.time)

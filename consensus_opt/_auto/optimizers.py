@@ -19,6 +19,7 @@ class Risk(NamedTuple):
 
 RISKS = {
     "": Risk(0.0, ""),
+    "overlap": Risk(0.0, ""),  # rounds that never block have not held the consensus distance
     "workers": Risk(0.05, "local steps ended above DDP's loss with so many workers"),
     "optimizer": Risk(0.1, "our benchmarks do not vouch for local steps with this optimizer"),
     "unseen": Risk(0.1, "the workers' gradients have not been compared"),
@@ -28,7 +29,7 @@ RISKS = {
     "route": Risk(math.inf, "this job cannot change to local steps"),
 }
 """From the least to the worst. The gaps are those of ``benchmarks.quality``, rounded up."""
-LASTING = "distance", "data"
+LASTING = "overlap", "distance", "data"
 """These risks are found at one moment, and hold for the rest of the job."""
 _MOST_WORKERS = 32
 _VOUCHED = re.compile(

@@ -87,6 +87,10 @@ STEPS_FOR_GAP = 2.3
 """The share of further steps that make up for a gap of 1, as in the prices of Adam."""
 WORTH_IT = 0.9
 """Another setting is advised only if it needs less than this fraction of the time."""
+LEAD = 1.05
+"""Workers stay identical, and control may block, unless that takes longer by this factor.
+
+Set to half of the tenth by which ``auto()`` may be slower, which leaves room for errors."""
 CLEAR = 1.25
 """A lead by less than this factor is within the noise of the measurements."""
 ENOUGH_STEPS = 100
@@ -109,6 +113,14 @@ def measured_as(workers: int) -> int:
     return min(WORKERS) if workers <= min(WORKERS) else max(WORKERS)
 
 
+def without_blocking(price: Price) -> Price:
+    """Return the price of a control whose blocking rounds overlap instead, with one bit.
+
+    With two workers, that changed no loss in ``benchmarks.real_size``.
+    """
+    return price._replace(share=(1 - price.waits) * price.share + price.waits, waits=0, bits=0)
+
+
 def low_rank_share(params: int, workers: int) -> float:
     """Return the share of the signs' bytes with which low-rank messages keep the default gap.
 
@@ -120,7 +132,7 @@ def low_rank_share(params: int, workers: int) -> float:
 
 
 def of_low_rank(params: int, workers: int, share: float, round_trip: int) -> Price:
-    """Return the price of low-rank messages with Adam; their gap falls as the share rises."""
+    """Return the price of low-rank messages; their gap falls as the share rises."""
     gap = MAX_GAP * low_rank_share(params, workers) / share + GAP_OF_A_LATE_STEP * (round_trip - 1)
     gap = round(gap, 3)
     return Price(gap, 1 + STEPS_FOR_GAP * gap, share, waits=0, bits=0)

@@ -66,6 +66,7 @@ def decide(
             each._replace(risk=max(each.risk, risk)) if each.tolerance else each for each in found
         ]
         found = [each for each in found if is_possible(each) and each.risk < math.inf]
+        found = [each for each in found if not (each.never_blocks and workload.risk)]
         return Verdict(found, choose(found, workload.kind, gap))
 
     own = verdict(max_gap)

@@ -16,7 +16,7 @@ from torch import Tensor
 from consensus_opt._auto.estimates import Cluster
 from consensus_opt.methods.motion import rounded
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.monitoring import heterogeneity
+from consensus_opt.rounds.monitoring import _data_skew
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
@@ -55,18 +55,18 @@ def largest(context: Context, values: Sequence[float]) -> list[float]:
     return found
 
 
-def compare_data(context: Context, sketches: Sequence[Tensor]) -> heterogeneity.Heterogeneity:
+def compare_data(context: Context, sketches: Sequence[Tensor]) -> _data_skew.DataSkew:
     """Judge the workers' data, given this rank's sketches of its gradients in the latest steps."""
     *inside, across = context.transport.levels()
-    shape = *across.batch, heterogeneity.STEPS, heterogeneity.WIDTH
+    shape = *across.batch, _data_skew.STEPS, _data_skew.WIDTH
     own = torch.zeros(shape, dtype=torch.float32, device="cpu")
     for row, sketch in zip(reversed(own.unbind(-2)), reversed(sketches), strict=False):
         row.copy_(sketch)
     own = own.flatten(-2)
     for level in (context.shards, *inside):
         own = level.gather(own).sum(0)
-    rows = across.gather(own).view(across.size, heterogeneity.STEPS, heterogeneity.WIDTH)
-    found = heterogeneity.Heterogeneity()
+    rows = across.gather(own).view(across.size, _data_skew.STEPS, _data_skew.WIDTH)
+    found = _data_skew.DataSkew()
     for step in rows.double().unbind(1):
         found.add(step.numpy())
     return found

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from consensus_opt.methods.motion import rounded
 from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring import heterogeneity
+from consensus_opt.rounds.monitoring import _data_skew
 
 _FEWEST_STEPS, _MOST_WAITING = 3, 100
 """The start ends after so few steps, if they have waited for the time of that many."""
@@ -64,7 +65,7 @@ class _Shared:
         self.surveys = 0
         self.choice: Method | None = None
         self.members: list[_Facts] = []
-        self.sketches: deque[Tensor] = deque(maxlen=heterogeneity.STEPS)
+        self.sketches: deque[Tensor] = deque(maxlen=_data_skew.STEPS)
         self._sketch: Tensor | None = None
         self._have_stepped: set[int] = set()
 
@@ -164,7 +165,7 @@ class Tuner:
         waited = pace.steps_waited
         if auto.link is not None:
             waited = pace.steps * auto.link * QUANTIZED_BYTES / 4
-        enough = _FEWEST_STEPS if waited >= _MOST_WAITING else heterogeneity.STEPS
+        enough = _FEWEST_STEPS if waited >= _MOST_WAITING else _data_skew.STEPS
         if decision is None or not self._shared.surveys:
             return pace.steps >= enough
         has_to_see_data = decision.risk == "unseen" and keeper.exchange.sketch is not None
@@ -178,7 +179,7 @@ class Tuner:
         assert auto.decision is not None
         clock = keeper.state.clock
         signs = self._signs(keeper)
-        is_resumed = not self._shared.surveys and clock >= self._first_clock + heterogeneity.STEPS
+        is_resumed = not self._shared.surveys and clock >= self._first_clock + _data_skew.STEPS
         if is_resumed or signs.data_differ or signs.is_too_far:
             return True
         change = decisions.factor(signs.link, auto.decision.watched_link) if signs.link else 1.0
@@ -197,7 +198,7 @@ class Tuner:
         if control.max_bytes is not None:
             limit = _TOO_FAR_IN_BUDGET * max(1.0, auto.max_gap / MAX_GAP)
         is_limited = steering.limited >= _PATIENCE and not decisions.allows(auto, "distance")
-        data_differ = keeper.monitor.heterogeneity.is_found
+        data_differ = keeper.monitor.data_skew.is_found
         link = steering.link
         steps = 4 * reading.values / link.bandwidth / link.step if link.is_known else None
         return _Signs(
@@ -208,11 +209,13 @@ class Tuner:
 
     # ------------------------------------------------------------------ a survey
 
-    def choose(self, keeper: Keeper, can_stream: bool, has_skipped: bool) -> Method | None:
+    def choose(
+        self, keeper: Keeper, can_stream: Callable[[], bool], has_skipped: bool
+    ) -> Method | None:
         """Return the method with which to go on, or None if the survey has to wait; collective."""
         shared = self._shared
         if self._surveys == shared.surveys:
-            findings = self._survey(keeper, can_stream, has_skipped)
+            findings = self._survey(keeper, can_stream(), has_skipped)
             if findings is None:
                 return None
             shared.choice = self._decide(keeper, findings)
@@ -241,7 +244,7 @@ class Tuner:
                 cluster = survey.measure_cluster(context, device, step)
             else:
                 cluster = survey.given_cluster(context, params, link)
-            data = keeper.monitor.heterogeneity
+            data = keeper.monitor.data_skew
             if not keeper.has_local_steps:
                 data = survey.compare_data(context, self._shared.sketches)
         signs = self._signs(keeper) if keeper.has_local_steps else _Signs()
@@ -290,9 +293,9 @@ def _auto_of(keeper: Keeper) -> Auto:
     return auto
 
 
-def _risk_in(data: heterogeneity.Heterogeneity, has_local_steps: bool) -> str:
+def _risk_in(data: _data_skew.DataSkew, has_local_steps: bool) -> str:
     if has_local_steps:
         return "data" if data.is_found else ""
     if data.steps < _FEWEST_STEPS:
         return "unseen"
-    return "data" if data.cosine > heterogeneity.THRESHOLD else ""
+    return "data" if data.cosine > _data_skew.THRESHOLD else ""

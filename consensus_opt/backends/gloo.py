@@ -40,6 +40,7 @@ class GlooTransport(TorchTransport):
 
     backend = "gloo"
     takes_threads = True
+    announces_receives = True
     calls_peers = False
     """Whether a rank whose training waits in a gather writes that gather's number to the store."""
 

@@ -88,6 +88,7 @@ class TorchTransport(BackendTransport):
         self.backend = str(dist.get_backend(group))
         self.waits_on_device = "nccl" in backend
         self.takes_threads = not self.waits_on_device
+        self.announces_receives = not self.waits_on_device
         self._connected: set[torch.device] = set()
 
     def _adopt(self, group: Any, store: Any, keeper: int | None = None) -> None:

@@ -160,7 +160,7 @@ def _tuned_streaming(cluster: Cluster, params: int, best: Option) -> str:
         "with exact_mean=False."
     )
     # With more nodes, the higher loss cancelled the gain of steps that never block.
-    if cluster.nodes > 2 or best.is_low_rank:
+    if cluster.nodes > 2 or best.is_low_rank or best.never_blocks:
         return mean
     return (
         f"{mean} With max_exchanges=0, no step blocks. On two nodes that kept the loss of our "

@@ -122,7 +122,7 @@ class MethodChanges(Collectives):
     def _choose_method(self) -> None:
         assert self._tuner is not None
         present = self._keeper.context.method
-        choice = self._tuner.choose(self._keeper, self._can_stream(), not self.step_applied)
+        choice = self._tuner.choose(self._keeper, self._can_stream, not self.step_applied)
         if choice is None:
             return
         self._first_method = self._first_method or present

@@ -70,7 +70,7 @@ def _compare(exchange: Exchange, comparison: Comparison, named: Named, has_data:
 def reduction_of(exchange: Exchange) -> Reduction:
     """Return what lets a ``GradientAverager`` send its buckets through an exchange."""
     compare = partial(_compare, exchange, Comparison(exchange))
-    return Reduction(partial(_exchange, exchange), bucket_values, compare)
+    return Reduction(partial(_exchange, exchange), bucket_values, compare, exchange.waiting)
 
 
 class HookedAverager:
@@ -191,8 +191,9 @@ class HookedAverager:
         self._arrived = {}
         self._repeated = set()
         rows = torch.tensor(own, dtype=torch.float32, device="cpu")
-        for level in reversed(self._transport.levels()):  # few bytes go between the nodes
-            rows = level.gather(rows.flatten())
+        with self._exchange.waiting(next(iter(self._parameters.values())).device):
+            for level in reversed(self._transport.levels()):  # few bytes go between the nodes
+                rows = level.gather(rows.flatten())
         positions, used, repeated = rows.view(-1, len(own), 3).unbind(2)
         names = list(self._parameters)
         self._order = [names[i] for i in positions[0].argsort(stable=True).tolist()]

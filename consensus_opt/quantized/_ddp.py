@@ -72,6 +72,7 @@ class BucketHook:
         self.ddp = ref(ddp)
         self.exchange = exchange
         self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
+        self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
 
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
@@ -111,9 +112,12 @@ class BucketHook:
         When the buckets change, residuals are copied. Those of one chunk are then held twice, and
         not those of the whole model. A gradient that is a chunk by itself keeps them in place.
         """
-        gradients = {Gradient.of(self.names[id(p)], p): p for p in parameters}
-        most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
-        chunks = list(fill(gradients, most))
+        key = tuple(map(id, parameters))
+        if key not in self._chunks:
+            gradients = {Gradient.of(self.names[id(p)], p): p for p in parameters}
+            most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
+            self._chunks[key] = list(fill(gradients, most))
+        chunks = self._chunks[key]
         sizes = [sum(each.size for each in chunk) for chunk in chunks]
         started = []
         for values, chunk in zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True):

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.quantized._layout import Place
-from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.point_to_point import AllToAll
 from consensus_opt.transports.transport import Done, Pending, Transport, arithmetic_dtype
 
 
@@ -30,16 +30,18 @@ class ExactMessages:
         self._is_pair = place.workers == 2
         self._slices = (shard, shard) if self._is_pair else shard.tensor_split(place.workers, -1)
         self._own = self._slices[self._worker]
-        self._received = [torch.empty_like(self._own) for _ in self._slices]
+        self._received = [
+            self._own if worker == place.worker else torch.empty_like(self._own)
+            for worker in range(place.workers)
+        ]
         self.bytes_sent = shard.nbytes + (place.workers - 2) * self._own.nbytes
 
-    def send(self, reduced: Pending, across: PointToPoint) -> Pending:
+    def send(self, reduced: Pending, across: AllToAll) -> Pending:
         """Send each owner its slice, once this node has averaged the bucket."""
         reduced.wait()
-        self._received[self._worker] = self._own
         return across.start_all_to_all(_as_bytes(self._slices), _as_bytes(self._received))
 
-    def receive(self, across: PointToPoint, sent: Pending) -> Pending:
+    def receive(self, across: AllToAll, sent: Pending) -> Pending:
         """Average this node's slice, and start to exchange the means."""
         sent.wait()
         if self._is_pair and self._own.dtype == arithmetic_dtype(self._own.dtype):

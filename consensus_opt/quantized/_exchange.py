@@ -27,7 +27,7 @@ from consensus_opt.quantized._messages import BucketMessages
 from consensus_opt.quantized._resharding import Resharding
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
 from consensus_opt.quantized._stages import Stages
-from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
+from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
@@ -165,9 +165,11 @@ class Exchange:
         if layout is not None:
             with self._failing_together():
                 vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
-        send = partial(bucket.send, reduced, stages.first)
+        send = partial(bucket.send, reduced, stages.outgoing)
         receive = partial(bucket.receive, stages.second)
-        pending = stages.start(send, receive, flat.device)
+        is_swap = layout is None and self.ranks == 2
+        with self._failing_together():
+            pending = (stages.start_swap if is_swap else stages.start)(send, receive, flat.device)
         return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
 
     def _messages(self, flat: Tensor, layout: Layout | None) -> Messages:
@@ -228,7 +230,7 @@ class Exchange:
         if stages.first.waits_on_device:  # gloo carries them, beside the buckets of NCCL
             return stages.first.start_gather(own, rows)
         sends = [own.view(torch.uint8)] * len(rows)
-        send = partial(stages.first.start_all_to_all, sends, rows.view(torch.uint8).unbind())
+        send = partial(stages.outgoing.start_all_to_all, sends, rows.view(torch.uint8).unbind())
         return stages.start(send, lambda sent: sent, own.device)
 
     @contextmanager

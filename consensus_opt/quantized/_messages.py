@@ -8,7 +8,7 @@ from torch import Tensor
 from consensus_opt.quantized._codec import row_bytes
 from consensus_opt.quantized._layout import Layout, Place
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
-from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.point_to_point import AllToAll
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
 
 
@@ -61,7 +61,7 @@ class BucketMessages:
         self._used.append(residual)
         return residual
 
-    def send(self, reduced: Pending, across: PointToPoint) -> Pending:
+    def send(self, reduced: Pending, across: AllToAll) -> Pending:
         """Encode the shard once the node has averaged it, and send each owner its slice."""
         reduced.wait()
         residual = self._residual(self._residuals.sent, self._layout.rows)
@@ -72,7 +72,7 @@ class BucketMessages:
         self._received[self._worker].copy_(slices[self._worker])
         return across.start_all_to_all(slices, self._received.unbind())
 
-    def receive(self, across: PointToPoint, sent: Pending) -> Pending:
+    def receive(self, across: AllToAll, sent: Pending) -> Pending:
         """Average this node's slice, and start to exchange the means."""
         sent.wait()
         posted: Pending = Done()

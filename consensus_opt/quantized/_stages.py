@@ -8,13 +8,14 @@ With NCCL all stages are queued on a side stream instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
+from torch import Tensor
 
-from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.point_to_point import AllToAll, PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then
 
 Result: TypeAlias = Any
@@ -28,11 +29,32 @@ class _Output(NamedTuple):
     event: Any  # on a GPU it marks the end of the stage's kernels; otherwise None
 
 
+class _Duplex(NamedTuple):
+    """The swap of two nodes, over one transport for each direction.
+
+    On a single gloo connection, the announcement of a receive buffer waits behind the buckets that
+    its rank is sending, and the other direction of the link stands idle meanwhile.
+    """
+
+    sending: PointToPoint
+    receiving: PointToPoint
+
+    def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
+        peer = 1 - self.sending.rank
+        outgoing, incoming = sends[peer].view(-1), receives[peer].view(-1)
+        received = self.receiving.post([], [(peer, incoming)] if incoming.numel() else [])
+        sent = self.sending.post([(peer, outgoing)] if outgoing.numel() else [], [])
+        return Then(received, sent.wait)
+
+
 class Stages:
     """The stages between one rank and its counterparts; creating them is collective.
 
-    ``first`` and ``second`` are the transports of the two that send. Two nodes need only the first.
-    ``users`` counts the exchanges that have opened them, and not closed them.
+    Attributes:
+        first: The transport of the first stage.
+        second: The transport of the second stage, which between two nodes sends nothing.
+        outgoing: What the first stage sends with. Between two nodes it may use both transports.
+        users: The number of exchanges that have opened the stages, and not closed them.
     """
 
     def __init__(self, across: PointToPoint) -> None:
@@ -41,11 +63,16 @@ class Stages:
         if across.takes_threads:
             self.first = across.duplicate()
         self.second = self.first
-        if across.takes_threads and across.size > 2:
+        self.outgoing: AllToAll = self.first
+        if across.takes_threads and (across.size > 2 or across.announces_receives):
             self.second = across.duplicate()
+        if across.size == 2 and self.second is not self.first:
+            both = self.first, self.second
+            self.outgoing = _Duplex(both[across.rank], both[1 - across.rank])
         self._sender = _Stage()
         self._receiver = _Stage()
         self._decoder = _Stage()
+        self._latest: Future[_Output] | None = None  # the sender's latest work
 
     def start(
         self,
@@ -60,12 +87,26 @@ class Stages:
             output = sender.run(lambda: receive(send()).wait(), device, ready)
             return Then(Done(), lambda: _wait_for(output.event, device))
         if not self.first.takes_threads:
-            pending = send()
-            return Then(Done(), lambda: receive(pending).wait())
-        sent = sender.thread.submit(sender.run, send, device, ready)
+            return _in_this_thread(send, receive)
+        sent = self._latest = sender.thread.submit(sender.run, send, device, ready)
         received = self._receiver.follow(sent, receive, device)
         decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
         return Then(Done(), lambda: _wait_for(decoded.result().event, device))
+
+    def start_swap(
+        self,
+        send: Callable[[], Pending],
+        receive: Callable[[Pending], Pending],
+        device: torch.device,
+    ) -> Pending:
+        """As :meth:`start`, for a message that needs no encoding and no second stage.
+
+        On a CPU, passing it through the threads would take longer than posting it here. But it
+        must not overtake a message that the sender's thread has yet to post.
+        """
+        if device.type == "cpu" and (self._latest is None or self._latest.done()):
+            return _in_this_thread(send, receive)
+        return self.start(send, receive, device)
 
     def close(self) -> None:
         """End the threads, and close the transports that were made for them; nothing may run."""
@@ -111,6 +152,11 @@ class _Stage:
         with torch.cuda.stream(stream):
             result = work()
             return _Output(result, stream.record_event())
+
+
+def _in_this_thread(send: Callable[[], Pending], receive: Callable[[Pending], Pending]) -> Pending:
+    pending = send()
+    return Then(Done(), lambda: receive(pending).wait())
 
 
 def _wait_for(event: Any, device: torch.device) -> None:

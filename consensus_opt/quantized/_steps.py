@@ -27,11 +27,10 @@ from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions._trust_ratio import TrustRatio
-from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.extensions.measured_translation import sample_gradients
+from consensus_opt.rounds.extensions.extension import Step, sample_gradients
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import idle_settings
-from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
+from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict

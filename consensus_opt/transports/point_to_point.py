@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import ExitStack
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -32,13 +33,24 @@ Message = tuple[int, Tensor]
 """A peer, and the bytes to send to it or the buffer to receive from it."""
 
 
+class AllToAll(Protocol):
+    """What carries the messages of a bucket between the nodes."""
+
+    def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending: ...
+
+
 class PointToPoint(Transport):
     """A transport whose backend can send a tensor from one rank to another.
 
     It has ``local_headers`` if neighbours can compare headers faster than all ranks can.
+
+    Attributes:
+        announces_receives: Whether a sender waits for the receiver to announce each buffer, on the
+            connection that also carries the receiver's own messages, as with gloo.
     """
 
     local_headers = True
+    announces_receives = False
 
     @abstractmethod
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:

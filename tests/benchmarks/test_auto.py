@@ -13,7 +13,7 @@ from benchmarks.common.launchers import ROOT
 from benchmarks.quality import rows, runs, tables
 from benchmarks.real_size import jobs
 from consensus_opt.methods._auto import MAX_GAP
-from consensus_opt.rounds.monitoring.heterogeneity import THRESHOLD
+from consensus_opt.rounds.monitoring._data_skew import THRESHOLD
 
 RESULTS = ROOT / "benchmarks" / "results"
 RUNS = store.read(RESULTS / "auto.json")

@@ -1,28 +1,22 @@
-"""`make run`: its contenders on real ranks, its table and its link."""
+"""`make run`: its jobs and its link, and the contenders that other studies share."""
 
 from __future__ import annotations
 
-import io
 import os
 import re
 import subprocess
 import sys
-from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
-from matplotlib.image import imread
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks.common import store
-from benchmarks.common.contenders import CONTENDERS, DDP, FP16, QUANTIZED, STREAMING, Training
+from benchmarks.common.contenders import DDP, STREAMING, Training
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
 from benchmarks.demo import comparison as demo
-from benchmarks.demo import timing
 from benchmarks.network import loopback
 from tests.support.harness import run_ranks
 
@@ -48,12 +42,8 @@ def trained(name: str) -> torch.Tensor:
     return weights(own.model)
 
 
-def train_all(rank: int, figure: Path) -> tuple[dict[str, torch.Tensor], store.Run]:
-    demo.TASK = TASK
-    with redirect_stderr(io.StringIO()) as log:
-        demo.compare(3, figure, throttled=False)
-    assert re.findall(r"ended at step (\d+)", log.getvalue()) == ([] if rank else ["3", "3"])
-    return {name: trained(name) for name in CONTENDERS}, timing.train(DDP, TASK, 1, looks=2)
+def train_all(rank: int) -> dict[str, torch.Tensor]:
+    return {name: trained(name) for name in (DDP, STREAMING)}
 
 
 def in_one_process(count: int) -> torch.nn.Module:
@@ -66,15 +56,12 @@ def in_one_process(count: int) -> torch.nn.Module:
     return model
 
 
-def test_contenders_train_as_their_names_say_and_the_demo_draws(tmp_path: Path) -> None:
-    (found, run), (other, _) = run_ranks(2, train_all, tmp_path / "demo.png", timeout=300)
+def test_contenders_train_as_their_names_say() -> None:
+    found, other = run_ranks(2, train_all, timeout=300)
     close(found, other)
     close(found[DDP], weights(in_one_process(8)))
-    errors = {name: each.dist(found[DDP]) for name, each in found.items()}
-    assert 0 < 10 * errors[FP16] < errors[QUANTIZED] < errors[STREAMING]
-    expected = {step: TASK.held_out_loss(in_one_process(step)) for step in (4, 8)}
-    assert {step: each for step, _, each in run["curve"]} == pytest.approx(expected, abs=1e-4)
-    assert imread(tmp_path / "demo.png").std() > 0.05
+    moved = found[DDP].dist(weights(in_one_process(0)))
+    assert 0 < found[STREAMING].dist(found[DDP]) < moved
 
 
 def test_the_language_model_does_not_see_what_it_predicts() -> None:
@@ -85,17 +72,28 @@ def test_the_language_model_does_not_see_what_it_predicts() -> None:
     assert not first[21].allclose(second[21])
 
 
-def test_the_command_of_make_run_starts_its_ranks(tmp_path: Path) -> None:
+def test_make_run_shows_the_decision_and_both_losses() -> None:
     (module,) = re.findall(r"^run:.*\n.* -m (\S+)", (ROOT / "Makefile").read_text(), re.M)
-    line = [sys.executable, "-m", module, "--steps=2", f"--figure={tmp_path / 'demo.png'}"]
+    line = [sys.executable, "-m", module, "--steps=12"]
     done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=300)
-    assert "After the same 2 steps" in done.stdout, done.stderr
+    assert "After the same 12 steps" in done.stdout, done.stdout + done.stderr
+    assert "It chooses --method" in done.stdout
+    plain, with_auto = map(float, re.findall(r"held-out loss (\S+) after", done.stdout))
+    assert with_auto == pytest.approx(plain, abs=0.1)
 
 
-def test_the_demo_says_what_it_estimates() -> None:
-    runs = [{"name": DDP, "seconds": 3.0, "measured": 1.0, "loss": 2.0}]
-    cells = {column.header: [*column.cells] for column in demo.table(runs, 8, False).columns}
-    assert (cells["seconds, no link"], cells["with link (estimated)"]) == (["1.0"], ["3.0"])
+def test_without_a_private_network_the_demo_promises_no_gain(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    demo.main(["--steps=10"], obstacle="it takes Linux")
+    shown = capsys.readouterr().out
+    assert "no gain in time" in shown
+    assert "auto() is given link 10" in shown
+
+
+def test_the_script_of_the_demo_does_not_import_the_package() -> None:
+    code = "import sys, benchmarks.demo.train; sys.exit('consensus_opt' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], cwd=ROOT).returncode == 0
 
 
 THROTTLE = """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, replace
-from itertools import chain, product
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -89,7 +89,7 @@ def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> Non
 
 def heats_of(race: races.Race, runs: list[store.Run]) -> list[store.Run]:
     """Return the runs of a race, which need not be complete."""
-    wanted = set(map(race.job, chain(*race.heats)))
+    wanted = set(map(race.job, chain(*race.heats, race.extrapolated)))
     return [run for run in runs if Job.of(run) in wanted]
 
 
@@ -97,8 +97,9 @@ def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
     used += [run for race in (*races.RACES, *races.DUELS) for run in race.runs_in(runs).values()]
-    for course, seed in product(far_races.COURSES, far_races.SEEDS):
+    for course in far_races.COURSES:
         used += [run for run in runs if Job.of(run) == course.pace]
-        used += [run for race in course.races(runs, seed).values() for run in heats_of(race, runs)]
+        for race in course.races(runs).values():
+            used += [*heats_of(race, runs), *studies.runs_of(race.loss_jobs(), runs)]
     assert runs
     assert [run for run in runs if run not in used] == []

@@ -116,7 +116,7 @@ def test_each_duel_has_the_rival_that_was_fastest_in_the_races_of_its_task() -> 
         assert duel.rival == min(over_alone, key=over_alone.get)
 
 
-def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
+def test_the_page_has_the_tables_of_the_stored_runs() -> None:
     page = (ROOT / "docs" / "results.md").read_text()
     for task in rivals.TUNED:
         assert f"\n\n{rivals_report.losses(RUNS, task)}\n\n" in page
@@ -126,8 +126,6 @@ def test_the_page_has_the_tables_of_the_stored_runs(tmp_path: Path) -> None:
         assert f"\n\n{rivals_report.times(RUNS, each)}\n\n" in page
     assert [each.race for each in measures.timed(RUNS, races.DUELS)] == list(races.DUELS)
     assert f"\n\n{rivals_report.duels(RUNS)}\n\n" in page
-    rivals_report.draw(tmp_path / "rivals.png", RUNS)
-    assert (tmp_path / "rivals.png").exists()
 
 
 @pytest.mark.usefixtures("as_root")

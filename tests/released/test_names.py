@@ -17,10 +17,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import consensus_opt
 from consensus_opt import Method, dppf, sharpness
+from consensus_opt.rounds.monitoring import heterogeneity
 from tests.support.harness import run_ranks
 
 LINES = Path(__file__).with_name("names.txt").read_text().splitlines()
@@ -150,6 +152,12 @@ def test_dppf_says_which_of_two_arguments_it_ignores() -> None:
         assert dppf(pull=0.5, alpha=0.2) == dppf(alpha=0.2)
     with pytest.warns(UserWarning, match="ignores radius=99 beside lam=0.5"):
         assert dppf(radius=99, lam=0.5) == dppf(lam=0.5)
+
+
+def test_the_released_detector_of_data_that_differ_still_finds_a_bias() -> None:
+    detector = heterogeneity.Heterogeneity(momentum=0.9)
+    *_, correlation = (detector.find(updates=np.eye(2, 8)) for _ in range(60))
+    assert "a correlation of 1.00" in heterogeneity.warning(correlation=correlation, step=60)
 
 
 def test_the_reducing_engine_imports_from_its_earlier_module() -> None:

@@ -6,13 +6,15 @@ import copy
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import torch
 from torch import nn
 
-from consensus_opt.quantized import _layout
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.quantized import _exchange, _layout
 from consensus_opt.quantized._reference import Reference
 from tests.support.differences import catching_differences
 from tests.support.problems import embedding, flat, loss_of, same
@@ -35,6 +37,31 @@ def step(called: nn.Module, optimizer: Any, rank: int, number: int) -> None:
     optimizer.zero_grad()
     loss_of(called, rank, number).backward()
     optimizer.step()
+
+
+def counts_negotiations_as_waiting(wrap: Wrap, rank: int) -> None:
+    """Otherwise `auto()` takes them for computation, and the link for faster than it is.
+
+    The exchange gets a clock that only the ranks' gathers advance, each by a second.
+    """
+    _, called, optimizer = start(wrap)
+    for number in range(6):
+        step(called, optimizer, rank, number)
+    records: list[Any] = []
+    gathers = []
+
+    def gather(transport: Any, values: Any, real: Any = BackendTransport.gather) -> Any:
+        gathers.append(values)
+        return real(transport, values)
+
+    optimizer._keeper.monitor.sinks = [records.append]
+    with (
+        mock.patch.object(BackendTransport, "gather", gather),
+        mock.patch.object(_exchange, "time", SimpleNamespace(perf_counter=lambda: len(gathers))),
+    ):
+        step(called, optimizer, rank, 6)
+    assert gathers
+    assert round(records[0].wait_seconds) == len(gathers)
 
 
 def follows_the_reference(wrap: Wrap, rank: int, nodes: int, ranks: int, bits: int = 4) -> Any:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import runpy
 import sys
 from collections.abc import Callable, Iterable
@@ -124,3 +125,5 @@ if __name__ == "__main__":
     JOBS["torch"] = partial(RIVALS[sys.argv[1]], read_settings())
     del sys.argv[:2]
     runpy.run_path(sys.argv[0], run_name="__main__")
+    sys.stdout.flush()
+    os._exit(0)  # a thread of torchft sometimes aborts the interpreter while that shuts down

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from consensus_opt.backends.gradients.coordinator import Coordinator
@@ -29,8 +31,11 @@ class Reduction(NamedTuple):
             model. Both are numbers of values.
         compare: Starts to check that the workers are identical. It gets the parameters by name,
             and whether this rank still has data.
+        waiting: Times a wait of this device for the other ranks. Their messages queue on the link
+            behind the buckets, so such a wait is no part of the computation.
     """
 
     start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
     bucket_values: Callable[[int], int]
     compare: Callable[[dict[str, Tensor], bool], Pending] = lambda *_: Done()
+    waiting: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext

@@ -10,7 +10,7 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import compress
 from threading import Lock
@@ -225,6 +225,12 @@ class GradientAverager:
         """The size of the gradients that the next backward pass is expected to bring."""
         return sum(bucket.nbytes for bucket in self._buckets)
 
+    def waiting(self) -> AbstractContextManager[Any]:
+        """Time a wait for the other ranks, if they include other workers."""
+        if self._reduction is None or not self._names:
+            return nullcontext()
+        return self._reduction.waiting(next(iter(self._names)).device)
+
     def status(self) -> Status:
         if self._call is None:
             return Status(is_repeated=max(self._reached.values()) > self._passes_per_step)
@@ -376,7 +382,9 @@ class GradientAverager:
             [-edit for edit in edits],  # the maximum of these gives the least edit
         ]
         changed = {}
-        for p, edit, column in zip(parameters, edits, self._largest(own).T.tolist(), strict=True):
+        with self.waiting():
+            columns = self._largest(own).T.tolist()
+        for p, edit, column in zip(parameters, edits, columns, strict=True):
             sparse_dim, place, unsent, reached, most, minus_least = column
             if sparse_dim >= 0 and needs_average(-minus_least, most):
                 is_new = most == Edit.NEW

@@ -105,6 +105,8 @@ class Averager(Protocol):
 
     def end_pass(self) -> bool: ...
 
+    def waiting(self) -> AbstractContextManager[Any]: ...
+
     def status(self) -> Status: ...
 
     def has_cleared(self) -> bool: ...
@@ -194,7 +196,8 @@ class Coordinator:
         text = json.dumps(own, sort_keys=True)
         self._is_open = False  # unless the negotiation succeeds
         if self._awaited is not Call.JOIN:
-            rows = self._gather_until_answered(call, text)
+            with averagers[0].waiting():
+                rows = self._gather_until_answered(call, text)
             calls = self._calls_in(rows)
         if self._awaited is Call.JOIN:
             how = advice(

@@ -7,6 +7,7 @@ Their hooks run in this order: ``before_step``, ``before_update``, ``after_updat
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -43,6 +44,31 @@ class Step:
 def _only_closure(closure: Callable[[], Any] | None = None, *_: Any, **__: Any) -> Any:
     with torch.enable_grad():
         return closure() if callable(closure) else None
+
+
+def sample_gradients(step: Step, note: Callable[[], None]) -> None:
+    """Note the gradients now, and again if a closure computes them."""
+    note()
+    if not (step.has_gradients or step.is_compiled):
+        step.update = partial(_after_closure, note, step.update)
+
+
+def _after_closure(
+    then: Callable[[], None], update: Callable[..., Any], /, *arguments: Any, **keywords: Any
+) -> Any:
+    """Run an update, and call ``then`` when its closure has computed the gradients."""
+    closure = arguments[0] if arguments else keywords.get("closure")
+    if not callable(closure):
+        return update(*arguments, **keywords)
+
+    def watched(*given: Any, **named: Any) -> Any:
+        loss = closure(*given, **named)
+        then()
+        return loss
+
+    if arguments:
+        return update(watched, *arguments[1:], **keywords)
+    return update(**keywords | {"closure": watched})
 
 
 class Extension:

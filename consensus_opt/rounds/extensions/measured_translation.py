@@ -11,14 +11,12 @@ the schedule's peak so far, as in ``translation.py``.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions._trust_ratio import TrustRatio, warning
-from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.extensions.extension import Step, sample_gradients
 from consensus_opt.rounds.extensions.linearity import Linearity
 from consensus_opt.rounds.extensions.translation import (
     Factors,
@@ -111,28 +109,3 @@ def alpha_cap(step: int) -> float:
     it would be too small, and the updates would be too large.
     """
     return min(tuning.MAX_BETA2, 1 - 1 / step)
-
-
-def sample_gradients(step: Step, note: Callable[[], None]) -> None:
-    """Note the gradients now, and again if a closure computes them."""
-    note()
-    if not (step.has_gradients or step.is_compiled):
-        step.update = partial(_after_closure, note, step.update)
-
-
-def _after_closure(
-    then: Callable[[], None], update: Callable[..., Any], /, *arguments: Any, **keywords: Any
-) -> Any:
-    """Run an update, and call ``then`` when its closure has computed the gradients."""
-    closure = arguments[0] if arguments else keywords.get("closure")
-    if not callable(closure):
-        return update(*arguments, **keywords)
-
-    def watched(*given: Any, **named: Any) -> Any:
-        loss = closure(*given, **named)
-        then()
-        return loss
-
-    if arguments:
-        return update(watched, *arguments[1:], **keywords)
-    return update(**keywords | {"closure": watched})

@@ -14,9 +14,9 @@ from consensus_opt._advice import advice
 from consensus_opt._log import warn
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds._agreement.handshake import Header, fingerprint
+from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.rounds.monitoring._rescaled import Rescaled
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
-from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 

@@ -14,8 +14,8 @@ from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.monitoring import (
+    _data_skew,
     gradient_sample,
-    heterogeneity,
     idle_settings,
     known_gaps,
     unaveraged,
@@ -33,7 +33,7 @@ from consensus_opt.transports.tensors import in_memory_order
 
 _PATIENCE = 20
 """Steps for which a limit keeps the distance above its target before the warning."""
-_SKETCHED_STEPS, _SKETCH_PERIOD = 2 * heterogeneity.STEPS, 256
+_SKETCHED_STEPS, _SKETCH_PERIOD = 2 * _data_skew.STEPS, 256
 """For the warning of data that differ, it suffices to look at the first steps of such periods."""
 
 
@@ -46,7 +46,7 @@ class Monitor:
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
         reading: What the latest streamed round has measured.
-        heterogeneity: What the latest streamed rounds show of the workers' data.
+        data_skew: What the latest streamed rounds show of the workers' data.
         checks_unaveraged: Whether it warns of tensors that change and are in no round.
     """
 
@@ -57,7 +57,7 @@ class Monitor:
         self.waited = 0.0
         self.expected_steps: int | None = None
         self.reading: Reading | None = None
-        self.heterogeneity = heterogeneity.Heterogeneity()
+        self.data_skew = _data_skew.DataSkew()
         self.checks_unaveraged = True
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
@@ -103,7 +103,7 @@ class Monitor:
         self._first = None
         self._steps = 0
         self._has_named_gaps = False
-        self.heterogeneity = heterogeneity.Heterogeneity()
+        self.data_skew = _data_skew.DataSkew()
         self._link_log = LinkLog()
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
@@ -177,12 +177,12 @@ class Monitor:
 
     def _judge_data(self, context: Context, state: State, sketches: Matrix) -> None:
         """Warn if the workers' data differ; ``auto()`` changes the method instead."""
-        found = self.heterogeneity
-        is_first_verdict = found.steps < heterogeneity.STEPS
+        found = self.data_skew
+        is_first_verdict = found.steps < _data_skew.STEPS
         found.add(sketches)
-        is_clear = is_first_verdict or found.cosine > heterogeneity.LATE_THRESHOLD
+        is_clear = is_first_verdict or found.cosine > _data_skew.LATE_THRESHOLD
         if context.is_rank_0 and context.method.auto is None and found.is_found and is_clear:
-            text = heterogeneity.warning(found.cosine, state.clock)
+            text = _data_skew.warning(found.cosine, state.clock)
             context.diagnostics.warn_once("heterogeneity", text)
 
     def _report_limits(self, context: Context, state: State, record: RoundRecord) -> None:

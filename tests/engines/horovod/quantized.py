@@ -42,6 +42,11 @@ def test_quantized_gradients_follow_their_reference_and_resume_bitwise() -> None
 
 
 @on_ranks(FOUR)
+def test_a_negotiation_behind_the_buckets_counts_as_waiting() -> None:
+    checks.counts_negotiations_as_waiting(quantizing, hvd.rank())
+
+
+@on_ranks(FOUR)
 def test_horovods_transport_quantizes_if_no_store_can_listen() -> None:
     with mock.patch("socket.create_server", side_effect=OSError), warnings.catch_warnings():
         warnings.simplefilter("ignore")

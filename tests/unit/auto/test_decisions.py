@@ -14,6 +14,8 @@ from consensus_opt._auto.pace import Pace
 from consensus_opt.methods._auto import Auto
 from tests.unit.auto.test_rule import FOUR_BITS, PARAMS, cluster
 
+DEFAULT, NEVER_BLOCKING = "controlled_streaming()", "controlled_streaming(max_exchanges=0)"
+
 
 class Job:
     """Decisions in a row."""
@@ -35,7 +37,7 @@ class Job:
 def test_a_job_follows_a_link_that_is_throttled_and_freed() -> None:
     job = Job()
     assert job.survey(1.5) == FOUR_BITS
-    assert job.survey(15) == "controlled_streaming()"
+    assert job.survey(15) == NEVER_BLOCKING
     assert job.survey(1.5) == FOUR_BITS
 
 
@@ -49,9 +51,17 @@ def test_noise_around_any_threshold_changes_the_method_at_most_once() -> None:
 @pytest.mark.parametrize("signs", [{"risk": "data"}, {"is_too_far": True}])
 def test_what_has_ended_local_steps_once_ends_them_for_good(signs: dict[str, Any]) -> None:
     job = Job()
-    assert job.survey(15) == "controlled_streaming()"
-    assert job.survey(15, **signs) == FOUR_BITS
+    assert job.survey(8) == DEFAULT
+    assert job.survey(8, **signs) == FOUR_BITS
     assert job.survey(300) == ""
+
+
+def test_rounds_that_never_block_give_way_to_the_default_control_for_good() -> None:
+    job = Job()
+    assert job.survey(20) == NEVER_BLOCKING
+    assert job.survey(20, is_too_far=True) == DEFAULT
+    assert job.survey(1.5) == FOUR_BITS
+    assert job.survey(20) == DEFAULT
 
 
 def test_a_budget_that_cannot_hold_the_distance_grows_until_workers_are_identical() -> None:

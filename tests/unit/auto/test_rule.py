@@ -20,6 +20,7 @@ from consensus_opt.methods._auto import MAX_GAP
 PARAMS = 100_000_000
 EXACT, FOUR_BITS = "quantized_gradients(bits=32)", "quantized_gradients()"
 DEFAULT = "controlled_streaming(exact_mean=False, delay=1)"
+NEVER_BLOCKING = "controlled_streaming(max_exchanges=0, exact_mean=False, delay=1)"
 LOW_RANK = (
     'controlled_streaming(compress="low_rank", max_bytes="link", min_share={}, exact_mean=False)'
 )
@@ -44,11 +45,15 @@ def call(*arguments: Any, **keywords: Any) -> str:
     [
         (0.5, 2, "Adam", EXACT),
         (3, 2, "Adam", FOUR_BITS),
-        (15, 2, "Adam", DEFAULT),
+        (8, 2, "Adam", DEFAULT),
+        (20, 2, "Adam", NEVER_BLOCKING),
+        (20, 2, "SGD", NEVER_BLOCKING),
+        (10, 4, "Adam", DEFAULT),
         (300, 2, "Adam", LOW_RANK.format(0.0625)),
         (300, 4, "Adam", LOW_RANK.format(0.177)),
         (300, 16, "Adam", DEFAULT),
-        (300, 2, "SGD", DEFAULT),
+        (300, 2, "SGD", LOW_RANK.format(0.0625)),
+        (300, 4, "SGD", DEFAULT),
     ],
 )
 def test_a_slower_link_gets_a_thriftier_method(
@@ -69,7 +74,9 @@ def test_no_choice_exceeds_the_gap_and_its_call_repeats_it(kind: str, gap: float
                 assert as_method(text) == method
 
 
-@pytest.mark.parametrize("risk", [name for name in optimizers.RISKS if name not in ("", "route")])
+@pytest.mark.parametrize(
+    "risk", [name for name, risk in optimizers.RISKS.items() if 0 < risk.gap < math.inf]
+)
 def test_a_risk_keeps_the_workers_identical_until_the_user_accepts_it(risk: str) -> None:
     found = verdict(cluster(100), risk=risk)
     assert rule.call_of(found.best)[1] == FOUR_BITS

@@ -24,7 +24,7 @@ from consensus_opt import (
 from consensus_opt.cli.main import main
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.integrations.from_json._spellings import as_method
-from consensus_opt.rounds.monitoring.heterogeneity import GradientSketch, Heterogeneity
+from consensus_opt.rounds.monitoring._data_skew import DataSkew, GradientSketch
 
 WORKERS = 4
 SHAPE = WORKERS, 32, 64
@@ -116,14 +116,14 @@ def test_a_job_that_has_had_an_exact_all_reduce_first_looks_at_its_data(log: Any
 
 
 def test_steps_that_overflow_are_left_out_of_the_cosine() -> None:
-    found = Heterogeneity()
+    found = DataSkew()
     for step in range(12):
         found.add(np.eye(2, 32) + (np.inf if step % 3 == 0 else 0.1))
     assert (found.steps, found.cosine) == (8, 1.0)
 
 
 def test_a_loss_scale_of_its_own_is_no_bias_of_a_worker() -> None:
-    found = Heterogeneity()
+    found = DataSkew()
     random = np.random.RandomState(0)
     for _ in range(8):
         found.add((3 + random.randn(2, 32)) * [[1], [4]])

@@ -96,6 +96,7 @@ def test_an_exchange_pays_latency_for_each_message_in_sequence(
 def priced(monkeypatch: pytest.MonkeyPatch, by_tolerance: dict[float, Price]) -> None:
     monkeypatch.setitem(prices.PRICES, "Adam", dict.fromkeys(prices.WORKERS, by_tolerance))
     monkeypatch.setattr(prices, "STEPS_FOR_GAP", 1000)  # low-rank messages do not compete
+    monkeypatch.setattr(prices, "without_blocking", lambda price: price)  # nor does that option
 
 
 def said(where: Cluster, optimizer: str | None = None) -> str:
@@ -144,12 +145,16 @@ def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("is_elastic", [False, True])
-@pytest.mark.parametrize("link", [16, 200])
-def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(link: int, is_elastic: bool) -> None:
-    shown = said(replace(cluster(link), is_elastic=is_elastic), "sgd")
-    assert "Use controlled_streaming():" in shown
+@pytest.mark.parametrize(
+    ("nodes", "link", "arguments"), [(2, 16, "max_exchanges=0"), (4, 16, ""), (4, 200, "")]
+)
+def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(
+    nodes: int, link: int, arguments: str, is_elastic: bool
+) -> None:
+    shown = said(replace(cluster(link, nodes), is_elastic=is_elastic), "sgd")
+    assert f"Use controlled_streaming({arguments}):" in shown
     assert ("If you cannot risk that, use quantized_gradients()" in shown) != is_elastic
-    assert f" {prices.PRICES['SGD'][2][1].points:.1f} points below" in shown
+    assert f" {prices.PRICES['SGD'][prices.measured_as(nodes)][1].points:.1f} points below" in shown
 
 
 @pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (4, 80, 0.177)])
@@ -162,7 +167,8 @@ def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, shar
     block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
     assert {"compress": "low_rank", "min_share": share}.items() <= block["consensus"].items()
     assert estimate(cluster(link, nodes), PARAMS, 1.0)[-1].seconds == pytest.approx(1, abs=0.02)
-    assert "low_rank" not in said(cluster(link, nodes), "sgd") + said(cluster(10, nodes))
+    assert "low_rank" not in said(cluster(link, nodes), "muon") + said(cluster(10, nodes))
+    assert ("low_rank" in said(cluster(link, nodes), "sgd")) == (nodes == 2)
 
 
 def test_lars_never_streams() -> None:
@@ -220,14 +226,15 @@ def test_only_nccl_pays_the_latency_of_each_quantized_bucket(
 @pytest.mark.parametrize(
     ("fp16", "quantized", "streaming", "chosen"),
     [
-        (2.0, 1.2, 1.0, QUANTIZED),
-        (2.0, 1.3, 1.0, "streaming"),
-        (1.2, 1.15, 1.0, "fp16"),
-        (1.3, 1.2, 1.0, QUANTIZED),
+        (2.0, 1.04, 1.0, QUANTIZED),
+        (2.0, 1.06, 1.0, "streaming"),
+        (1.08, 1.06, 1.0, "streaming"),
+        (1.1, 1.04, 1.0, "fp16"),
+        (1.2, 1.04, 1.0, QUANTIZED),
         (1.2, 1.0, 1.1, QUANTIZED),
     ],
 )
-def test_an_option_that_costs_accuracy_needs_a_lead_of_a_quarter(
+def test_an_option_that_costs_accuracy_needs_a_lead_of_a_twentieth(
     fp16: float, quantized: float, streaming: float, chosen: str
 ) -> None:
     found = [Option("DDP", 4, 1), Option("fp16", fp16, 1), Option(QUANTIZED, quantized, 1)]
@@ -235,8 +242,8 @@ def test_an_option_that_costs_accuracy_needs_a_lead_of_a_quarter(
 
 
 def test_a_slower_choice_is_explained_and_claims_no_measured_loss() -> None:
-    assert "Accuracy comes first" not in said(cluster(2))
-    shown = said(cluster(5))
+    assert "Accuracy comes first" not in said(cluster(2), "muon")
+    shown = said(cluster(4))
     assert "Use quantized_gradients():" in shown
     assert "Accuracy comes first: controlled_streaming() can end at a higher loss" in shown
     assert "is assumed to need the baseline's steps" in shown
@@ -401,17 +408,14 @@ def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]
 TIMED = {found.race.title: found for found in predictions.comparable(store.read(report.KEPT))}
 
 
-def test_the_method_of_the_fastest_whole_job_is_advised_but_for_the_misses_on_the_page() -> None:
+def test_the_method_of_the_fastest_whole_job_is_advised() -> None:
     missed = [
         (job, advised.method)
         for job, found in TIMED.items()
         if (advised := predictions.advice(found)) != predictions.fastest(found)
     ]
     assert TIMED
-    assert set(missed) <= {
-        ("GPT, torchrun, 225 Mbit/s", "quantized_gradients"),
-        ("ResNet-50, horovodrun, 80 Mbit/s", "quantized_gradients"),
-    }
+    assert missed == []
 
 
 def is_close(overhead: predictions.Overhead) -> bool:
@@ -502,7 +506,7 @@ def test_a_cpu_pays_for_its_codec_and_gets_no_advice_on_nccl(
     line = "plan --nodes 2 --gpus 2 --params 100M --step-time 1s --bandwidth 1Gbit --cpu"
     assert main(line.split()) == 0
     shown = capsys.readouterr().out
-    assert re.search(r"quantized_gradients\(\) +1.28 s", shown)
+    assert re.search(r"quantized_gradients\(\) +1.64 s", shown)
     assert "NCCL" not in shown
 
 
