@@ -8,6 +8,7 @@ and a risk that was found once stays.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -61,6 +62,14 @@ def factor(one: float, other: float) -> float:
     if one == other:
         return 1.0
     return max(one, other) / min(one, other) if min(one, other) else math.inf
+
+
+def lasting_change(decision: Decision, links: Sequence[float]) -> float:
+    """Return the factor by which all these rounds have found the link to have changed.
+
+    When TCP fills a slow link in both directions, every other round may get half of its rate.
+    """
+    return min((factor(link, decision.watched_link) for link in links), default=1.0)
 
 
 def is_worth_a_survey(decision: Decision, steps: int, change: float, noticeable: float) -> bool:

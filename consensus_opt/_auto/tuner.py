@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from statistics import median_high
 from typing import NamedTuple
 
 from torch import Tensor
@@ -93,11 +94,11 @@ _THREAD = _Thread()
 
 @dataclass
 class _Signs:
-    """Why the rounds call for a survey."""
+    """Why the rounds call for a survey; ``links`` has what each of the latest ones has measured."""
 
     data_differ: bool = False
     is_too_far: bool = False
-    link: float | None = None
+    links: Sequence[float] = ()
 
 
 class Tuner:
@@ -182,7 +183,7 @@ class Tuner:
         is_resumed = not self._shared.surveys and clock >= self._first_clock + _data_skew.STEPS
         if is_resumed or signs.data_differ or signs.is_too_far:
             return True
-        change = decisions.factor(signs.link, auto.decision.watched_link) if signs.link else 1.0
+        change = decisions.lasting_change(auto.decision, signs.links)
         steps = clock - auto.decision.checked_at
         return decisions.is_worth_a_survey(auto.decision, steps, change, decisions.SEVERALFOLD)
 
@@ -200,11 +201,11 @@ class Tuner:
         is_limited = steering.limited >= _PATIENCE and not decisions.allows(auto, "distance")
         data_differ = keeper.monitor.data_skew.is_found
         link = steering.link
-        steps = 4 * reading.values / link.bandwidth / link.step if link.is_known else None
+        rates = link.rates if link.is_known else ()
         return _Signs(
             data_differ=data_differ and not decisions.allows(auto, "data"),
             is_too_far=is_limited and reading.distance > limit * (steering.target or 0.0),
-            link=steps and rounded(steps),
+            links=[rounded(4 * reading.values / rate / link.step) for rate in rates],
         )
 
     # ------------------------------------------------------------------ a survey
@@ -251,7 +252,8 @@ class Tuner:
         risk = optimizers.worst(_RISKS[int(report.risk)], _risk_in(data, keeper.has_local_steps))
         workload = rule.Workload(params, step, _KINDS[int(report.kind)], risk)
         cosine = data.cosine if data.steps >= _FEWEST_STEPS else None
-        return Findings(agreed.clock, cluster, workload, cosine, signs.is_too_far, signs.link)
+        watched_link = median_high(signs.links) if signs.links else None
+        return Findings(agreed.clock, cluster, workload, cosine, signs.is_too_far, watched_link)
 
     def _report(self, can_stream: bool, has_skipped: bool) -> survey.Report:
         shared = self._shared

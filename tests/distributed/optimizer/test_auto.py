@@ -63,7 +63,7 @@ def _throttled(rank: int) -> tuple[list[tuple[int, str]], torch.Tensor]:
         patch.object(Pace, "steps_waited", 0.0),
         patch.object(Pace, "change", property(change)),
         patch.object(Link, "step", 1.0),
-        patch.object(Link, "bandwidth", property(lambda _: 4 * PARAMS / link())),
+        patch.object(Link, "rates", property(lambda _: (4 * PARAMS / link(),) * 5)),
     ):
         return changes(train(model, [optimizer], rank, 110)), flat(model)
 

@@ -96,6 +96,14 @@ def test_the_pause_doubles_with_each_change_and_a_large_change_ignores_false_ala
     assert (pause(1.5), pause(4)) == (128, 32)
 
 
+def test_rounds_show_a_change_only_if_all_of_them_do() -> None:
+    job = Job()
+    job.survey(300)
+    assert decisions.lasting_change(job.auto.decision, [750, 300, 750, 330, 750]) == 1
+    assert decisions.lasting_change(job.auto.decision, [3000, 3300, 6000]) == 10
+    assert decisions.lasting_change(job.auto.decision, []) == 1
+
+
 def test_the_line_has_the_measurements_the_gain_the_call_and_the_price_of_accuracy() -> None:
     job = Job()
     job.survey(100, "data", cosine=0.7)
