@@ -44,6 +44,12 @@ class Heat(NamedTuple):
     link: float
 
     @property
+    def job(self) -> Job:
+        """Where a few per cent decide, one epoch is too short for the noise of the cores."""
+        is_close = self.link < 1 or self == ("resnet", 3)
+        return replace(SHORTENED[self.task], flags="") if is_close else SHORTENED[self.task]
+
+    @property
     def methods(self) -> list[str]:
         return [AUTO, *_NAMED[self.link], *(_FURTHER[self.link] if self.task == "gpt" else ())]
 
@@ -64,7 +70,7 @@ def run(heat: Heat, alone: Run, cache: Path) -> list[Run]:
     """Run the jobs of a heat, on idle cores; `alone` is the run of `pace`."""
     seconds = heat.link * measures.step_seconds(alone)
     mbit = round(8e-6 * network.bandwidth_for(4 * TASKS[heat.task].parameters, seconds), 2)
-    timed = [replace(SHORTENED[heat.task], mbit=mbit, prefix=each) for each in heat.methods]
+    timed = [replace(heat.job, mbit=mbit, prefix=each) for each in heat.methods]
     return [each | {"link": heat.link} for each in jobs.run_in_turns(timed, cache)]
 
 

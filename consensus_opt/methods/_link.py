@@ -22,6 +22,8 @@ _FIRST_ROUNDS = 3
 """The link is unknown before so many rounds, of which one may hold a compilation."""
 _LEAST_TRANSFER = 0.1
 """At least this share of a round is put down to its bytes, which bounds the bandwidth."""
+_GROWTH = 4
+"""Set: one round raises the round trip by at most this factor."""
 
 
 class RoundTimes(NamedTuple):
@@ -91,15 +93,17 @@ class Link(NamedTuple):
         """Return the estimates after one more round.
 
         A header may queue behind a payload. So only a round of at most ``probe_bytes`` can raise
-        the round trip, or larger messages would justify ever larger ones.
+        the round trip, or larger messages would justify ever larger ones. On a far link even its
+        header may queue, so the round trip rises gradually.
         """
         times = sample.round
         seconds = times.header_seconds + times.payload_seconds
         if not (sample.step > 0 and times.payload_bytes > 0 and seconds > 0):
             return self
         round_trip = times.header_seconds
-        if self.rates and times.payload_bytes > probe_bytes * sample.span:
-            round_trip = min(round_trip, self.round_trip)
+        if self.rates:
+            is_probe = times.payload_bytes <= probe_bytes * sample.span
+            round_trip = min(round_trip, self.round_trip * (_GROWTH if is_probe else 1))
         transfer = max(seconds - times.trips * round_trip, _LEAST_TRANSFER * seconds)
         return Link(
             rates=(*self.rates, rounded(times.payload_bytes / transfer))[-_WINDOW:],

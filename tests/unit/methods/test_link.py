@@ -86,6 +86,13 @@ def test_a_throttled_link_delays_four_steps_and_a_freed_one_is_used_as_soon() ->
     assert min(job.run(20)[4:]) > 0.75 * STEP
 
 
+def test_first_headers_that_queue_behind_their_payload_do_not_inflate_the_budget() -> None:
+    job = Job(1e5, round_trip=0.0005)
+    job.step()
+    job.queues_header = True
+    assert max(job.run(20)) < 1.2 * STEP
+
+
 def test_a_compilation_or_an_evaluation_does_not_raise_the_budget() -> None:
     job = Job(1e6)
     seconds = [100, *[STEP] * 10, 100, 100, *[STEP] * 10]
