@@ -5,7 +5,7 @@ strict: true
 
 nav:
   - Home: index.md
-  - Choose a method and start: choosing.md
+  - Choose a method by hand: choosing.md
   - ResNet-50 and ViT: recipes.md
   - Methods:
       - Let the job choose: methods/auto.md
@@ -25,6 +25,7 @@ nav:
   - Train:
       - Checkpoints and evaluation: checkpoints.md
       - Slurm and mpirun: clusters.md
+      - Nodes on different sites: sites.md
       - Large models and GPUs: large-models.md
       - Elastic jobs and stragglers: elastic.md
       - Watch a run: watching.md

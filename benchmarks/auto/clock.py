@@ -32,9 +32,11 @@ SHORTENED = {
 """Their first epoch holds the start of `auto`, and is left out of the times."""
 WHOLE = [
     Job(task, "torchrun", "fp32", 0, prefix=f"auto(link={link})")
-    for task, link in product(SHORTENED, (30, 300))
+    for task, link in (*product(("gpt", "resnet"), (30, 300)), ("vit", 300))
 ]
-"""These give the losses. They are not timed, so their link is given."""
+"""These give the losses. They are not timed, so their link is given.
+
+At link 30, ViT-B gets rounds that never block, whose loss `benchmarks.real_size` has."""
 
 
 class Heat(NamedTuple):
