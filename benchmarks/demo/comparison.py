@@ -86,6 +86,7 @@ def train(steps: int, method: str = "", is_shown: bool = True) -> Result:
         print(f"\n$ {shlex.join(command)}", flush=True)
     environment = os.environ | {
         "OMP_NUM_THREADS": "1",
+        "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch warns that the private network has no DNS
         "PET_MASTER_ADDR": "127.0.0.1",
         "PET_MASTER_PORT": str(free_port()),
     }
