@@ -101,10 +101,11 @@ class Stages:
     ) -> Pending:
         """As :meth:`start`, for a message that needs no encoding and no second stage.
 
-        On a CPU, passing it through the threads would take longer than posting it here. But it
+        gloo moves a message in host memory by itself, and our threads would only delay it. But it
         must not overtake a message that the sender's thread has yet to post.
         """
-        if device.type == "cpu" and (self._latest is None or self._latest.done()):
+        moves_by_itself = device.type == "cpu" and isinstance(self.outgoing, _Duplex)
+        if moves_by_itself and (self._latest is None or self._latest.done()):
             return _in_this_thread(send, receive)
         return self.start(send, receive, device)
 
