@@ -122,6 +122,7 @@ def save_replicas_over(rank: int, folder: Path) -> None:
             save(3)
         assert load() == expected
         assert sorted(each.name for each in folder.iterdir()) == ["replica_0", "replica_1"]
+        dist.barrier()  # no rank may begin the next save while the other one lists the folder
 
     with optimizer.join():
         if rank == 0:
