@@ -167,10 +167,20 @@ class Exchange:
                 vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
         send = partial(bucket.send, reduced, stages.outgoing)
         receive = partial(bucket.receive, stages.second)
-        is_swap = layout is None and self.ranks == 2
         with self._failing_together():
-            pending = (stages.start_swap if is_swap else stages.start)(send, receive, flat.device)
+            if self._suits_ring(flat, stages.first):
+                pending = stages.first.start_mean(flat, flat)
+            else:
+                pending = stages.start(send, receive, flat.device)
         return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
+
+    def _suits_ring(self, flat: Tensor, across: PointToPoint) -> bool:
+        """Tell whether gloo's own all-reduce, which costs the host less, gives the exact mean.
+
+        A sum of two values does not depend on their order. Half precision would be sent as fp32.
+        """
+        is_exact_pair = self.bits == EXACT_BITS and self.ranks == 2
+        return is_exact_pair and across.announces_receives and flat.itemsize >= 4
 
     def _messages(self, flat: Tensor, layout: Layout | None) -> Messages:
         if layout is None:

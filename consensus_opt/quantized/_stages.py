@@ -72,7 +72,6 @@ class Stages:
         self._sender = _Stage()
         self._receiver = _Stage()
         self._decoder = _Stage()
-        self._latest: Future[_Output] | None = None  # the sender's latest work
 
     def start(
         self,
@@ -87,27 +86,12 @@ class Stages:
             output = sender.run(lambda: receive(send()).wait(), device, ready)
             return Then(Done(), lambda: _wait_for(output.event, device))
         if not self.first.takes_threads:
-            return _in_this_thread(send, receive)
-        sent = self._latest = sender.thread.submit(sender.run, send, device, ready)
+            pending = send()
+            return Then(Done(), lambda: receive(pending).wait())
+        sent = sender.thread.submit(sender.run, send, device, ready)
         received = self._receiver.follow(sent, receive, device)
         decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
         return Then(Done(), lambda: _wait_for(decoded.result().event, device))
-
-    def start_swap(
-        self,
-        send: Callable[[], Pending],
-        receive: Callable[[Pending], Pending],
-        device: torch.device,
-    ) -> Pending:
-        """As :meth:`start`, for a message that needs no encoding and no second stage.
-
-        gloo moves a message in host memory by itself, and our threads would only delay it. But it
-        must not overtake a message that the sender's thread has yet to post.
-        """
-        moves_by_itself = device.type == "cpu" and isinstance(self.outgoing, _Duplex)
-        if moves_by_itself and (self._latest is None or self._latest.done()):
-            return _in_this_thread(send, receive)
-        return self.start(send, receive, device)
 
     def close(self) -> None:
         """End the threads, and close the transports that were made for them; nothing may run."""
@@ -153,11 +137,6 @@ class _Stage:
         with torch.cuda.stream(stream):
             result = work()
             return _Output(result, stream.record_event())
-
-
-def _in_this_thread(send: Callable[[], Pending], receive: Callable[[Pending], Pending]) -> Pending:
-    pending = send()
-    return Then(Done(), lambda: receive(pending).wait())
 
 
 def _wait_for(event: Any, device: torch.device) -> None:
