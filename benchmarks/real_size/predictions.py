@@ -17,7 +17,7 @@ _ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torc
 _LATENCY = 50e-6
 """The default of `plan`."""
 _PLANNED = FP32, FP16, QUANTIZED, STREAMING
-"""The first options of `plan`, in its order."""
+"""`plan` lists the first three in this order. Its option for the last has no arguments."""
 
 
 class Overhead(NamedTuple):
@@ -42,12 +42,18 @@ def overheads(found: Timed) -> dict[Contender, Overhead]:
     """Return the overhead of each option that `plan` knows."""
     alone = step_seconds(found.runs[ALONE])
     by_contender = {}
-    for place, contender in enumerate(_PLANNED):
+    for contender in _PLANNED:
         run = found.runs.get(contender)
         if run:
-            planned = _options(found, run["launcher"])[place].seconds
+            planned = _option_of(contender, _options(found, run["launcher"])).seconds
             by_contender[contender] = Overhead(step_seconds(run) / alone - 1, planned / alone - 1)
     return by_contender
+
+
+def _option_of(contender: Contender, options: Sequence[Option]) -> Option:
+    if contender == STREAMING:
+        return next(each for each in options if each.tolerance and not each.arguments)
+    return options[_PLANNED.index(contender)]
 
 
 def advice(found: Timed) -> Contender:
@@ -82,5 +88,4 @@ def _options(found: Timed, launcher: str) -> list[Option]:
     cluster = Cluster(
         task.nodes, 1, found.bandwidth, _LATENCY, engine, is_sharded=is_sharded, on_cpus=True
     )
-    options = estimate(cluster, task.parameters, step_seconds(found.runs[ALONE]), task.optimizer)
-    return [each for each in options if not each.never_blocks]
+    return estimate(cluster, task.parameters, step_seconds(found.runs[ALONE]), task.optimizer)

@@ -92,7 +92,7 @@ def after_survey(auto: Auto, findings: Findings) -> Outcome:
         present = _named(_decide(auto, findings, risk, trust), before.name)
         if present is not None and present.is_loose:
             trust = rounded(min(trust, present.counted_gap / auto.max_gap) / 2)
-        elif present is not None and present.never_blocks:
+        elif "max_exchanges=0" in before.name:  # the rule may no longer list it for this link
             risk = worst(risk, "overlap")
         else:
             risk = worst(risk, "distance")

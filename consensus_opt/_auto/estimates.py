@@ -43,6 +43,8 @@ LONGEST_ROUND_TRIP = 8
 """In steps. Longer rounds are not advised."""
 LEAST_SHARE = 1 / 64
 """Control never sends less."""
+LEAST_SIGNS = 0.5
+"""The least share of a budget for signs. With a quarter, the GPT's loss nears the default gap."""
 MEMORY_SPEED, HOST_COPY_SPEED = 1.5e12, 12e9
 """Bytes/s of a kernel, and of a copy between the host and the GPU, as on an A100."""
 CPU_SPEED = 5e9
@@ -214,8 +216,18 @@ class Cluster:
         behind += whole * self.overlapped(params, step, is_delayed=False)
         sent = price.bits * params
         blocking = step + self.exchange(sent) + self.lost_to_pause(sent)
-        kernels = (SEARCHED + PACKED * price.load) * params / self.shards / self.kernel_speed
+        kernels = self.sign_kernels(params, price.load)
         return (1 - price.waits) * behind + price.waits * blocking + kernels
+
+    def sign_kernels(self, params: int, bits: float) -> float:
+        """Return the seconds of the kernels in a step that sends so many bits per parameter."""
+        return (SEARCHED + PACKED * bits) * params / self.shards / self.kernel_speed
+
+    def hidden_share(self, params: int, step: float, round_trip: int = 1) -> float:
+        """Return the share of all signs that ``max_bytes="link"`` allows in a step, up to 1."""
+        seconds = tuning.LINK_FILL * step - self.exchange(0) / round_trip
+        transfer = self.transfer(params)
+        return min(1.0, seconds / transfer) if transfer else 1.0
 
     def low_rank_step(self, params: int, step: float, share: float, round_trip: int) -> float:
         """Return the mean seconds of a step, of which so many share one low-rank round."""
@@ -343,10 +355,9 @@ def estimate(
     found.append(Option(QUANTIZED, cluster.quantized(params, step) + copies, 1))
     by_tolerance = prices.PRICES[kind][prices.measured_as(cluster.nodes)]
     is_pair = cluster.nodes == 2
-    price = prices.without_blocking(by_tolerance[1])
-    seconds = cluster.step(params, step, price)
-    if is_pair and prices.LEAD * seconds < cluster.step(params, step, by_tolerance[1]):
-        found.append(_streaming(seconds, price, 1, {"max_exchanges": 0}))
+    overlapping = _without_blocking(cluster, params, step, kind)
+    if is_pair and prices.LEAD * overlapping.seconds < cluster.step(params, step, by_tolerance[1]):
+        found.append(overlapping)
     for tolerance, price in by_tolerance.items():
         arguments = {} if tolerance == 1 else {"tolerance": tolerance}
         option = _streaming(cluster.step(params, step, price), price, tolerance, arguments)
@@ -360,6 +371,24 @@ def estimate(
     return found
 
 
+def _without_blocking(cluster: Cluster, params: int, step: float, kind: str) -> Option:
+    """Return the option of two workers in which every round overlaps with a step.
+
+    If a step does not hide all signs, Adam gets a budget. It then still sends more than with the
+    largest tolerance, whose price counts.
+    """
+    by_tolerance = prices.PRICES[kind][2]
+    price = prices.without_blocking(by_tolerance[1])
+    hidden = cluster.hidden_share(params, step)
+    if kind != "Adam" or hidden >= 1:
+        return _streaming(cluster.step(params, step, price), price, 1, {"max_exchanges": 0})
+    share = max(hidden, LEAST_SIGNS)
+    seconds = cluster.overlapped(share * params, step) + cluster.sign_kernels(params, share)
+    arguments = {"max_exchanges": 0, "max_bytes": "link", "min_share": LEAST_SIGNS}
+    option = _streaming(seconds, by_tolerance[max(by_tolerance)], 1, arguments)
+    return option._replace(budget=round(share * BYTES * params))
+
+
 def _low_rank(
     cluster: Cluster, params: int, step: float, round_trip: int, max_gap: float
 ) -> Option | None:
@@ -369,9 +398,7 @@ def _low_rank(
     if gap <= 0 or needed > MAX_SHARE:
         return None
     least = float(f"{max(LEAST_SHARE, needed * MAX_GAP / gap):.3g}")
-    latency = cluster.exchange(0) / round_trip
-    hidden = (tuning.LINK_FILL * step - latency) / (cluster.transfer(params) or math.inf)
-    share = max(least, min(1.0, hidden))
+    share = max(least, cluster.hidden_share(params, step, round_trip))
     if share * round_trip > 1:
         return None
     price = prices.of_low_rank(params, cluster.nodes, share, round_trip)

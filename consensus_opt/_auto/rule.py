@@ -94,9 +94,9 @@ def call_of(option: Option, max_bytes: int | None = None) -> tuple[Method, str]:
     arguments = {**option.arguments, **_FOR_AUTO}
     if option.is_low_rank:
         del arguments["delay"]
-        if max_bytes is not None:
-            arguments["max_bytes"] = max_bytes
-            del arguments["min_share"]
+    if max_bytes is not None:
+        arguments["max_bytes"] = max_bytes
+        del arguments["min_share"]
     listed = ", ".join(f"{name}={value!r}" for name, value in arguments.items())
     method = recipes.controlled_streaming(**arguments)  # type: ignore[arg-type]
     return method, f"controlled_streaming({listed})".replace("'", '"')

@@ -35,8 +35,10 @@ _NOTICEABLE = 1.5
 """Set: steps of identical workers that change by this factor lead to a survey."""
 _PATIENCE = 40
 """Control has not held the distance if a limit has kept it from sending more in so many steps."""
-_TOO_FAR, _TOO_FAR_IN_BUDGET = 1.5, 12.0
-"""Then it also exceeds its target by this factor; low-rank runs that kept the loss reached 4.4."""
+_TOO_FAR = 1.5
+"""Then it also exceeds its target by this factor."""
+_TOO_FAR_IN_BUDGET: dict[str | None, float] = {"1bit": 3.0, "low_rank": 12.0}
+"""Signs have kept the loss with a tolerance of 3. Low-rank runs that kept it reached 4.4."""
 _ABSENCE = 4
 """An optimizer that has taken no step in so many of another's no longer counts."""
 _RISKS, _KINDS = list(optimizers.RISKS), list(prices.PRICES)
@@ -197,7 +199,8 @@ class Tuner:
             return _Signs()
         limit = _TOO_FAR
         if control.max_bytes is not None:
-            limit = _TOO_FAR_IN_BUDGET * max(1.0, auto.max_gap / MAX_GAP)
+            limit = _TOO_FAR_IN_BUDGET[keeper.context.method.compress]
+            limit *= max(1.0, auto.max_gap / MAX_GAP)
         is_limited = steering.limited >= _PATIENCE and not decisions.allows(auto, "distance")
         data_differ = keeper.monitor.data_skew.is_found
         link = steering.link

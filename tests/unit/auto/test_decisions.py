@@ -64,6 +64,12 @@ def test_rounds_that_never_block_give_way_to_the_default_control_for_good() -> N
     assert job.survey(20) == DEFAULT
 
 
+def test_a_link_near_a_threshold_does_not_skip_the_default_control() -> None:
+    job = Job()
+    assert "max_bytes" in job.survey(25)
+    assert job.survey(23, is_too_far=True) == DEFAULT
+
+
 def test_a_budget_that_cannot_hold_the_distance_grows_until_workers_are_identical() -> None:
     job = Job()
     names = [job.survey(300), *(job.survey(300, is_too_far=True) for _ in range(8))]

@@ -21,6 +21,7 @@ PARAMS = 100_000_000
 EXACT, FOUR_BITS = "quantized_gradients(bits=32)", "quantized_gradients()"
 DEFAULT = "controlled_streaming(exact_mean=False, delay=1)"
 NEVER_BLOCKING = "controlled_streaming(max_exchanges=0, exact_mean=False, delay=1)"
+WITHIN_BUDGET = NEVER_BLOCKING.replace("=0,", '=0, max_bytes="link", min_share=0.5,')
 LOW_RANK = (
     'controlled_streaming(compress="low_rank", max_bytes="link", min_share={}, exact_mean=False)'
 )
@@ -48,6 +49,8 @@ def call(*arguments: Any, **keywords: Any) -> str:
         (8, 2, "Adam", DEFAULT),
         (20, 2, "Adam", NEVER_BLOCKING),
         (20, 2, "SGD", NEVER_BLOCKING),
+        (28, 2, "Adam", WITHIN_BUDGET),
+        (28, 2, "SGD", NEVER_BLOCKING),
         (10, 4, "Adam", DEFAULT),
         (300, 2, "Adam", LOW_RANK.format(0.0625)),
         (300, 4, "Adam", LOW_RANK.format(0.177)),

@@ -21,7 +21,7 @@ from benchmarks.real_size import predictions, report
 from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
-from consensus_opt._auto import prices
+from consensus_opt._auto import estimates, prices
 from consensus_opt._auto.estimates import QUANTIZED, Cluster, Option, choose, estimate
 from consensus_opt._auto.prices import Price
 from consensus_opt._prefix.options import read_method
@@ -96,7 +96,8 @@ def test_an_exchange_pays_latency_for_each_message_in_sequence(
 def priced(monkeypatch: pytest.MonkeyPatch, by_tolerance: dict[float, Price]) -> None:
     monkeypatch.setitem(prices.PRICES, "Adam", dict.fromkeys(prices.WORKERS, by_tolerance))
     monkeypatch.setattr(prices, "STEPS_FOR_GAP", 1000)  # low-rank messages do not compete
-    monkeypatch.setattr(prices, "without_blocking", lambda price: price)  # nor does that option
+    monkeypatch.setattr(prices, "without_blocking", lambda price: price)  # nor does that option,
+    monkeypatch.setattr(estimates, "LEAST_SIGNS", 1)  # with or without a budget
 
 
 def said(where: Cluster, optimizer: str | None = None) -> str:
@@ -242,7 +243,7 @@ def test_an_option_that_costs_accuracy_needs_a_lead_of_a_twentieth(
 
 
 def test_a_slower_choice_is_explained_and_claims_no_measured_loss() -> None:
-    assert "Accuracy comes first" not in said(cluster(2), "muon")
+    assert "Accuracy comes first" not in said(cluster(2))
     shown = said(cluster(4))
     assert "Use quantized_gradients():" in shown
     assert "Accuracy comes first: controlled_streaming() can end at a higher loss" in shown
