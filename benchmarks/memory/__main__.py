@@ -35,6 +35,8 @@ _RETURNS_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "131072"}
 """glibc would keep freed tensors of up to 32 MB, which is a third of ResNet-50."""
 CASES = (
     "controlled_streaming()",
+    'controlled_streaming(compress="low_rank", share=0.0625)',
+    'controlled_streaming(compress="low_rank", share=0.125)',
     'controlled_streaming(topology="ring")',
     "streaming()",
     'streaming(compress="int8")',

@@ -11,7 +11,8 @@ A *factor* of a batch of matrices has the shape ``(..., matrices, rank, length)`
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, reduce
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
@@ -35,6 +36,8 @@ _TINY = 1e-30
 _EXPONENT_BITS = 0x7F800000
 _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 23
 """Matrices are multiplied together up to so many values: they fit a cache, or save launches."""
+_BAND_VALUES = 1 << 22
+"""A larger matrix is multiplied in bands of rows, which bounds the temporary memory."""
 
 
 class Sides(NamedTuple):
@@ -62,9 +65,13 @@ class Bases(NamedTuple):
         u, v = (each.integers * each.units for each in self)
         lefts, rights = [], []
         for at in _slices(matrices):
-            differences = _differences(matrices[at], references[at])
-            lefts.append(v[at] @ differences.mT)
-            rights.append(u[at] @ differences)
+            of_left, of_right = [], []
+            for band in _bands(matrices[0]):
+                differences = _differences(_rows(matrices[at], band), _rows(references[at], band))
+                of_left.append(v[at] @ differences.mT)
+                of_right.append(u[at, :, band] @ differences)
+            lefts.append(torch.cat(of_left, -1) if len(of_left) > 1 else of_left[0])
+            rights.append(reduce(torch.add, of_right))
         left = torch.cat(lefts, -3)
         return Sides(left, torch.cat(rights, -3) - (u @ left.mT) @ v)
 
@@ -76,9 +83,9 @@ class Bases(NamedTuple):
         left, right = rounded.split_with_sizes([each.shape[-1] for each in factors], -1)
         columns = torch.cat([left, self.left.integers.expand_as(left)], -2).mT
         rows = torch.cat([self.right.integers.expand_as(right), right], -2)
-        for at in _slices(matrices):
-            changes = columns[..., at, :, :] @ rows[..., at, :, :]
-            torch._foreach_add_(list(matrices[at]), changes.to(matrices[0].dtype).unbind(-3))
+        for at, band in product(_slices(matrices), _bands(matrices[0])):
+            changes = (columns[..., at, band, :] @ rows[..., at, :, :]).to(matrices[0].dtype)
+            torch._foreach_add_(_rows(matrices[at], band), changes.unbind(-3))
 
 
 def _slices(matrices: Sequence[Tensor]) -> list[slice]:
@@ -86,6 +93,18 @@ def _slices(matrices: Sequence[Tensor]) -> list[slice]:
     most = _CPU_VALUES if matrices[0].is_cpu else _GPU_VALUES
     length = max(1, most // matrices[0].numel())
     return [slice(start, start + length) for start in range(0, len(matrices), length)]
+
+
+def _bands(matrix: Tensor) -> list[slice]:
+    """Return which rows are multiplied together, so that no embedding is copied as a whole."""
+    height, width = matrix.shape[-2:]
+    length = max(1, _BAND_VALUES // width)
+    return [slice(start, min(start + length, height)) for start in range(0, height, length)]
+
+
+def _rows(matrices: Sequence[Tensor], band: slice) -> list[Tensor]:
+    is_whole = band == slice(0, matrices[0].shape[-2])
+    return list(matrices) if is_whole else [each[..., band, :] for each in matrices]
 
 
 def _differences(matrices: Sequence[Tensor], references: Sequence[Tensor]) -> Tensor:

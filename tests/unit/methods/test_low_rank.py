@@ -198,3 +198,18 @@ def test_it_is_refused_with_advice_where_it_cannot_work() -> None:
 def test_json_names_it() -> None:
     method = method_from_json({"method": "controlled_streaming", "compress": "low_rank"})
     assert method == replace(controlled_streaming(delay=1), compress="low_rank")
+
+
+def test_a_large_matrix_gives_the_same_in_bands_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    torch.manual_seed(0)
+    integers = [torch.randint(-127, 128, (1, 3, length)) for length in (50, 40)]
+    bases = _factors.Bases(*_factors.orthonormal(integers))
+    x, reference = torch.randn(2, 50, 40)
+    factors = bases.project([x], [reference])
+    whole, in_bands = x.clone(), x.clone()
+    bases.add(factors, [whole])
+    monkeypatch.setattr(_factors, "_BAND_VALUES", 16 * 40)
+    torch.testing.assert_close(bases.project([x], [reference]), factors)
+    bases.add(factors, [in_bands])
+    assert torch.equal(in_bands, whole)
+    assert not torch.equal(whole, x)
