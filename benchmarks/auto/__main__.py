@@ -55,14 +55,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _run_missing_heats(options: Namespace) -> None:
-    for heat in clock.HEATS:
+    """A task's pace is measured anew, because processors of one name differ in speed."""
+    for task in options.tasks:
         runs = store.read(options.json)
-        if heat.task not in options.tasks or select(runs, **heat._asdict()):
-            continue
-        if not clock.paces(runs, heat.task, jobs.processor()):
-            runs = store.extend(options, jobs.run, [(clock.pace(heat.task), _cache())], _JOB)
-        alone, *_ = clock.paces(runs, heat.task, jobs.processor())
-        store.extend(options, clock.run, [(heat, alone, _cache())], _JOB)
+        heats = [heat for heat in clock.HEATS if not select(runs, **heat._asdict())]
+        if heats := [heat for heat in heats if heat.task == task]:
+            alone = jobs.run(clock.pace(task), _cache())
+            store.extend(options, clock.run, [(heat, alone, _cache()) for heat in heats], _JOB)
 
 
 def _cache() -> Path:

@@ -48,7 +48,7 @@ class Heat(NamedTuple):
     @property
     def job(self) -> Job:
         """Where a few per cent decide, one epoch is too short for the noise of the cores."""
-        is_close = self.link < 1 or self == ("resnet", 3)
+        is_close = self.link < 1 and self.task != "vit"
         return replace(SHORTENED[self.task], flags="") if is_close else SHORTENED[self.task]
 
     @property
@@ -64,10 +64,6 @@ def pace(task: str) -> Job:
     return replace(SHORTENED[task], launcher="python", method=jobs.NO_NETWORK)
 
 
-def paces(runs: Sequence[Run], task: str, processor: str) -> list[Run]:
-    return select(runs, task=task, method=jobs.NO_NETWORK, processor=processor)
-
-
 def run(heat: Heat, alone: Run, cache: Path) -> list[Run]:
     """Run the jobs of a heat, on idle cores; `alone` is the run of `pace`."""
     seconds = heat.link * measures.step_seconds(alone)
@@ -76,11 +72,23 @@ def run(heat: Heat, alone: Run, cache: Path) -> list[Run]:
     return [each | {"link": heat.link} for each in jobs.run_in_turns(timed, cache)]
 
 
+def _short(call: str) -> str:
+    """Return the argument that sets a call of `controlled_streaming` apart, or else the call."""
+    for argument in (
+        'compress="low_rank"',
+        'max_bytes="link"',
+        "max_exchanges=0",
+        r"tolerance=[\d.]+",
+    ):
+        if found := re.search(argument, call):
+            return f"`{found[0]}`"
+    return f"`{call.replace('exact_mean=False, delay=1', '')}`"
+
+
 def choices(run: Run) -> str:
-    """Return the methods that `auto` has chosen, without the arguments that it always sets."""
+    """Return the methods that `auto` has chosen."""
     found = (re.search(r"chooses --method '(.*?)'", line) for line in run["decisions"])
-    calls = (re.sub(r"(, )?exact_mean=False(, delay=1)?", "", each[1]) for each in found if each)
-    return ", then ".join(f"`{call}`" for call in calls)
+    return ", then ".join(_short(each[1]) for each in found if each)
 
 
 def times(runs: Sequence[Run]) -> str:
@@ -92,14 +100,15 @@ def times(runs: Sequence[Run]) -> str:
             continue
         own, *named = found
         best = min(named, key=measures.step_seconds)
-        alone = measures.step_seconds(paces(runs, heat.task, own["processor"])[0])
+        bandwidth = own["mbit"] * 1e6 / 8 * network.PAYLOAD
+        alone = 4 * TASKS[heat.task].parameters / bandwidth / heat.link
         step = measures.step_seconds(own)
         start = (own["training"][0] - Job.of(own).iterations * step) / alone
-        name = f"`{best['prefix']}`" if best["prefix"] else "DDP"
-        ratios = f"{step / measures.step_seconds(best):.2f}", f"{step / alone:.2f}", f"{start:.0f}"
+        name = _short(best["prefix"]) if best["prefix"] else "DDP"
+        ratios = f"{step / measures.step_seconds(best):.2f}", f"{start:.0f}"
         rows.append([TASKS[heat.task].model, f"{heat.link:g}", choices(own), name, *ratios])
     headings = "task", "link", "`auto` chose", "the fastest named method"
-    figures = "step ÷ that method's", "step ÷ no network", "the start, in steps"
+    figures = "step ÷ that method's", "the start, in steps"
     return report.markdown([*headings, *figures], rows)
 
 

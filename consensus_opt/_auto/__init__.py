@@ -7,6 +7,7 @@
 ``optimizers.py``  tells for which optimizers the benchmarks vouch
 ``rule.py``        chooses a method; ``plan`` and ``check`` use it too
 ``estimates.py``   the time of each method, with the losses and bytes of ``prices.py``
+``option.py``      such a method with its time and its loss
 ``wording.py``     the line of a decision
 =================  ===================================================================
 """

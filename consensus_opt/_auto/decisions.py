@@ -13,8 +13,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from consensus_opt._auto import prices, rule
-from consensus_opt._auto.estimates import Cluster, Option
+from consensus_opt._auto.estimates import Cluster
 from consensus_opt._auto.optimizers import LASTING, RISKS, worst
+from consensus_opt._auto.option import Option
 from consensus_opt.methods._auto import Auto, Decision
 from consensus_opt.methods.motion import rounded
 

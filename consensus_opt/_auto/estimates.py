@@ -10,9 +10,9 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from consensus_opt._auto import prices
+from consensus_opt._auto.option import Option
 from consensus_opt.methods import tuning
 from consensus_opt.methods._auto import MAX_GAP
 from consensus_opt.quantized._codec import BLOCK, row_bytes
@@ -33,8 +33,8 @@ BYTES = 1.06 / 8
 """Of a parameter in an exchange: its sign, and its share of a scale."""
 SMALL = 0.25
 """Shares vary in a run: a larger mean counts as a mix of this share and of the whole model."""
-SEARCHED, PACKED = 12, 26
-"""Bytes of GPU memory moved for a parameter: in each step, and for each bit that it sends."""
+SEARCHED, PACKED = 12, {False: 26, True: 5}
+"""Bytes moved for a parameter: in each step, and for each bit sent, by whether on a CPU."""
 FACTORED = {False: 133, True: 25}
 """The same for a low-rank round, by whether it runs on a CPU, whose cache holds each matrix."""
 MULTIPLIED = 400
@@ -50,7 +50,9 @@ MEMORY_SPEED, HOST_COPY_SPEED = 1.5e12, 12e9
 CPU_SPEED = 5e9
 """Bytes/s of the C kernels on one core, from profiles of ResNet-50 on an AMD EPYC."""
 HOST = 0.005
-"""Seconds in which the host sends a round's header, reads the answers and applies the round."""
+"""Seconds in which the host sends a round's header, reads the answers and applies the round.
+
+A rank that computes on its CPU pays them in each step."""
 HOROVOD_CYCLE, HOROVOD_CROSSINGS = 0.001, 3
 """An operation waits for a cycle: its seconds, and its latencies for each node (a ring)."""
 WINDOW, FIRST_WINDOW = 3e6, 14_480
@@ -69,7 +71,7 @@ ENCODED, DECODED = 14, 5
 """Bytes of GPU memory moved for a value: by the rank that sends it, and by each that holds it."""
 SHARED_CORE = 20
 """On a CPU, the threads that send a value delay the backward pass like so many more bytes, unless
-it has to wait for the link anyway. From whole jobs near link 3."""
+it has to wait for the link anyway. From whole jobs near link 3, and of DDP near link 0.5."""
 COPIED = 16
 """Bytes moved for an fp32 value that is copied into its bucket and back."""
 HALF_DUPLEX = 1.5
@@ -221,7 +223,8 @@ class Cluster:
 
     def sign_kernels(self, params: int, bits: float) -> float:
         """Return the seconds of the kernels in a step that sends so many bits per parameter."""
-        return (SEARCHED + PACKED * bits) * params / self.shards / self.kernel_speed
+        moved = (SEARCHED + PACKED[self.on_cpus] * bits) * params / self.shards
+        return moved / self.kernel_speed + HOST * self.on_cpus
 
     def hidden_share(self, params: int, step: float, round_trip: int = 1) -> float:
         """Return the share of all signs that ``max_bytes="link"`` allows in a step, up to 1."""
@@ -235,7 +238,7 @@ class Cluster:
         behind = self.overlapped(sent, round_trip * step, is_delayed=False)
         moved = FACTORED[self.on_cpus] + self.on_cpus * MULTIPLIED * sent / params
         kernels = moved * params / self.shards / self.kernel_speed
-        return (behind + kernels) / round_trip
+        return (behind + kernels + HOST * self.on_cpus) / round_trip
 
     def baseline(self, size: float, step: float) -> float:
         """Return the seconds of a step that all-reduces gradients of ``size`` bytes."""
@@ -246,7 +249,12 @@ class Cluster:
             return step + sending + 2 * size / HOST_COPY_SPEED
         if self.engine == "deepspeed":  # by default, it does not overlap
             return step + sending
-        return step + max(LAST_BUCKET * sending, sending - HIDDEN * step)
+        return self._beside_backward(sending, size / 4, step)
+
+    def _beside_backward(self, sending: float, values: float, step: float) -> float:
+        """Return the seconds of a step whose backward pass overlaps with so long a transfer."""
+        delayed = SHARED_CORE * values / CPU_SPEED if self.on_cpus else 0.0
+        return step + max(LAST_BUCKET * sending, sending - HIDDEN * step, delayed)
 
     def quantized_bytes(self, params: int, bits: int = 4) -> float:
         """Return the size of a node's quantized gradients, with their column scales.
@@ -273,7 +281,6 @@ class Cluster:
         stages = 1 if self.nodes == 2 else 2  # to the owners of the slices, and back
         as_signs = self.quantized_bytes(params, bits) / BYTES  # so many signs have the same bytes
         sending = self.transfer(as_signs) + self.lost_to_pause(as_signs)
-        kernels = (ENCODED / self.gpus + DECODED / self.shards) * params / self.kernel_speed
         if self.engine in ("torch", "deepspeed"):  # NCCL sends one message after the other
             values = math.ceil(params / self.shards)
             buckets = math.ceil(values / BUCKET_VALUES)
@@ -283,55 +290,26 @@ class Cluster:
             after = stages * self.latency
         else:  # the buckets' latencies overlap; then the GPU waits while the ranks negotiate
             after = HOST + (stages + 1) * self.host_message
-        delayed = SHARED_CORE * params / CPU_SPEED if self.on_cpus else 0.0
-        return step + max(LAST_BUCKET * sending, sending - HIDDEN * step, delayed) + kernels + after
+        return self._beside_backward(sending, params, step) + self.quantizer(params) + after
 
+    def quantizer(self, params: int) -> float:
+        """Return the seconds of the kernels that encode and decode a step's gradients."""
+        return (ENCODED / self.gpus + DECODED / self.shards) * params / self.kernel_speed
 
-class Option(NamedTuple):
-    """A training option: seconds per step, and its steps to the baseline's loss, relative.
+    def copies(self, params: int) -> float:
+        """Return the seconds for copying the gradients into buckets and back.
 
-    One that streams also has its ``tolerance``, and its cost after as many steps: the ``gap`` in
-    loss, and the ``points`` of accuracy. ``arguments`` has those of its method, ``budget`` the
-    bytes of a step under ``max_bytes="link"``, and ``risk`` a gap that the prices do not know of.
-    """
-
-    name: str
-    seconds: float
-    steps: float
-    tolerance: float | None = None
-    gap: float = 0.0
-    points: float = 0.0
-    arguments: Mapping[str, str | float] = {}
-    budget: int | None = None
-    risk: float = 0.0
-
-    @property
-    def is_loose(self) -> bool:
-        """Whether it lets the workers drift further apart than the default control does."""
-        return self.is_low_rank or (self.tolerance or 1) > 1
-
-    @property
-    def counted_gap(self) -> float:
-        """The gap by which it is judged.
-
-        A price is that of one seed. Over several, the default control has kept the default gap.
+        They matter only on a CPU. A node of several ranks makes them without a network too.
         """
-        return max(self.risk, self.gap if self.is_loose else min(self.gap, MAX_GAP))
+        return COPIED * params / CPU_SPEED if self.on_cpus and self.gpus == 1 else 0.0
 
-    @property
-    def never_blocks(self) -> bool:
-        """Whether its control may not wait for a round, however large the distance is."""
-        return "max_exchanges" in self.arguments
+    def bare_step(self, params: int, measured: float, is_quantized: bool) -> float:
+        """Return a step without a network, given what a step of identical workers has computed.
 
-    @property
-    def is_low_rank(self) -> bool:
-        """Whether it sends low-rank messages."""
-        return "compress" in self.arguments
-
-    @property
-    def time(self) -> float:
-        """The seconds for as much progress as a step of the baseline makes."""
-        return self.seconds * self.steps
+        A CPU also spends that time on its gradients' exchange. At most half of it is deducted.
+        """
+        quantizer = self.quantizer(params) if is_quantized and self.on_cpus else 0.0
+        return max(measured - self.copies(params) - quantizer, measured / 2)
 
 
 def estimate(
@@ -345,9 +323,7 @@ def estimate(
     # ZeRO also all-gathers the new parameters, which takes half as long as their all-reduce.
     uses_zero = cluster.is_sharded and cluster.engine == "deepspeed"
     gathered = 2 * params if uses_zero else 0
-    # If a node has one rank, ``step`` was measured without copying the gradients into buckets.
-    # These copies matter only on a CPU.
-    copies = COPIED * params / CPU_SPEED if cluster.on_cpus and cluster.gpus == 1 else 0.0
+    copies = cluster.copies(params)
     found = [Option(baseline, cluster.baseline(4 * params + gathered, step) + copies, 1)]
     if cluster.has_fp16:
         seconds = cluster.baseline(2 * params + gathered, step) + copies
@@ -384,7 +360,11 @@ def _without_blocking(cluster: Cluster, params: int, step: float, kind: str) -> 
         return _streaming(cluster.step(params, step, price), price, 1, {"max_exchanges": 0})
     share = max(hidden, LEAST_SIGNS)
     seconds = cluster.overlapped(share * params, step) + cluster.sign_kernels(params, share)
-    arguments = {"max_exchanges": 0, "max_bytes": "link", "min_share": LEAST_SIGNS}
+    arguments: dict[str, str | float] = {
+        "max_exchanges": 0,
+        "max_bytes": "link",
+        "min_share": LEAST_SIGNS,
+    }
     option = _streaming(seconds, by_tolerance[max(by_tolerance)], 1, arguments)
     return option._replace(budget=round(share * BYTES * params))
 
@@ -434,7 +414,7 @@ def choose(found: list[Option], kind: str = "Adam", max_gap: float = MAX_GAP) ->
     if kind == "SGD" and max_gap <= MAX_GAP:
         found = [option for option in found if (option.tolerance or 1) <= 1]
     identical = [option for option in found if option.tolerance is None]
-    bound = prices.LEAD * min(option.time for option in found)
+    bound = prices.LEAD * min(option.counted_time for option in found)
     if any(option.time <= bound for option in identical):
         found = identical
     else:

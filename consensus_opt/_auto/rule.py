@@ -11,8 +11,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from consensus_opt._auto import prices
-from consensus_opt._auto.estimates import QUANTIZED, Cluster, Option, choose, estimate
+from consensus_opt._auto.estimates import QUANTIZED, Cluster, choose, estimate
 from consensus_opt._auto.optimizers import RISKS
+from consensus_opt._auto.option import Option
 from consensus_opt.methods import Method, recipes
 from consensus_opt.methods.method import EXACT_BITS
 

@@ -23,6 +23,7 @@ from consensus_opt._auto.pace import Pace
 from consensus_opt._log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.methods._auto import MAX_GAP, Auto
+from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.methods.motion import rounded
 from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._agreement.handshake import Call
@@ -251,6 +252,8 @@ class Tuner:
             data = keeper.monitor.data_skew
             if not keeper.has_local_steps:
                 data = survey.compare_data(context, self._shared.sketches)
+                is_quantized = context.method.gradient_bits != EXACT_BITS
+                step = rounded(cluster.bare_step(params, step, is_quantized))
         signs = self._signs(keeper) if keeper.has_local_steps else _Signs()
         risk = optimizers.worst(_RISKS[int(report.risk)], _risk_in(data, keeper.has_local_steps))
         workload = rule.Workload(params, step, _KINDS[int(report.kind)], risk)

@@ -7,7 +7,8 @@ import shlex
 from textwrap import fill, indent
 
 from consensus_opt._auto import estimates, optimizers, prices, rule, wording
-from consensus_opt._auto.estimates import QUANTIZED, Cluster, Option
+from consensus_opt._auto.estimates import QUANTIZED, Cluster
+from consensus_opt._auto.option import Option
 from consensus_opt.cli.units import scaled
 from consensus_opt.methods._auto import MAX_GAP
 

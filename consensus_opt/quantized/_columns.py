@@ -9,6 +9,10 @@ column is first shifted up to the size of the largest one::
 
 The shifts follow from the current gradient and are sent in its message. They have no state, so
 ranks cannot disagree about them. The limit of 253 keeps each shifted value finite, also in a mean.
+
+They add at most about 6 % to the bytes, because a rank sends at least 16 rows of the same columns.
+Small vectors, and matrices or shards with fewer rows, take up to twice the bytes: LoRA needs 4.65
+bits at rank 8, and 4.9 at rank 4. A stack of fewer than 16 experts counts as one matrix.
 """
 
 from __future__ import annotations

@@ -6,12 +6,14 @@ that all ranks have read. A check has three phases:
 
 1. It opens at the end of a pass.
 2. Each rank computes its checksums before the next update. During a pass the weights may differ on
-   purpose, as under SAM.
+   purpose, as under SAM. If no update comes within 15 passes, they are computed in a pass.
 3. The next pass sends them behind its last bucket. If no update has come, or a GPU has not
    delivered them yet, the following pass tries again.
 
 Between checks a message has only its header, which tells the other ranks of a load, and lets
-``auto()`` ask them for a survey.
+``auto()`` ask them for a survey. A load shows as an unusual number of in-place writes. It may have
+to wait for the next regular check if it goes through ``.data``, takes the place of an update, or
+concerns only an optimizer that we do not wrap.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Two nodes swap their messages. With more, each node owns a slice: it receives that slice from all,
 averages it in fp32, and sends the mean back, quantized again. Either way a node sends as many
 values as in a ring all-reduce. With 32 bits the nodes make an exact all-reduce instead.
+
+Related work: Markov et al., "CGX", Middleware 2022; Jia et al., "SDP4Bit", NeurIPS 2024.
 """
 
 from __future__ import annotations

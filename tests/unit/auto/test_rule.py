@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -63,6 +64,35 @@ def test_a_slower_link_gets_a_thriftier_method(
     link: float, nodes: int, kind: str, expected: str
 ) -> None:
     assert call(cluster(link, nodes), kind) == expected
+
+
+@pytest.mark.parametrize(
+    ("params", "step", "kind", "link", "expected"),
+    [
+        (300_000, 0.01, "Adam", 0.5, EXACT),
+        (300_000, 0.01, "Adam", 3, FOUR_BITS),
+        (120_000, 0.008, "Adam", 14, WITHIN_BUDGET),
+        (23_500_000, 1.2, "SGD", 0.5, EXACT),
+        (23_500_000, 0.6, "SGD", 3, DEFAULT),
+        (86_000_000, 1.9, "Adam", 0.5, DEFAULT),
+    ],
+)
+def test_on_cpus_a_large_model_streams_sooner_because_gradients_take_the_cores(
+    params: int, step: float, kind: str, link: float, expected: str
+) -> None:
+    bandwidth = 4 * params / link / step
+    cpus = Cluster(2, 1, bandwidth, 0.0, flow=bandwidth, on_cpus=True)
+    found = rule.decide(cpus, rule.Workload(params, step, kind), MAX_GAP, rule.suits_auto)
+    assert rule.call_of(found.best)[1] == expected
+
+
+def test_only_a_cpu_deducts_its_work_on_the_gradients_from_the_measured_step() -> None:
+    gpus = cluster(1)
+    cpus = replace(gpus, on_cpus=True)
+    assert gpus.bare_step(PARAMS, 2.0, is_quantized=True) == 2.0
+    assert cpus.bare_step(PARAMS, 2.0, is_quantized=False) == pytest.approx(1.68)
+    assert cpus.bare_step(PARAMS, 2.0, is_quantized=True) == pytest.approx(1.3)
+    assert cpus.bare_step(PARAMS, 0.5, is_quantized=True) == 0.25
 
 
 @pytest.mark.parametrize("gap", [0, MAX_GAP, 0.1, math.inf])

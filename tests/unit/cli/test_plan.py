@@ -22,7 +22,8 @@ from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
 from consensus_opt._auto import estimates, prices
-from consensus_opt._auto.estimates import QUANTIZED, Cluster, Option, choose, estimate
+from consensus_opt._auto.estimates import QUANTIZED, Cluster, choose, estimate
+from consensus_opt._auto.option import Option
 from consensus_opt._auto.prices import Price
 from consensus_opt._prefix.options import read_method
 from consensus_opt.cli import main, units
@@ -435,7 +436,7 @@ def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_pag
         ("GPT, torchrun, 45 Mbit/s", "controlled_streaming"),
         ("GPT, torchrun, 225 Mbit/s", "quantized_gradients"),
         ("GPT, torchrun, 225 Mbit/s", "controlled_streaming"),
-        ("ViT-B/16, deepspeed, 150 Mbit/s", "controlled_streaming"),
+        ("ResNet-50, horovodrun, 80 Mbit/s", "controlled_streaming"),
     }
 
 
