@@ -1,4 +1,4 @@
-"""The two tables of the applications in docs/results.md."""
+"""The two tables of the applications: their steps' times, and their losses."""
 
 from __future__ import annotations
 

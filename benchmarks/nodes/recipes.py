@@ -84,7 +84,8 @@ def restart(name: str, folder: Path, model: str) -> None:
 
 def _kill_after_a_checkpoint(namespace: str, out: Path, job: Future[Run]) -> None:
     """Send SIGKILL to the job's processes on one node."""
-    while not (checkpoint.latest(out) or (out / "latest").exists()):  # the latter is DeepSpeed's
+    of_baselines = out / "baseline.pt", out / "latest"  # the latter is DeepSpeed's
+    while not (checkpoint.latest(out) or any(map(Path.exists, of_baselines))):
         if job.done():
             raise RuntimeError(f"the job ended before it was killed:\n{job.result().output}")
         time.sleep(0.1)

@@ -7,7 +7,16 @@ from typing import NamedTuple
 
 from benchmarks.common.store import Run, select
 from benchmarks.quality.ablations import ABLATIONS
-from benchmarks.quality.runs import AUTO, DDP, EIGHT_BITS, FOUR_BITS, LINE, TWO_BITS, ddp_workers
+from benchmarks.quality.runs import (
+    AUTO,
+    DDP,
+    EIGHT_BITS,
+    FOUR_BITS,
+    LINE,
+    LOW_RANK,
+    TWO_BITS,
+    ddp_workers,
+)
 
 SEEDS = (3, 4, 5)
 """No default of the package is chosen on these."""
@@ -71,11 +80,21 @@ AUTO_ROWS = tuple(
     Row(*cell, (AUTO,), seeds=2)
     for cell in dict.fromkeys([*(row[:2] for row in QUANTIZED_ROWS), ("resnet", 2), ("cnn-sgd", 2)])
 )
+_WITHOUT_LOW_RANK = (
+    *("adamw-short", "make-run", "subclass"),  # these repeat another task
+    *("lars", "cnn-adamw-sorted", "cnn-sgd-sorted"),  # all local steps fail on these
+)
+LOW_RANK_ROWS = tuple(
+    Row(task, 2, (LOW_RANK,), seeds=2)
+    for task in dict.fromkeys(row.task for row in QUANTIZED_ROWS)
+    if task not in _WITHOUT_LOW_RANK
+)
 
 
 def chosen(tasks: Sequence[str], workers: Sequence[int], methods: Sequence[str]) -> list[Row]:
     """Return the rows of these tasks, and further ones for `methods` and for other `workers`."""
-    rows = [row for row in (*ROWS, *QUANTIZED_ROWS, *AUTO_ROWS) if row.task in tasks]
+    known = *ROWS, *QUANTIZED_ROWS, *AUTO_ROWS, *LOW_RANK_ROWS
+    rows = [row for row in known if row.task in tasks]
     rows = [row for row in rows if not workers or row.workers in workers]
     listed = [row[:2] for row in rows]
     rows += [Row(task, n) for task in tasks for n in workers if (task, n) not in listed]

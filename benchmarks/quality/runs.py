@@ -26,6 +26,7 @@ DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 TWO_BITS = "quantized_gradients(bits=2)"
 AUTO = "auto(link=30)"
+LOW_RANK = 'controlled_streaming(compress="low_rank", share=0.125)'
 WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
 
 

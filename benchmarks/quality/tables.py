@@ -10,12 +10,13 @@ from typing import NamedTuple
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.quality import ablations
-from benchmarks.quality.rows import ABLATED_ROWS, AUTO_ROWS, ROWS, SEEDS
+from benchmarks.quality.rows import ABLATED_ROWS, AUTO_ROWS, LOW_RANK_ROWS, ROWS, SEEDS
 from benchmarks.quality.runs import (
     AUTO,
     DDP,
     FOUR_BITS,
     LINE,
+    LOW_RANK,
     ddp_workers,
 )
 from benchmarks.quality.tasks import HELD_OUT, TASKS
@@ -74,7 +75,7 @@ def _setups(runs: Sequence[Run], seeds: Sequence[int]) -> list[_Setup]:
     """Return the setups of `ROWS` and all others that have run, without DDP and the ablations."""
     setups = {_Setup(row.task, row.workers, method) for row in ROWS for method in row.methods}
     for run in runs:
-        is_left_out = run["method"].startswith((DDP, AUTO, *ablations.ABLATIONS))
+        is_left_out = run["method"].startswith((DDP, AUTO, LOW_RANK, *ablations.ABLATIONS))
         if run["task"] in TASKS and run["seed"] in seeds and not is_left_out:
             setups.add(_Setup(run["task"], run["workers"], run["method"], run.get("real", False)))
     return sorted(setups, key=lambda setup: (list(TASKS).index(setup.task), setup))
@@ -106,6 +107,15 @@ def of_auto(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
             choices = ", or ".join(dict.fromkeys(_choices(ours) for ours, _ in pairs))
             rows.append([_name(task), str(workers), choices, _gap(pairs), str(len(pairs))])
     return report.markdown(["task", "workers", f"`{AUTO}` chose", "loss - DDP's", "seeds"], rows)
+
+
+def of_low_rank(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return the gap to DDP of two workers that send an eighth of the bytes of all signs."""
+    rows = []
+    for task, workers, *_ in LOW_RANK_ROWS:
+        if pairs := paired(runs, seeds, task, workers, LOW_RANK, real=False):
+            rows.append([_name(task), _gap(pairs), fraction(pairs), str(len(pairs))])
+    return report.markdown(["task", f"`{LOW_RANK}` - DDP", "bytes", "seeds"], rows)
 
 
 def _choices(run: Run) -> str:

@@ -44,7 +44,7 @@ def run_missing_jobs(options: Namespace) -> None:
     cache.mkdir(parents=True, exist_ok=True)
     for part in options.parts:
         if part == studies.CLOCK:
-            for race in *races.RACES, *races.DUELS:
+            for race in races.RACES:
                 _run_missing_heats(options, race, cache)
         if part == studies.FAR_CLOCK:
             for course in far_races.COURSES:

@@ -72,9 +72,17 @@ class Course:
         return Job(self.task, "python", jobs.NO_NETWORK, TUNING_SEED, nodes, length=0.25)
 
     def contenders(self, runs: Sequence[Run]) -> Heat:
-        """Return all contenders, or none unless all trials have run."""
-        tuned = [self._tuned(runs, tried) for tried in far_rivals.TRIALS[self.task]]
-        return (ALONE, *far_rivals.OURS, *tuned, FP16) if all(tuned) else ()
+        """Return the contenders, or none unless all trials have run.
+
+        The GPT on two nodes meets all rivals. The other tasks meet the one with the best trial.
+        """
+        best = [self.best(runs, tried) for tried in far_rivals.TRIALS[self.task]]
+        if not all(best):
+            return ()
+        if self.task != "gpt":
+            return ALONE, far_rivals.LOW_RANK, self._stretched(runs, self.best(runs, best))
+        ours = [far_rivals.LOW_RANK] if self.round_trip else far_rivals.OURS
+        return ALONE, *ours, *(self._stretched(runs, each) for each in best), FP16
 
     def races(self, runs: Sequence[Run]) -> dict[str, FarRace]:
         """Return the race for each processor whose pace is known.
@@ -104,11 +112,8 @@ class Course:
             return None
         return min(tried, key=lambda each: self._steps(runs, each) * self._step(runs, each))
 
-    def _tuned(self, runs: Sequence[Run], tried: Sequence[Contender]) -> Contender | None:
-        """Return the best trial, with about the steps that it needs for fp32's loss."""
-        best = self.best(runs, tried)
-        if best is None:
-            return None
+    def _stretched(self, runs: Sequence[Run], best: Contender) -> Contender:
+        """Return a trial with about the steps that it needs for fp32's loss."""
         length = min(max(self._steps(runs, best), 1), _LONGEST)
         if self.round_trip and best.method == "PowerSGD":  # each bucket takes three all-reduces
             best = replace(best, flags=f"{best.flags} --buckets 1")

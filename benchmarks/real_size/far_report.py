@@ -21,18 +21,22 @@ from benchmarks.real_size.rivals import FP16, FP32, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
 
 _BYTES = "bytes ÷ fp32's"
-_NAMES = {"fp16": "DDP's fp16 hook", jobs.TORCHFT: "torchft's Streaming DiLoCo"}
-_COLOURS = "#0072b2", "#56b4e9", "#e69f00", "#009e73", "#cc79a7", "#4c4c4c"
+_RIVALS = jobs.SPARSELOCO, jobs.TORCHFT, "PowerSGD"
+_NAMES = {each: each for each in _RIVALS} | {
+    jobs.TORCHFT: "torchft's Streaming DiLoCo",
+    "fp16": "DDP's fp16 hook",
+}
+_EXTRAPOLATED = _NAMES["PowerSGD"], _NAMES["fp16"]
 _ESTIMATED = (
-    "Each point is one timed job, whose remaining difference from DDP's loss is converted into\n"
-    "steps. Dashed curves are extrapolated from 12 steps. The rivals are tuned for each link."
+    "Each point is one timed job, whose remaining difference from DDP's loss is\n"
+    "converted into steps. Dashed curves are extrapolated from 12 steps."
 )
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield from filter(None, (trials(runs, task) for task in far_rivals.TRIALS))
     yield from filter(None, (times(runs, course) for course in COURSES))
-    yield from filter(None, [headline(runs)])
+    yield from filter(None, [overview(runs), headline(runs)])
 
 
 def trials(runs: Sequence[Run], task: str) -> str:
@@ -111,61 +115,84 @@ def _name(contender: Contender) -> str:
     """Return the title without the settings, which a rival changes with the link."""
     if contender in far_rivals.OURS:
         return contender.title
-    return _NAMES.get(contender.method, contender.method)
+    return _NAMES[contender.method]
 
 
-def minutes(runs: Sequence[Run], task: str = "gpt") -> dict[str, dict[Course, float]]:
-    """Return each contender's minutes to fp32's loss, behind the links without a delay."""
-    by_name: dict[str, dict[Course, float]] = {}
+def overview(runs: Sequence[Run]) -> str:
+    """Return each course's times to fp32's loss, and the losses and bytes of low-rank messages."""
+    names = [_name(each) for each in far_rivals.OURS] + [_NAMES[each] for each in _RIVALS]
+    rows = []
     for course in COURSES:
-        found = course.timed(runs) if course.task == task and not course.round_trip else None
+        if found := course.timed(runs):
+            by_name = {_name(each.contender): each for each in results(runs, found)}
+            ratios = {name: each.seconds / found.seconds(ALONE) for name, each in by_name.items()}
+            cells = (f"{ratios[name]:.2f}" if name in ratios else "" for name in names)
+            ours = by_name[_name(far_rivals.LOW_RANK)]
+            losses = ", ".join(f"{each:+.3f}" for each in ours.differences)
+            rows.append([course.title, *cells, f"{losses}; {_bytes(ours.losses, course.task)}"])
+    last = "low rank: loss minus DDP's; bytes"
+    return report.markdown(["time to DDP's loss ÷ no network", *names, last], rows) if rows else ""
+
+
+def minutes(runs: Sequence[Run]) -> dict[str, dict[int, float]]:
+    """Return each contender's minutes to fp32's loss on the GPT with two nodes, by the link."""
+    by_name: dict[str, dict[int, float]] = {}
+    for course in COURSES:
+        found = course.timed(runs) if course.task == "gpt" and not course.round_trip else None
         for result in results(runs, found) if found else ():
-            by_name.setdefault(_name(result.contender), {})[course] = result.seconds / 60
+            by_name.setdefault(_name(result.contender), {})[course.link] = result.seconds / 60
     return by_name
 
 
 def headline(runs: Sequence[Run]) -> str:
-    """Return those minutes for the GPT on two nodes, with each link's least in bold."""
+    """Return those minutes as a table, with each link's least in bold."""
     by_name = minutes(runs)
-    courses = list(dict.fromkeys(chain(*by_name.values())))
+    links = list(dict.fromkeys(chain(*by_name.values())))
 
-    def cell(course: Course, own: float | None) -> str:
+    def cell(link: int, own: float | None) -> str:
         if own is None:
             return ""
         text = f"{own:.{int(own < 10)}f}"
-        is_least = own == min(each.get(course, math.inf) for each in by_name.values())
+        is_least = own == min(each.get(link, math.inf) for each in by_name.values())
         return f"**{text}**" if is_least else text
 
-    rows = [
-        [name, *(cell(each, own.get(each)) for each in courses)] for name, own in by_name.items()
-    ]
-    links = (f"link {each.link} ({each.timed(runs).race.mbit:.2g} Mbit/s)" for each in courses)
-    return report.markdown(["minutes to DDP's loss", *links], rows) if rows else ""
+    rows = [[name, *(cell(each, own.get(each)) for each in links)] for name, own in by_name.items()]
+    headings = "minutes to DDP's loss", *(f"link {each}" for each in links)
+    return report.markdown(headings, rows) if rows else ""
 
 
 def draw(path: Path, runs: Sequence[Run]) -> None:
-    """Draw those minutes over the link."""
+    """Draw those minutes over the link, and beside them the fastest contenders alone."""
     if by_name := minutes(runs):
-        report.figure(path, [partial(_panel, by_name)], columns=1)
+        report.figure(path, [partial(_all_curves, by_name), partial(_fastest_curves, by_name)])
 
 
-def _panel(by_name: dict[str, dict[Course, float]], axes: Any) -> None:
-    for (name, own), colour in zip(by_name.items(), _COLOURS, strict=False):
-        links = [course.link for course in own]
-        line = "o--" if name in ("PowerSGD", _NAMES["fp16"]) else "o-"
-        axes.plot(links, list(own.values()), line, color=colour, label=name.replace("`", ""))
+def _all_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
+    _curves(by_name, axes, "A GPT on two CPU nodes")
+    axes.set_yscale("log")
+    axes.yaxis.set_major_formatter("{x:g}")
+    axes.legend(*(each[-2:] for each in axes.get_legend_handles_labels()), frameon=False)
+    axes.annotate(_ESTIMATED, (0, -0.2), xycoords="axes fraction", va="top", fontsize=8)
+
+
+def _fastest_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
+    timed = {name: own for name, own in by_name.items() if name not in _EXTRAPOLATED}
+    _curves(timed, axes, "The fastest four, enlarged")
+    axes.set_ylim(bottom=0)
+
+
+def _curves(by_name: dict[str, dict[int, float]], axes: Any, title: str) -> None:
+    for (name, own), colour in zip(by_name.items(), report.COLOURS[1:], strict=False):
+        line = "o--" if name in _EXTRAPOLATED else "o-"
+        axes.plot(list(own), list(own.values()), line, color=colour, label=name.replace("`", ""))
     labels = {
         "xlabel": "link: the steps that an all-reduce in fp32 takes",
         "ylabel": "minutes to DDP's loss",
     }
-    report.style(axes, "A GPT on two CPU nodes", xscale="log", yscale="log", **labels)
-    axes.set_xticks(sorted({course.link for own in by_name.values() for course in own}))
+    report.style(axes, title, legend="lower right", xscale="log", **labels)
+    axes.set_xticks(sorted({*chain(*by_name.values())}))
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter("")
-    axes.yaxis.set_major_formatter("{x:g}")
-    axes.yaxis.set_minor_formatter(lambda y, _: f"{y:g}" if f"{y:e}"[0] in "25" else "")
-    axes.legend(frameon=False, fontsize=8, loc="upper left", bbox_to_anchor=(1, 1))
-    axes.annotate(_ESTIMATED, (0, -0.22), xycoords="axes fraction", va="top", fontsize=8)
 
 
 def _bytes(own: Sequence[Run], task: str) -> str:

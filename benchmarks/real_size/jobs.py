@@ -19,11 +19,9 @@ from benchmarks import network
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.nodes import launch
-from benchmarks.real_size import simulated, text, turns
+from benchmarks.real_size import text, turns
 
 NO_NETWORK = "no network"
-SIMULATED = "simulated"
-"""The launcher of a job whose workers all train in one process."""
 DOSE = "4 bits with four times the error"
 CHECKED = "4 bits beside the reference"
 SPARSELOCO = "SparseLoCo"
@@ -101,11 +99,9 @@ _GPT = Task(
     "GPT", 3_233_408, "Adam", "", text.BATCH, epochs=4, train=0, val=256, test=2048, iterations=120
 )
 FOUR_NODES = "gpt-four"
-EIGHT_NODES = "gpt-eight"
 TASKS = {
     "gpt": _GPT,
     FOUR_NODES: replace(_GPT, model="GPT on four nodes", nodes=4),
-    EIGHT_NODES: replace(_GPT, model="GPT on eight nodes", nodes=8),
     "resnet": replace(_RESNET, iterations=40, **_ONCE),
     "vit": replace(
         _VIT, recipe="vit_b_finetune --lr 1e-4 --head-factor 10", iterations=24, **_ONCE
@@ -120,7 +116,7 @@ TASKS = {
 
 def on_two_nodes(task: str) -> str:
     """Return the task that has the same training on two nodes."""
-    return "gpt" if task in (FOUR_NODES, EIGHT_NODES) else task
+    return "gpt" if task == FOUR_NODES else task
 
 
 @dataclass(frozen=True)
@@ -208,7 +204,9 @@ def commands(job: Job, images: Path, folder: Path) -> list[str]:
 
 def _method_flags(job: Job, folder: Path) -> str:
     """Return the flags of the method and the job's own. DeepSpeed gets them in its JSON."""
-    baseline = "--baseline" if job.method in (SPARSELOCO, TORCHFT) else BASELINES.get(job.method)
+    baseline = BASELINES.get(job.method)
+    if job.method in (SPARSELOCO, TORCHFT):  # bf16 halves the time of a job that only gives a loss
+        baseline = "--baseline --set bf16=true" if job.mbit == FAST else "--baseline"
     if job.launcher != "deepspeed":
         engine = "" if job.method == NO_NETWORK else _ENGINES.get(job.launcher, "")
         return f"{engine} {baseline or f'--method {job.method} --replica-size node'} {job.flags}"
@@ -247,10 +245,6 @@ def images_of(job: Job, cache: Path) -> Path:
 
 def run(job: Job, cache: Path) -> store.Run:
     """Run the job. Its time runs from the launcher's start to the end of the last process."""
-    if job.launcher == SIMULATED:
-        held_out = TASKS[job.task].test
-        found = simulated.train(settings(job), job.nodes, job.steps, job.seed, held_out)
-        return asdict(job) | found
     (found,) = run_in_turns([job], cache)
     return found
 

@@ -11,7 +11,8 @@ from benchmarks.real_size.jobs import TASKS
 from benchmarks.real_size.measures import Timed, step_seconds, timed
 from benchmarks.real_size.races import ALONE
 from benchmarks.real_size.rivals import ESTIMATED, FP16, FP32, QUANTIZED, STREAMING, Contender
-from consensus_opt._auto.estimates import Cluster, Option, choose, estimate
+from consensus_opt._auto.estimates import Cluster, choose, estimate
+from consensus_opt._auto.option import Option
 
 _ENGINES = {"horovodrun": "horovod", "deepspeed": "deepspeed", "torchrun": "torch"}
 _LATENCY = 50e-6
@@ -28,13 +29,13 @@ class Overhead(NamedTuple):
 
 
 def comparable(runs: Sequence[Run]) -> Iterator[Timed]:
-    """Yield the races in which each node has its own core, and both methods take part.
+    """Yield the races in which both methods take part.
 
     Streaming has the same steps with either kind of mean.
     """
     for race, found in timed(runs):
         streaming = found.get(STREAMING) or found.get(ESTIMATED)
-        if TASKS[race.task].nodes == 2 and streaming:
+        if streaming:
             yield Timed(race, found | {STREAMING: streaming})
 
 

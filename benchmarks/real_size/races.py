@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from operator import itemgetter
 from pathlib import Path
@@ -11,12 +11,11 @@ from pathlib import Path
 from benchmarks.common.report import grouped
 from benchmarks.common.store import Run, select
 from benchmarks.real_size import jobs
-from benchmarks.real_size.jobs import EIGHT_NODES, TASKS, Job
+from benchmarks.real_size.jobs import TASKS, Job
 from benchmarks.real_size.rivals import (
     ESTIMATED,
     FP16,
     FP32,
-    NEVER_BLOCKING,
     QUANTIZED,
     STREAMING,
     TUNED,
@@ -26,7 +25,6 @@ from benchmarks.real_size.rivals import (
 
 ALONE = Contender(jobs.NO_NETWORK, jobs.NO_NETWORK)
 ALL_REDUCES = FP32, FP16
-ON_FASTER_LINK = replace(NEVER_BLOCKING, title="the same behind a faster link")
 Heat = tuple[Contender, ...]
 
 
@@ -37,7 +35,6 @@ class Race:
     Attributes:
         heats: The groups of contenders that fit into memory together, and take turns.
         extrapolated: Contenders whose time the link alone decides. They run a few steps, apart.
-        length: The part of their steps that the contenders in the heats take.
     """
 
     task: str
@@ -46,7 +43,6 @@ class Race:
     seed: int
     heats: Sequence[Heat]
     extrapolated: Sequence[Contender] = ()
-    length: float = 1
 
     @property
     def title(self) -> str:
@@ -63,7 +59,7 @@ class Race:
             nodes=TASKS[self.task].nodes,
             mbit=self.mbit,
             flags=contender.flags,
-            length=0.025 if is_short else round(self.length * contender.length, 3),
+            length=0.025 if is_short else contender.length,
             prefix=contender.prefix,
         )
 
@@ -96,22 +92,6 @@ class Race:
         return [heat for heat in self.heats if not done.issuperset(map(self.job, heat))]
 
 
-class Duel(Race):
-    """A race of streaming that never blocks against the task's fastest rival, which comes first."""
-
-    @property
-    def rival(self) -> Contender:
-        return self.heats[0][0]
-
-    def job(self, contender: Contender) -> Job:
-        """Behind a link that is five times as fast, streaming also gives the loss of a new seed."""
-        job = super().job(contender)
-        if contender == ON_FASTER_LINK:
-            return replace(job, mbit=5 * self.mbit, seed=(self.seed + 1) % 2)
-        return job
-
-
-_, _GPT_PERIODIC, _ = TUNED["gpt"]
 _RESNET_POWERSGD, _RESNET_PERIODIC = TUNED["resnet"]
 _VIT_POWERSGD, _VIT_PERIODIC = TUNED["vit"]
 RACES = (
@@ -127,15 +107,6 @@ RACES = (
         "gpt", "torchrun", mbit=225, seed=1, heats=[(FP16, QUANTIZED, STREAMING, ESTIMATED, ALONE)]
     ),
     Race("gpt", "torchrun", mbit=80, seed=1, heats=[(QUANTIZED, TWO_BITS, ALONE)]),
-    Race(
-        EIGHT_NODES,
-        "torchrun",
-        mbit=45,
-        seed=0,
-        heats=[(*TUNED[EIGHT_NODES], ESTIMATED, NEVER_BLOCKING), (QUANTIZED, TWO_BITS, ALONE)],
-        extrapolated=[FP16],
-        length=0.1,
-    ),
     Race(
         "resnet",
         "torchrun",
@@ -159,28 +130,5 @@ RACES = (
         seed=1,
         heats=[(_VIT_POWERSGD, ESTIMATED), (QUANTIZED, ALONE), (_VIT_PERIODIC,)],
         extrapolated=[FP16],
-    ),
-)
-DUELS = (
-    Duel(
-        "gpt",
-        "torchrun",
-        mbit=55,
-        seed=1,
-        heats=[(_GPT_PERIODIC, NEVER_BLOCKING, ON_FASTER_LINK, ALONE)],
-    ),
-    Duel(
-        "resnet",
-        "horovodrun",
-        mbit=45,
-        seed=1,
-        heats=[(_RESNET_PERIODIC, NEVER_BLOCKING, ON_FASTER_LINK, ALONE)],
-    ),
-    Duel(
-        "vit",
-        "deepspeed",
-        mbit=90,
-        seed=0,
-        heats=[(_VIT_POWERSGD, NEVER_BLOCKING), (ON_FASTER_LINK, ALONE)],
     ),
 )

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 
 from benchmarks.real_size import jobs
-from benchmarks.real_size.jobs import EIGHT_NODES, TASKS, Job
+from benchmarks.real_size.jobs import TASKS, Job
 
 SEEDS = (0, 1, 2)
 TUNING_SEED = 9
@@ -31,9 +31,8 @@ class Contender:
         """
         if self.method in jobs.BASELINES:
             task = jobs.on_two_nodes(task)
-        launcher = jobs.SIMULATED if task == EIGHT_NODES else "torchrun"
         nodes = TASKS[task].nodes
-        job = Job(task, launcher, self.method, seed, nodes, flags=self.flags, length=self.length)
+        job = Job(task, "torchrun", self.method, seed, nodes, flags=self.flags, length=self.length)
         return replace(job, prefix=self.prefix)
 
     def longer(self, length: float) -> Contender:
@@ -86,12 +85,11 @@ OURS = QUANTIZED, TWO_BITS, STREAMING, ESTIMATED, NEVER_BLOCKING
 
 REPEATED = {
     "gpt": FP32.with_lr("2.0002e-3"),
-    EIGHT_NODES: FP32.with_lr("2.0002e-3"),
     "resnet": FP32.with_lr("1.0001e-2"),
     "vit": FP32.with_lr("1.0001e-4"),
 }
 """For each task, the baseline with a learning rate that is higher by 0.01 %."""
-STRETCHED = {"gpt": 1.5, EIGHT_NODES: 1.5, "resnet": 0.5, "vit": 0.5}
+STRETCHED = {"gpt": 1.5, "resnet": 0.5, "vit": 0.5}
 """For each task, the length of the baseline that shows how the loss falls with the steps."""
 _FINE_TUNING_TRIALS = (
     FP32,
@@ -121,15 +119,6 @@ TRIALS = {
         NEVER_BLOCKING,
         _TOLERANT,
     ),
-    EIGHT_NODES: (
-        FP32,
-        powersgd(16),
-        powersgd(32),
-        local_sgd(4, delay=3),
-        local_sgd(8, delay=3),
-        diloco(4, delay=3, lr=0.7, momentum=0.5),
-        diloco(8, delay=3, lr=0.7, momentum=0.5),
-    ),
     "resnet": tuple(each.longer(0.5) for each in _FINE_TUNING_TRIALS),
     "vit": tuple(each.longer(0.5) for each in (*_FINE_TUNING_TRIALS, powersgd(32))),
 }
@@ -140,16 +129,15 @@ TUNED = {
         local_sgd(8, delay=3).longer(1.35),
         diloco(8, delay=3, lr=0.7, momentum=0.5).longer(1.45),
     ),
-    EIGHT_NODES: (powersgd(16).longer(1.15), local_sgd(4, delay=3).longer(2.4)),
     "resnet": (powersgd(16), local_sgd(8, delay=3).longer(1.1)),
     "vit": (powersgd(32), local_sgd(4, delay=3).longer(1.4)),
 }
 """The best trial of each rival for link 10, with about the steps that it needs for fp32's loss.
 
-DiLoCo's steps cost as much as local SGD's, so the last three tasks have only the latter. Its trials
-were better, except on ViT-B, where both were behind PowerSGD's.
+DiLoCo's steps cost as much as local SGD's, so the images have only the latter. Its trials were
+better, except on ViT-B, where both were behind PowerSGD's.
 """
-_FURTHER = {"gpt": (FP16,), EIGHT_NODES: (), "resnet": (), "vit": (DOSE,)}
+_FURTHER = {"gpt": (FP16,), "resnet": (), "vit": (DOSE,)}
 
 
 def compared(task: str) -> list[Contender]:

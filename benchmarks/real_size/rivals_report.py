@@ -9,11 +9,14 @@ from statistics import fmean
 from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import measures, races, rivals
-from benchmarks.real_size.jobs import EIGHT_NODES, TASKS
+from benchmarks.real_size.jobs import TASKS
 from benchmarks.real_size.measures import Timed, timed
-from benchmarks.real_size.races import ALONE, DUELS, ON_FASTER_LINK
-from benchmarks.real_size.rivals import FP32, NEVER_BLOCKING, SEEDS, TUNING_SEED, Contender
+from benchmarks.real_size.races import ALONE
+from benchmarks.real_size.rivals import FP32, SEEDS, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
+
+_OURS = rivals.QUANTIZED, rivals.TWO_BITS, rivals.STREAMING, rivals.ESTIMATED
+_OVERVIEW = "fp16", "PowerSGD in bf16", "local SGD", *(each.title for each in _OURS)
 
 
 def tables(runs: Sequence[Run]) -> Iterator[str]:
@@ -21,7 +24,7 @@ def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield step_trials(runs)
     yield from (losses(runs, task) for task in rivals.REPEATED)
     yield from (times(runs, each) for each in timed(runs))
-    yield duels(runs)
+    yield overview(runs)
     for run in runs_of(rivals.gradients(), runs):
         counts = f"{run['different']:,} of {run['compared']:,} gradient values"
         yield f"In the real job of ViT-B, {counts} differed from the reference implementation."
@@ -53,10 +56,9 @@ def step_trials(runs: Sequence[Run]) -> str:
 def losses(runs: Sequence[Run], task: str) -> str:
     repeated = rivals.REPEATED[task]
     rows = []
-    shown_for_two_nodes = (repeated, rivals.RANK_ONE) if task == EIGHT_NODES else ()
     for contender in FP32, repeated, *rivals.compared(task):
         gap = measures.gap_of(runs, task, contender)
-        if gap is None or contender in shown_for_two_nodes:
+        if gap is None:
             continue
         own = [run_of(contender.job(task, seed), runs) for seed in SEEDS]
         difference = f"{gap.mean:+.3f} ± {gap.margin:.3f}".removesuffix(" ± nan")
@@ -87,23 +89,16 @@ def times(runs: Sequence[Run], found: Timed) -> str:
     return report.markdown([f"{found.race.title} (link {found.link:.0f})", *headings], rows)
 
 
-def duels(runs: Sequence[Run]) -> str:
+def overview(runs: Sequence[Run]) -> str:
+    """Return the minutes to fp32's loss of all races, without their intervals."""
     rows = []
-    for found in timed(runs, DUELS):
-        rival = found.race.rival
-        alone = found.seconds(ALONE)
-        rows.append(
-            [
-                f"{found.race.title} (link {found.link:.0f})",
-                f"{_name(rival)}: {_minutes_to_loss(runs, found, rival)}",
-                _minutes_to_loss(runs, found, NEVER_BLOCKING),
-                f"{found.seconds(NEVER_BLOCKING) / alone:.2f}",
-                f"{found.seconds(ON_FASTER_LINK) / alone:.2f}",
-            ]
-        )
-    minutes = "minutes of the fastest rival", "minutes of tuned streaming"
-    ratios = "its whole job ÷ no network", "with five times the bandwidth"
-    return report.markdown(["job", *minutes, *ratios], rows)
+    for found in timed(runs):
+        trained = found.runs.keys() - {ALONE}
+        minutes = {_name(each): _minutes_to_loss(runs, found, each) for each in trained}
+        cells = (minutes.get(name, "").partition(" ")[0].strip("*") for name in _OVERVIEW)
+        where = TASKS[found.race.task].model, found.race.launcher, f"link {found.link:.0f}"
+        rows.append([", ".join(where), *cells])
+    return report.markdown(["minutes to DDP's loss", *_OVERVIEW], rows)
 
 
 def _minutes_to_loss(runs: Sequence[Run], found: Timed, contender: Contender) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from benchmarks.common.store import Run, select
@@ -67,7 +68,7 @@ def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
 
 def _training(flags: str) -> list[str]:
     """Return the flags that change the training."""
-    return flags.replace(rivals.ESTIMATED.flags, "").replace("--buckets 1", "").split()
+    return re.sub(r"--buckets \d+", "", flags.replace(rivals.ESTIMATED.flags, "")).split()
 
 
 def runs_of(jobs: Iterable[Job], runs: Sequence[Run]) -> list[Run]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import Future
 from pathlib import Path
 
@@ -17,13 +18,11 @@ RUNS = store.read(ROOT / "benchmarks" / "results" / "applications.json")
 HOROVOD = APPLICATIONS[0]
 
 
-def test_the_page_has_the_tables_of_the_stored_runs() -> None:
-    page = (ROOT / "docs" / "results.md").read_text()
-    assert RUNS
+def test_the_page_has_the_gains_of_the_stored_runs() -> None:
+    times, _ = report.tables(RUNS)
+    least, *_, most = sorted(map(float, re.findall(r"\*\*(.+)\*\*", times)))
+    assert f"{least} to {most} times as fast" in (ROOT / "docs" / "results.md").read_text()
     assert report.seeds(RUNS).startswith("Over 6 seeds")
-    assert report.seeds(RUNS) in " ".join(page.split())
-    for table in report.tables(RUNS):
-        assert f"\n\n{table}\n\n" in page
 
 
 def test_the_stored_runs_train_and_resume_each_application_with_its_methods() -> None:

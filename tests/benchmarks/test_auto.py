@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from pathlib import Path
 
 import pytest
@@ -47,9 +48,13 @@ def test_the_timed_jobs_are_the_baselines_script_behind_the_prefix(tmp_path: Pat
         assert "--baseline" in line
 
 
-def test_the_page_has_the_tables_of_the_stored_runs() -> None:
+def test_the_page_has_the_figures_of_the_stored_runs() -> None:
     page = (ROOT / "docs" / "results.md").read_text()
+    assert f"\n\n{clock.times(RUNS)}\n\n" in page
     whole = store.select(RUNS, launcher="torchrun")
     losses = clock.losses(whole, store.read(RESULTS / "real_size.json"))
-    for table in skew.table(RUNS), clock.times(RUNS), losses:
-        assert f"\n\n{table}\n\n" in page
+    least, *_, most = sorted(re.findall(r"[+-]\d\.\d{3}", losses), key=float)
+    assert f"between {least} and {most} from DDP's loss" in page
+    warns = re.findall(r"(yes|no) \|$", skew.table(RUNS), re.M)
+    assert f"In the {warns.count('no')} with a cosine below" in page
+    assert f"Of the {warns.count('yes')} above it" in page

@@ -96,7 +96,7 @@ def heats_of(race: races.Race, runs: list[store.Run]) -> list[store.Run]:
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
-    used += [run for race in (*races.RACES, *races.DUELS) for run in race.runs_in(runs).values()]
+    used += [run for race in races.RACES for run in race.runs_in(runs).values()]
     for course in far_races.COURSES:
         used += [run for run in runs if Job.of(run) == course.pace]
         for race in course.races(runs).values():

@@ -19,6 +19,7 @@ from benchmarks.real_size import (
     rivals,
     rivals_report,
     rounding,
+    simulated,
     text,
 )
 from benchmarks.real_size.jobs import TASKS, Job
@@ -103,29 +104,9 @@ def test_a_race_counts_only_whole_and_only_with_runs_that_took_turns() -> None:
     assert list(race.runs_in(single + in_turns).values()) == in_turns
 
 
-def test_each_duel_has_the_rival_that_was_fastest_in_the_races_of_its_task() -> None:
-    for duel in races.DUELS:
-        over_alone = {}
-        for found in measures.timed(RUNS):
-            tuned = found.runs.keys() & rivals.TUNED[duel.task]
-            for rival in tuned if found.race.task == duel.task else ():
-                gap = measures.gap_of(RUNS, duel.task, rival)
-                factor = measures.step_factor(RUNS, duel.task, gap.mean)
-                over_alone[rival] = found.seconds(rival, factor) / found.seconds(races.ALONE)
-        assert len(over_alone) > 1
-        assert duel.rival == min(over_alone, key=over_alone.get)
-
-
-def test_the_page_has_the_tables_of_the_stored_runs() -> None:
-    page = (ROOT / "docs" / "results.md").read_text()
-    for task in rivals.TUNED:
-        assert f"\n\n{rivals_report.losses(RUNS, task)}\n\n" in page
-    timed = list(measures.timed(RUNS))
-    assert [each.race for each in timed] == list(races.RACES)
-    for each in timed:
-        assert f"\n\n{rivals_report.times(RUNS, each)}\n\n" in page
-    assert [each.race for each in measures.timed(RUNS, races.DUELS)] == list(races.DUELS)
-    assert f"\n\n{rivals_report.duels(RUNS)}\n\n" in page
+def test_the_page_has_the_times_of_all_races() -> None:
+    assert [each.race for each in measures.timed(RUNS)] == list(races.RACES)
+    assert f"\n\n{rivals_report.overview(RUNS)}\n\n" in (ROOT / "docs" / "results.md").read_text()
 
 
 @pytest.mark.usefixtures("as_root")
@@ -140,6 +121,7 @@ def test_real_jobs_follow_the_reference_and_the_simulation_and_powersgd_sends_bf
     assert 4 < rival["sent"] / task.parameters < 4.5, "two steps send two bytes per parameter"
     assert rival["loss"] == pytest.approx(checked["loss"], abs=0.2)
     assert rival["loss"] < math.log(128) - 0.5
-    simulated = jobs.run(Job("gpt", jobs.SIMULATED, "quantized_gradients", seed=0), tmp_path)
-    assert simulated["loss"] == pytest.approx(checked["loss"], abs=1e-3)
-    assert simulated["test"] == pytest.approx(checked["test"], abs=0.5)
+    settings = {"method": "quantized_gradients"}
+    stacked = simulated.train(settings, nodes=2, steps=4, seed=0, held_out=task.test)
+    assert stacked["loss"] == pytest.approx(checked["loss"], abs=1e-3)
+    assert stacked["test"] == pytest.approx(checked["test"], abs=0.5)

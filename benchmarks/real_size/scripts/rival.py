@@ -3,7 +3,8 @@
     rival.py {sparseloco,torchft} SCRIPT --baseline [--set KEY=JSON...] [ARGUMENT...]
 
 Both rivals keep weights that all workers share. The script evaluates and saves those, so that no
-model has to cross the link for it.
+model has to cross the link for it. With `--set bf16=true`, products and convolutions round their
+inputs to bf16 where the processor has it, as those of a GPU round to TF32.
 """
 
 from __future__ import annotations
@@ -122,7 +123,11 @@ def read_settings() -> argparse.Namespace:
 RIVALS = {"sparseloco": Sparse, "torchft": Torchft}
 
 if __name__ == "__main__":
-    JOBS["torch"] = partial(RIVALS[sys.argv[1]], read_settings())
+    settings = read_settings()
+    if getattr(settings, "bf16", False):
+        torch.backends.mkldnn.matmul.fp32_precision = "bf16"
+        torch.backends.mkldnn.conv.fp32_precision = "bf16"
+    JOBS["torch"] = partial(RIVALS[sys.argv[1]], settings)
     del sys.argv[:2]
     runpy.run_path(sys.argv[0], run_name="__main__")
     sys.stdout.flush()
