@@ -5,10 +5,10 @@ strict: true
 
 nav:
   - Home: index.md
-  - Choose a method by hand: choosing.md
   - ResNet-50 and ViT: recipes.md
   - Methods:
       - Let the job choose: methods/auto.md
+      - Choose by hand: choosing.md
       - Quantized gradients: methods/quantized.md
       - Controlled streaming: methods/streaming.md
       - Far links: methods/far_links.md
@@ -24,7 +24,7 @@ nav:
       - Lightning: guides/lightning.md
   - Train:
       - Checkpoints and evaluation: checkpoints.md
-      - Slurm and mpirun: clusters.md
+      - Clusters, Slurm and mpirun: clusters.md
       - Nodes on different sites: sites.md
       - Large models and GPUs: large-models.md
       - Elastic jobs and stragglers: elastic.md

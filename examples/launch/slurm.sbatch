@@ -10,7 +10,8 @@
 # sbatch slurm.sbatch SCRIPT [ARGUMENTS], with your environment active.
 
 MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n1)
-export MASTER_ADDR MASTER_PORT=29500 NCCL_LAUNCH_ORDER_IMPLICIT=1
+export MASTER_ADDR MASTER_PORT=29500
 
-srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=1 python "$@" && exit
+srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=1 \
+    consensus-opt run --method auto -- python "$@" && exit
 ((${SLURM_RESTART_COUNT:-0} < ${RESTARTS:-3})) && scontrol requeue "$SLURM_JOB_ID"

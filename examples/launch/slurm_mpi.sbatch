@@ -9,5 +9,4 @@
 # Otherwise write mpirun in place of srun --mpi=pmix.
 set -euo pipefail
 source tools/env.sh
-export NCCL_LAUNCH_ORDER_IMPLICIT=1 # without it, NCCL can deadlock if a worker has several GPUs
-srun --mpi=pmix --kill-on-bad-exit=1 python "$@"
+srun --mpi=pmix --kill-on-bad-exit=1 consensus-opt run --method auto -- python "$@"

@@ -9,7 +9,7 @@
 # It starts one torchrun on each node, with one rank for each GPU. DeepSpeed scripts can use it too.
 set -euo pipefail
 source tools/env.sh
-export NCCL_LAUNCH_ORDER_IMPLICIT=1 # without it, NCCL can deadlock if a worker has several GPUs
 first=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n1)
-srun torchrun --nnodes="$SLURM_NNODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-4}" \
+srun consensus-opt run --method auto -- \
+    torchrun --nnodes="$SLURM_NNODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-4}" \
     --rdzv-id="$SLURM_JOB_ID" --rdzv-backend=c10d --rdzv-endpoint="$first:29500" "$@"

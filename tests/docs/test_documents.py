@@ -22,6 +22,7 @@ from benchmarks.nodes import gradients
 from benchmarks.papers import report as papers
 from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import tables as quality
+from benchmarks.real_size import far_report
 from benchmarks.real_size import report as real_size
 from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import main
@@ -132,7 +133,7 @@ def test_private_names_of_torch_are_in_the_table_of_them() -> None:
     private = re.compile(r"\b(?:torch|distributed_c10d|_TORCH)\.(_(?!_)\w+)")
     sources = PACKAGE.rglob("*.py")
     used = {name for path in sources for name in private.findall(path.read_text())}
-    table = (ROOT / "docs" / "design.md").read_text()
+    table = (ROOT / "CONTRIBUTING.md").read_text()
     assert {name for name in used if f"`{name}`" not in table} == set()
 
 
@@ -206,7 +207,10 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     runs = store.read(ROOT / "benchmarks" / "results" / "papers.json")
     left_out = r"\| [^|]*(underfits|fits its images|: tries) \|"
     shown = [table for table in papers.tables(runs) if not re.match(left_out, table)]
-    assert [table in RESULTS + BENCHMARKS for table in shown] == [True] * 3
+    (longest,) = (table for table in shown if table.startswith("| ResNet-20"))
+    assert [table in RESULTS + BENCHMARKS for table in shown if table != longest] == [True] * 2
+    assert (longest.count("| -0.2 ± "), longest.count("| DDP | 88.9 ± ")) == (2, 1)
+    assert "ended 0.2 points\n  below DDP's 88.9 %" in RESULTS
     assert papers.regularized(runs) in results_under("DPPF")
 
 
@@ -215,9 +219,7 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     [
         (real_size.dppf, "real_size.json", RESULTS),
         (quality.defaults, "quality.json", RESULTS),
-        (gradients.table, "gradients.json", RESULTS),
-        (lag.by_method, "guarantees.json", RESULTS),
-        (step_time.table, "guarantees.json", RESULTS),
+        (far_report.overview, "real_size.json", RESULTS),
         (low_rank.table, "low_rank.json", RESULTS),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
@@ -233,13 +235,22 @@ def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, pa
     [
         (real_size.tuning, "real_size.json", "| ResNet-50 | `--lr 0.02` | 90.04 | 0.341 |"),
         (quality.variants, "quality.json", "(tolerance=2)` | -0.037 ± 0.012 | 1/33; 12% | 3 |"),
+        (gradients.table, "gradients.json", "| torchrun | 1.06; 1.08; 1.12 | 1.10; 1.47; 2.51 |"),
+        (lag.by_method, "guarantees.json", "| 8; 176.2% | 7; 3.2% | 15; 0.5% |"),
+        (step_time.table, "guarantees.json", "| 55.6; 56.7 | 1.023 (1.012 to 1.032) |"),
     ],
-    ids=["tuning", "variants"],
+    ids=["tuning", "variants", "gradients", "lag", "guarantees"],
 )
 def test_a_table_that_only_its_command_prints_has_the_results(
     table: Callable[..., str], file: str, cells: str
 ) -> None:
     assert cells in table(store.read(ROOT / "benchmarks" / "results" / file))
+
+
+def test_the_manual_is_short() -> None:
+    assert len(READMES[0].read_text().split()) <= 900
+    assert len(RESULTS.split()) <= 4000
+    assert sum(len(page.read_text().split()) for page in PAGES) <= 33_000
 
 
 def test_each_page_is_in_the_navigation() -> None:

@@ -27,7 +27,10 @@ def test_the_reference_is_that_of_the_docstrings() -> None:
 
 
 def test_the_reference_has_each_public_name() -> None:
+    """The components of a `Method` are only named, and left to `help()`."""
     shown = {heading for page in reference.PAGES for heading in headings(page)}
+    components = (ROOT / "docs" / "reference" / "methods.md").read_text().split("## Components")[1]
+    shown |= set(re.findall(r"`([A-Z]\w+)`", components))
     elsewhere = {"sharpness", "Transport"}  # a module; an interface that CONTRIBUTING.md explains
     missing = set(consensus_opt.__all__) - shown - elsewhere
     assert not missing, "add them to an api marker in docs/reference, and run `make reference`"

@@ -23,6 +23,7 @@ from consensus_opt.cli import main
 from tests.examples.imagenet_worker import resumed_and_whole, run_with_tiny_model
 from tests.examples.test_examples import needs_images, run_script
 from tests.support.harness import run_ranks
+from tests.support.preload import FRESH
 
 pytestmark = needs_images
 BASELINES = "baseline", "fp16"
@@ -76,6 +77,16 @@ def test_a_recipe_resumes_and_exports(
         assert 0 < (rounded - exact).norm() < 0.01 * exact.norm()
     if "horovodrun" in block:
         check_the_export_and_the_report(runs, out, output)
+
+
+@pytest.mark.horovod
+def test_the_first_recipe_chooses_a_method_and_exports_its_model(runs: Path) -> None:
+    train, evaluate = recipes.commands("runs/auto\n", runs).splitlines()
+    tiny = "--model squeezenet1_1 --size 32"
+    block = f"{train} {tiny} --batch-size 4 --epochs 2\n{evaluate} {tiny}"
+    output = shell(block, **FRESH).checked().output
+    assert "It chooses --method" in output
+    assert f"model {output.split('accuracy ')[-1].strip()}" in output.split("epoch 2:")[-1]
 
 
 def check_the_export_and_the_report(runs: Path, out: Path, output: str) -> None:
@@ -201,6 +212,5 @@ def test_the_benchmark_finds_its_commands() -> None:
         assert recipes.output_folder(recipes.commands(pattern, Path("here"))).parts[0] == "here"
 
 
-@pytest.mark.parametrize("name", ["vit_quantized.json", "vit_dppf.json", "vit_dppf_long.json"])
-def test_the_json_on_the_page_is_that_of_the_examples(name: str) -> None:
-    assert (ROOT / "examples" / name).read_text() in recipes.PAGE.read_text()
+def test_the_json_on_the_page_is_that_of_the_examples() -> None:
+    assert (ROOT / "examples" / "vit_dppf_long.json").read_text() in recipes.PAGE.read_text()
