@@ -36,7 +36,7 @@ _TINY = 1e-30
 _EXPONENT_BITS = 0x7F800000
 _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 23
 """Matrices are multiplied together up to so many values: they fit a cache, or save launches."""
-_BAND_VALUES = 1 << 22
+_CPU_BAND_VALUES, _GPU_BAND_VALUES = 1 << 20, 1 << 22
 """A larger matrix is multiplied in bands of rows, which bounds the temporary memory."""
 
 
@@ -48,7 +48,7 @@ class Sides(NamedTuple):
 
 
 class Basis(NamedTuple):
-    """Nearly orthonormal vectors: a factor of integers in fp32, and the unit of each vector."""
+    """Nearly orthonormal vectors: a factor of integers in int8, and the unit of each vector."""
 
     integers: Tensor
     units: Tensor
@@ -77,15 +77,19 @@ class Bases(NamedTuple):
 
     def add(self, factors: Sides, matrices: Sequence[Tensor]) -> None:
         """Add what the factors stand for to the matrices, bitwise alike on all devices."""
+        columns, rows = self._operands(factors)
+        for at, band in product(_slices(matrices), _bands(matrices[0])):
+            changes = (columns[..., at, band, :] @ rows[..., at, :, :]).to(matrices[0].dtype)
+            torch._foreach_add_(_rows(matrices[at], band), changes.unbind(-3))
+
+    def _operands(self, factors: Sides) -> tuple[Tensor, Tensor]:
+        """Return two batches of matrices whose exact product the factors stand for."""
         scaled = torch.cat([factors.left * self.right.units, factors.right * self.left.units], -1)
         unit = _power_of_two(scaled.abs().amax((-2, -1), keepdim=True))
         rounded = scaled.div_(unit).round_().mul_(unit)
         left, right = rounded.split_with_sizes([each.shape[-1] for each in factors], -1)
         columns = torch.cat([left, self.left.integers.expand_as(left)], -2).mT
-        rows = torch.cat([self.right.integers.expand_as(right), right], -2)
-        for at, band in product(_slices(matrices), _bands(matrices[0])):
-            changes = (columns[..., at, band, :] @ rows[..., at, :, :]).to(matrices[0].dtype)
-            torch._foreach_add_(_rows(matrices[at], band), changes.unbind(-3))
+        return columns, torch.cat([self.right.integers.expand_as(right), right], -2)
 
 
 def _slices(matrices: Sequence[Tensor]) -> list[slice]:
@@ -98,7 +102,8 @@ def _slices(matrices: Sequence[Tensor]) -> list[slice]:
 def _bands(matrix: Tensor) -> list[slice]:
     """Return which rows are multiplied together, so that no embedding is copied as a whole."""
     height, width = matrix.shape[-2:]
-    length = max(1, _BAND_VALUES // width)
+    most = _CPU_BAND_VALUES if matrix.is_cpu else _GPU_BAND_VALUES
+    length = max(1, most // width)
     return [slice(start, min(start + length, height)) for start in range(0, height, length)]
 
 
@@ -123,10 +128,11 @@ def _power_of_two(largest: Tensor) -> Tensor:
     return exponents.view(torch.float32).mul_(1 / 64)
 
 
-def to_integers(values: Tensor) -> tuple[Tensor, Tensor]:
-    """Round each vector to multiples of a unit, of which its largest value has ``LEVELS``."""
+def to_integers(values: Tensor) -> Tensor:
+    """Round each vector in place, and return the unit of which its largest value has ``LEVELS``."""
     unit = values.abs().amax(-1, keepdim=True).mul_(1 / LEVELS).clamp_(min=_TINY)
-    return values.div(unit).round_(), unit
+    values.div_(unit).round_()
+    return unit
 
 
 def orthonormal(factors: Sequence[Tensor]) -> list[Basis]:
@@ -136,14 +142,21 @@ def orthonormal(factors: Sequence[Tensor]) -> list[Basis]:
     """
     rank = max(each.shape[-2] for each in factors)
     dithered = [each + _dither(each.shape[-2], each.shape[-1], each.device) for each in factors]
-    grams = [pad(each @ each.mT, (0, rank - each.shape[-2]) * 2) for each in dithered]
-    by_factor = _inverse_root(torch.cat(grams)).split_with_sizes([len(each) for each in factors])
-    bases = []
-    for weights, vectors in zip(by_factor, dithered, strict=True):
-        used = vectors.shape[-2]
-        basis = (weights[:, :used, :used] @ vectors).mul_(1 / (_ONE * _FINER))
-        bases.append(Basis(*to_integers(basis.float())))
-    return bases
+    grams = [pad(_gram(each), (0, rank - each.shape[-2]) * 2) for each in dithered]
+    weights = _inverse_root(torch.cat(grams)).mul_(1 / (_ONE * _FINER))
+    return list(map(_basis, weights.split_with_sizes([len(each) for each in factors]), dithered))
+
+
+def _gram(integers: Tensor) -> Tensor:
+    vectors = integers.double()
+    return vectors @ vectors.mT
+
+
+def _basis(weights: Tensor, integers: Tensor) -> Basis:
+    used = integers.shape[-2]
+    basis = (weights[:, :used, :used] @ integers.double()).float()
+    units = to_integers(basis)
+    return Basis(basis.to(torch.int8), units)
 
 
 def _inverse_root(gram: Tensor) -> Tensor:
@@ -164,15 +177,17 @@ def _inverse_root(gram: Tensor) -> Tensor:
 
 
 def _product(first: Tensor, second: Tensor) -> Tensor:
-    return (first @ second).mul_(1 / _ONE).round_()
+    """Multiply in fixed point. ``baddbmm`` scales in the same launch, and here adds nothing."""
+    return torch.baddbmm(first, first, second, beta=0, alpha=1 / _ONE).round_()
 
 
 def _dither(rank: int, length: int, device: torch.device) -> Tensor:
-    """Return fixed random signs in fp64; they are made anew only when the rank has doubled."""
-    return _signs(1 << (rank - 1).bit_length(), length, device)[:rank].double()
+    """Return fixed random signs in int16; they are made anew only when the rank has doubled."""
+    return _signs(1 << (rank - 1).bit_length(), length, device)[:rank].short()
 
 
 @lru_cache(maxsize=256)
 def _signs(rank: int, length: int, device: torch.device) -> Tensor:
-    signs = np.random.RandomState(0).choice([-1, 1], (rank, length))  # NumPy never changes these
-    return start_copy_to_device((DITHER * signs).astype(np.int8), device)
+    generator = np.random.RandomState(0)  # NumPy never changes its numbers
+    signs = generator.choice(np.array([-DITHER, DITHER], np.int8), (rank, length))
+    return start_copy_to_device(signs, device)

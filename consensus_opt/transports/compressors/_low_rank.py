@@ -211,15 +211,17 @@ class _Round:
             mean = torch.stack([next(of_matrices) for _ in batch.places])
             change = self._factors[i]
             if self.group > 1:
-                change = change + mean * (UNBIASED - 1)
-                mean = mean * UNBIASED
-            change = change * (self._pull * strength)
+                change += mean * (UNBIASED - 1)
+                mean *= UNBIASED
+            change *= self._pull * strength
             if gate is not None:
-                change = change * gate
+                change *= gate
             self._bases[i].add(_sides(batch, mean), model.references[i])
             self._bases[i].add(_sides(batch, change), model.matrices[i])
-            kept.append(_joined([to_integers(each)[0] for each in _sides(batch, mean)]).flatten())
-        return torch.cat(kept).to(torch.int8)
+            for side in _sides(batch, mean):
+                to_integers(side)
+            kept.append(mean.to(torch.int8).flatten())
+        return torch.cat(kept)
 
 
 def _joined(sides: Sequence[Tensor]) -> Tensor:

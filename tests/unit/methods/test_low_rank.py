@@ -59,10 +59,12 @@ def test_bases_and_products_equal_those_in_int64(kind: str) -> None:
 
 def test_a_basis_is_orthonormal_and_spans_its_factor() -> None:
     torch.manual_seed(0)
-    factor, _ = _factors.to_integers(torch.randn(1, 12, 500) + 2 * torch.randn(500))
-    ((integers, units),) = _factors.orthonormal([factor.char()])
+    factor = torch.randn(1, 12, 500) + 2 * torch.randn(500)
+    _factors.to_integers(factor)
+    ((integers, units),) = _factors.orthonormal([factor])
     basis = integers * units
     torch.testing.assert_close(basis @ basis.mT, torch.eye(12)[None], atol=0.01, rtol=0)
+    factor = factor.float()
     assert (factor - factor @ basis.mT @ basis).norm() < 0.15 * factor.norm()
 
 
@@ -208,7 +210,7 @@ def test_a_large_matrix_gives_the_same_in_bands_of_rows(monkeypatch: pytest.Monk
     factors = bases.project([x], [reference])
     whole, in_bands = x.clone(), x.clone()
     bases.add(factors, [whole])
-    monkeypatch.setattr(_factors, "_BAND_VALUES", 16 * 40)
+    monkeypatch.setattr(_factors, "_CPU_BAND_VALUES", 16 * 40)
     torch.testing.assert_close(bases.project([x], [reference]), factors)
     bases.add(factors, [in_bands])
     assert torch.equal(in_bands, whole)
