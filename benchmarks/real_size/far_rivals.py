@@ -57,12 +57,16 @@ def _sparseloco_trials(first: tuple[int, int], *others: tuple[int, int]) -> list
     return [sparseloco(*first, over_senders=False), *messages]
 
 
-_IMAGES = (
-    [sparseloco(period, 32, rule) for period, rule in product((2, 4), (False, True))],
-    [streaming_diloco(period, *outer) for period, outer in product((16, 32), _GPT_OUTER[1::2])],
-    [powersgd(rank) for rank in (2, 4, 8, 16)],
-)
-_HALF_AS_LONG = [[each.longer(0.5) for each in tried] for tried in _IMAGES]
+def _image_trials(over_senders: bool, outer: tuple[float, float, float]) -> list[list[Contender]]:
+    """The trials are half as long as the task. The arguments are the better of two first trials."""
+    contenders = (
+        [*(sparseloco(4, 32, rule) for rule in (False, True)), sparseloco(2, 32, over_senders)],
+        [*(streaming_diloco(16, *each) for each in _GPT_OUTER[1::2]), streaming_diloco(32, *outer)],
+        [powersgd(rank) for rank in (2, 4, 16)],
+    )
+    return [[each.longer(0.5) for each in tried] for tried in contenders]
+
+
 TRIALS: dict[str, Sequence[Sequence[Contender]]] = {
     "gpt": (
         _sparseloco_trials((8, 32), (2, 32), (4, 8), (4, 32), (16, 32)),
@@ -74,8 +78,8 @@ TRIALS: dict[str, Sequence[Sequence[Contender]]] = {
         [streaming_diloco(period, *outer) for period, outer in product((16, 32), _GPT_OUTER[:2])],
         _GPT_POWERSGD[:4],
     ),
-    "resnet": _HALF_AS_LONG,
-    "vit": _HALF_AS_LONG,
+    "resnet": _image_trials(over_senders=False, outer=_GPT_OUTER[1]),
+    "vit": _image_trials(over_senders=True, outer=_GPT_OUTER[1]),
 }
 """For each task, the trials of SparseLoCo, torchft and PowerSGD. All have the same number."""
 
