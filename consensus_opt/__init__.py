@@ -42,7 +42,7 @@ from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import StackedTransport, Transport
 
-__version__ = "0.7.0.dev0"
+__version__ = "0.7.0"
 
 __all__ = [
     "AllReduce",

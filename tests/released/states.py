@@ -36,6 +36,7 @@ from consensus_opt import ConsensusOptimizer, checkpoint
 from consensus_opt.integrations import fsdp
 
 RANKS = 3
+CHANGED = 5
 SAVED = 11
 END = 19
 
@@ -47,6 +48,8 @@ class OneBit(NamedTuple):
         near: Control may come to decide better. So the state has to open as it was saved, but the
             workers' mean only has to end this near. Half or twice the target passes.
         width: Of the hidden layer; from 86 on, its weights take two blocks.
+        depth: The number of hidden layers. Low-rank messages need a matrix between two of them.
+        first: The method with which it begins, until ``set_method`` changes that.
     """
 
     method: co.Method
@@ -54,6 +57,8 @@ class OneBit(NamedTuple):
     workers: int
     near: float | None = None
     width: int = 4
+    depth: int = 1
+    first: co.Method | None = None
 
 
 _FIRST_ONE_BIT = {
@@ -74,10 +79,20 @@ _ONE_BIT_OF_0_3 = _FIRST_ONE_BIT | {
     "tolerance": OneBit(co.controlled_streaming(tolerance=0.5), False, 3, near=0.04, width=90),
     "target": OneBit(co.controlled_streaming(target=0.33), False, 2),
 }
-ONE_BIT = _ONE_BIT_OF_0_3 | {
+_LOW_RANK = partial(co.controlled_streaming, compress="low_rank")
+_NEW_IN_0_7 = {
+    "low_rank": OneBit(_LOW_RANK(share=0.4), True, 2, width=40, depth=2),
+    "low_rank_three": OneBit(_LOW_RANK(share=0.48), False, 3, width=68, depth=2),
+    "round_trip": OneBit(_LOW_RANK(share=0.2, round_trip=2), False, 2, width=40, depth=2),
+    "changed": OneBit(co.controlled_streaming(share=0.25), True, 2, first=co.quantized_gradients()),
+    "auto": OneBit(co.auto(link=30), True, 2, near=0.12, width=90),
+}
+ONE_BIT = {
+    **_ONE_BIT_OF_0_3,
     "estimated_mean": OneBit(
         co.controlled_streaming(exact_mean=False, max_exchanges=0), True, 2, near=0.12, width=90
     ),
+    **_NEW_IN_0_7,
 }
 _FIRST_QUANTIZED = {
     "gradients_two": OneBit(co.quantized_gradients(column_scales=False), True, 2, width=90),
@@ -145,6 +160,11 @@ RELEASES = {
         *product(("estimated_mean", "share_delayed"), ("checkpoint", "pickle", "state_dict")),
         ("sharded", "fsdp"),
     ],
+    "0.7.0": [
+        *product(["columns_three"], (*FORMS, "state_dict")),
+        *product(_NEW_IN_0_7, ("checkpoint", "pickle", "state_dict")),
+        ("sharded", "fsdp"),
+    ],
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
 
@@ -174,8 +194,9 @@ def wave(phase: float, *shape: int) -> Tensor:
     return (places.square() + phase * (places + 1)).sin().view(shape)
 
 
-def network(width: int = 4) -> nn.Sequential:
-    model = nn.Sequential(nn.Linear(3, width), nn.Tanh(), nn.Linear(width, 2)).double()
+def network(width: int = 4, depth: int = 1) -> nn.Sequential:
+    hidden = (each for _ in range(depth - 1) for each in (nn.Linear(width, width), nn.Tanh()))
+    model = nn.Sequential(nn.Linear(3, width), nn.Tanh(), *hidden, nn.Linear(width, 2)).double()
     for number, parameter in enumerate(model.parameters()):
         parameter.data = wave(number, *parameter.shape) / width**0.5
     return model
@@ -201,6 +222,8 @@ class Run:
             self.optimizer.param_groups[0]["lr"] = 0.1 * 0.95**step
             if self.name == "frozen_midway" and step >= SAVED - 1:
                 self.model[0].requires_grad_(False)
+            if self.name == "changed" and step == CHANGED:
+                self.optimizer.set_method(ONE_BIT[self.name].method)
             x = wave(RANKS * step + rank, 5, 3)
             leader = 1 if step < SAVED else 2  # losses before the save decide the round after it
             self.optimizer.zero_grad()
@@ -218,8 +241,9 @@ class Run:
 
 def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
     one_bit = (ONE_BIT | QUANTIZED).get(name)
-    model = network(one_bit.width) if one_bit else network()
-    model = DistributedDataParallel(model) if name in QUANTIZED else model
+    model = network(one_bit.width, one_bit.depth) if one_bit else network()
+    if one_bit and (one_bit.first or one_bit.method).keeps_workers_identical:
+        model = DistributedDataParallel(model)
     if name == "sharded":
         mesh = init_device_mesh("cpu", (RANKS, 1), mesh_dim_names=("replica", "shard"))
         fully_shard(model, mesh=mesh["shard"])
@@ -228,7 +252,7 @@ def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
     if loaded is not None:
         model.load_state_dict(loaded["model"])
         inner.load_state_dict(loaded["optimizer"])
-    method = one_bit.method if one_bit else (METHODS | STREAMING)[name]
+    method = (one_bit.first or one_bit.method) if one_bit else (METHODS | STREAMING)[name]
     optimizer = ConsensusOptimizer(inner, method, model=model, total_steps=END, timeout=30)
     return Run(name, model, optimizer)
 

@@ -209,7 +209,7 @@ def resume_hook(rank: int, folder: Path) -> None:
     assert (states.hook_gradients(QuantizedState()) - released).abs().max() > 1e-4
 
 
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0"])
 def test_a_released_state_of_the_hook_keeps_its_residuals(folder: Path, release: str) -> None:
     run_ranks(states.RANKS, resume_hook, folder / release)
 
