@@ -99,7 +99,8 @@ def keeping(key: str, value: Callable[[Tensor], Any]) -> type[torch.optim.Optimi
         def step(self, closure: Any = None) -> None:
             super().step()
             for master, state in self.state.items():
-                state[key] = value(master.detach())
+                if state:  # ZeRO steps group by group, and DeepSpeed 0.19.0 looks ahead
+                    state[key] = value(master.detach())
 
     return Keeping
 
