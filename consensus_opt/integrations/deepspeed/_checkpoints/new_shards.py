@@ -56,24 +56,32 @@ def compare(engine: Any, saved: checksums.Contents) -> None:
     checksums.compare({entry: saved[entry] for entry in saved if entry.owner in owners}, loaded)
 
 
-def _load_slices(zero: Any, plain_load: Any, groups_name: str, folder: str) -> None:
-    """Load only the groups of which this rank holds a part: DeepSpeed fails at an empty slice.
+def _load_slices(zero: Any, plain_load: Any, groups_name: str, folder: str, **options: Any) -> None:
+    """Load this rank's slices, although some of them may be empty.
 
-    With ``"round_robin_gradients"`` it would also look for the weights in the wrong order.
+    DeepSpeed 0.19 fails at an empty slice, and then gets only the other groups. Later releases need
+    all groups, because they make a collective call for each. With ``"round_robin_gradients"``,
+    DeepSpeed would also look for the weights in the wrong order.
     """
     groups = getattr(zero, "round_robin_bit16_groups", getattr(zero, groups_name))
     with patched(zero, **{groups_name: groups}):
         zero._link_all_hp_params()
-    held = [
-        (master, group)
-        for master, group in zip(_masters(zero), groups, strict=True)
-        if any(weight._hp_mapping is not None for weight in group)
-    ]
-    with (
-        patched(zero, **{groups_name: [group for _, group in held]}),
-        patched(zero.optimizer, param_groups=[{"params": [master]} for master, _ in held]),
-    ):
-        plain_load(groups_name, folder)
+
+    def load_groups(chosen: list[tuple[Tensor, list[Any]]]) -> None:
+        with (
+            patched(zero, **{groups_name: [group for _, group in chosen]}),
+            patched(zero.optimizer, param_groups=[{"params": [master]} for master, _ in chosen]),
+        ):
+            plain_load(groups_name, folder, **options)
+
+    slices = list(zip(_masters(zero), groups, strict=True))
+    held = [each for each in slices if any(weight._hp_mapping is not None for weight in each[1])]
+    try:
+        load_groups(slices)
+    except IndexError:
+        if len(held) == len(slices):
+            raise
+        load_groups(held)
 
 
 def _masters(zero: Any) -> list[Tensor]:
