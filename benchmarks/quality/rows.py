@@ -80,14 +80,8 @@ AUTO_ROWS = tuple(
     Row(*cell, (AUTO,), seeds=2)
     for cell in dict.fromkeys([*(row[:2] for row in QUANTIZED_ROWS), ("resnet", 2), ("cnn-sgd", 2)])
 )
-_WITHOUT_LOW_RANK = (
-    *("adamw-short", "make-run", "subclass"),  # these repeat another task
-    *("lars", "cnn-adamw-sorted", "cnn-sgd-sorted"),  # all local steps fail on these
-)
 LOW_RANK_ROWS = tuple(
-    Row(task, 2, (LOW_RANK,), seeds=2)
-    for task in dict.fromkeys(row.task for row in QUANTIZED_ROWS)
-    if task not in _WITHOUT_LOW_RANK
+    Row(task, 2, (LOW_RANK,), seeds=2) for task in dict.fromkeys(row.task for row in QUANTIZED_ROWS)
 )
 
 
