@@ -30,7 +30,7 @@ class AutoFollower:
         job: The job, which may fall back on quantized gradients.
         optimizer: Its hook keeps this object alive.
         followed: Has the optimizer's supervisor, once there is one.
-        make_supervisor: Makes that for the optimizer's number; collective.
+        make_supervisor: Makes that, for the optimizer's number if it has had steps; collective.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class AutoFollower:
         job: _Job,
         optimizer: ConsensusOptimizer,
         followed: Followed,
-        make_supervisor: Callable[[int], Supervisor],
+        make_supervisor: Callable[[int | None], Supervisor],
     ) -> None:
         self._job = job
         self._followed = followed
@@ -64,11 +64,24 @@ class AutoFollower:
         """``keeper`` is the one that has taken the step."""
         if not self._job.options.has_local_steps:  # another optimizer has met an obstacle
             optimizer.set_method(self._job.options.method)
+        supervisor = self._supervisor_for(optimizer)
+        if supervisor is not None and optimizer._keeper is not keeper:
+            supervisor.after_change()
+
+    def after_loading_workers(self, optimizer: ConsensusOptimizer) -> None:
+        """Follow a checkpoint, which may have brought local steps with it; collective."""
+        if (supervisor := self._supervisor_for(optimizer)) is not None:
+            supervisor.after_loading_workers()
+
+    def _supervisor_for(self, optimizer: ConsensusOptimizer) -> Supervisor | None:
+        """Return the supervisor, and make it if local steps have just begun; collective."""
         if self._followed.supervisor is None and optimizer.workers.has_rounds:
             log = optimizer.workers.monitor.log
-            log.start_note = ""  # the start line has been printed
-            supervisor = self._make_supervisor(self._number)
-            say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
+            if self._has_stepped:
+                log.start_note = ""  # the start line has been printed
+                supervisor = self._make_supervisor(self._number)
+                say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
+            else:
+                supervisor = self._make_supervisor(None)
             self._job.training.supervise(self._followed, supervisor)
-        if self._followed.supervisor is not None and optimizer._keeper is not keeper:
-            self._followed.supervisor.after_change()
+        return self._followed.supervisor

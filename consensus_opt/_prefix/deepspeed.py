@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from consensus_opt._prefix.deepspeed_weights import supervise_engine, weights_of
+from consensus_opt._prefix.deepspeed_weights import register_load_hook, supervise_engine, weights_of
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends.replica_size import ranks_per_worker
@@ -77,7 +77,8 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     job.follow(
         optimizer,
         weights=weights_of(engine, optimizer),
-        on_supervised=lambda supervisor: supervise_engine(engine, supervisor, job.script),
+        on_supervised=lambda: supervise_engine(engine, job.script),
+        register_load_hook=lambda hook: register_load_hook(engine, job.script, hook),
     )
     return result
 

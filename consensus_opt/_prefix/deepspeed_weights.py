@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from consensus_opt._prefix.guarantees.script import ScriptHooks
-from consensus_opt._prefix.guarantees.supervisor import Supervisor
 from consensus_opt._prefix.guarantees.weights import Weights, storage_of
 from consensus_opt.patching import patched, wrap
 from consensus_opt.transports.buckets import Buckets
@@ -73,11 +72,10 @@ class _DerivedWeights(Weights):
             masters.regather()
 
 
-def supervise_engine(engine: Any, supervisor: Supervisor, script: ScriptHooks) -> None:
-    """Tell the script's hooks of the engine's backward pass, its checkpoints and its gathers."""
+def supervise_engine(engine: Any, script: ScriptHooks) -> None:
+    """Tell the script's hooks of the engine's backward pass, its saves and its gathers."""
     wrap(engine, "backward", script.backward)
     wrap(engine, "save_checkpoint", partial(_save, script))
-    wrap(engine, "load_checkpoint", partial(_load, script, supervisor))
     if engine.zero_optimization_stage() == 3:
         _follow_gathers(script)
 
@@ -88,13 +86,16 @@ def _save(script: ScriptHooks, original: Callable[..., Any], /, *args: Any, **kw
         return original(*args, **kwargs)
 
 
-def _load(
-    script: ScriptHooks, supervisor: Supervisor, original: Any, /, *args: Any, **kwargs: Any
-) -> Any:
-    with script.own_weights():
-        result = original(*args, **kwargs)
-    supervisor.after_loading_workers()
-    return result
+def register_load_hook(engine: Any, script: ScriptHooks, hook: Callable[[], None]) -> None:
+    """Call the hook whenever the engine has loaded the weights of all workers."""
+
+    def load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with script.own_weights():
+            result = original(*args, **kwargs)
+        hook()
+        return result
+
+    wrap(engine, "load_checkpoint", load)
 
 
 @cache

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -149,12 +150,14 @@ class PrefixedJob:
         optimizer: ConsensusOptimizer,
         connect: Connect = HostTransport,
         weights: Weights | None = None,
-        on_supervised: Callable[[Supervisor], None] = lambda _: None,
+        on_supervised: Callable[[], None] = lambda: None,
+        register_load_hook: Callable[[Callable[[], None]], None] = lambda _: None,
     ) -> Supervisor | None:
         """Apply the options to an optimizer that a patch has created; collective.
 
         From its first local step on, a supervisor keeps the guarantees for it. That reaches all
-        ranks through ``connect``, and writes the common model to ``weights``.
+        ranks through ``connect``, and writes the common model to ``weights``. An engine whose
+        checkpoints hold all workers gives ``register_load_hook``.
 
         Returns:
             The supervisor, if the optimizer begins with local steps.
@@ -174,7 +177,7 @@ class PrefixedJob:
         def make_supervisor(number: int | None = None) -> Supervisor:
             written = weights or Weights(optimizer.models)
             supervisor = Supervisor(self, optimizer, connect, written, number)
-            on_supervised(supervisor)
+            on_supervised()
             return supervisor
 
         supervisor = make_supervisor() if workers.has_rounds else None
@@ -182,7 +185,10 @@ class PrefixedJob:
         if supervisor is not None:
             self.training.supervise(followed, supervisor)
         if workers.method.auto is not None:
-            AutoFollower(self, optimizer, followed, make_supervisor)
+            follower = AutoFollower(self, optimizer, followed, make_supervisor)
+            register_load_hook(partial(follower.after_loading_workers, optimizer))
+        elif supervisor is not None:
+            register_load_hook(supervisor.after_loading_workers)
         return supervisor
 
     def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from collections.abc import Callable
@@ -214,11 +215,13 @@ def deepspeed() -> None:
     engine, step = start(2)
     marks = fit(engine, step, rank, range(20))
     engine.save_checkpoint(FOLDER)
+    saved = copy.deepcopy(engine.module.state_dict())
     _assert_phases(marks + fit(engine, step, rank, range(20, 45)), 9)
 
     case("a resume", rank)
     engine, step = start(2)
     engine.load_checkpoint(FOLDER)
+    torch.testing.assert_close(engine.module.state_dict(), saved, rtol=0, atol=0)
     for number in range(20, 45):
         step(loss_of(engine, rank, number, rank if number >= 30 else None))
     assert len(set(map(tuple, gathered(weights(engine))))) == 1

@@ -62,6 +62,11 @@ def dppf(folder: Path) -> Lines:
     return with_method("dppf", folder)
 
 
+@pytest.fixture(scope="module")
+def controlled_streaming(folder: Path) -> Lines:
+    return with_method("controlled_streaming", folder)
+
+
 def test_adding_the_prefix_converts_and_leaves_no_files(folder: Path, quantized: Lines) -> None:
     for name in "plain 1", "plain 2", "plain 3", "plain local", "Trainer quantized":
         assert "number of shards changes from 2 to 1" in quantized[name]
@@ -100,10 +105,20 @@ def test_a_block_keeps_its_method_and_gets_the_other_flags(folder: Path, dppf: L
     assert steps_in(folder / "dppf_6.jsonl") == [5, 10]
 
 
-def test_streaming_resumes_and_ends_with_the_mean(folder: Path) -> None:
-    said = with_method("controlled_streaming", folder)
+def test_streaming_resumes_and_ends_with_the_mean(
+    folder: Path, controlled_streaming: Lines
+) -> None:
+    said = controlled_streaming
     assert all("with controlled_streaming" in said[f"plain {stage}"] for stage in "023")
     assert min(steps_in(folder / "controlled_streaming_2.jsonl")) > 5
+
+
+@pytest.mark.parametrize("method", ["controlled_streaming", "dppf"])
+def test_all_ranks_evaluate_one_model_right_after_a_resume(
+    method: str, folder: Path, request: pytest.FixtureRequest
+) -> None:
+    request.getfixturevalue(method)
+    run(f"evaluation:{method}", folder, f"{AUTO},method={method.encode().hex()},total-steps=12")
 
 
 def share_shards(first: Path, second: Path) -> None:

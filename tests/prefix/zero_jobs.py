@@ -33,6 +33,7 @@ class Setup(NamedTuple):
     optimizer: Any = torch.optim.AdamW
     is_bf16: bool = False
     is_node_local: bool = False
+    has_batch_norm: bool = False
 
 
 MOMENTUM = partial(torch.optim.SGD, momentum=0.9)
@@ -66,6 +67,8 @@ def make(setup: Setup, seed: int = 0, **more: Any) -> Any:
     }
     with deepspeed.zero.Init(config_dict_or_path=config, enabled=setup.stage == 3):
         model = network(seed)
+    if setup.has_batch_norm:
+        model[2] = nn.BatchNorm1d(33, affine=False)
     groups = [{"params": [*model[n].parameters()], "weight_decay": n / 10} for n in (1, 3)]
     optimizer = setup.optimizer(groups, lr=0.01)
     with patch.dict(os.environ, {"LOCAL_RANK": "0"} if setup.is_node_local else {}):
@@ -118,6 +121,20 @@ def of_all_ranks(value: Any) -> list[Any]:
 def are_identical(engine: Any) -> bool:
     first, *others = of_all_ranks(state_of(engine)["masters"])
     return all(torch.equal(first, each) for each in others)
+
+
+def evaluate(engine: Any) -> list[list[float]]:
+    engine.eval()
+    with torch.no_grad():
+        result = engine(torch.eye(8)).tolist()
+    engine.train()
+    return result
+
+
+def evaluates_alike(engine: Any) -> bool:
+    """Tell whether all ranks get the same result from the same data."""
+    first, *others = of_all_ranks(evaluate(engine))
+    return all(each == first for each in others)
 
 
 def place(job: str, name: str) -> Path:
@@ -213,6 +230,7 @@ def local_steps(job: str) -> None:
         engine = train(resumed("plain", name), 7)
         save(engine, place(job, name))
         again = resumed(job, name, worker=RANK)
+        assert evaluates_alike(again)
         assert not are_identical(train(engine, 11))
         assert are_identical(train(engine, 12))
         train(again, 11)
@@ -223,6 +241,23 @@ def local_steps(job: str) -> None:
     assert are_identical(train(engine, 12))
     if job == "dppf":
         with_trainer(job, "plain/checkpoint-2", 12)
+
+
+def evaluation(job: str) -> None:
+    """The script evaluates what ``local_steps`` has saved, before it has taken any step."""
+    for name in "023":
+        assert evaluates_alike(resumed(job, name, worker=RANK))
+    setup = Setup(2, has_batch_norm=True)
+    engine = train(make(setup), 7)
+    engine.save_checkpoint(FOLDER / job / "BatchNorm")
+    for each in make(setup, seed=1), train(engine, 10):  # a resume, and a return to the best model
+        each.load_checkpoint(FOLDER / job / "BatchNorm")
+        assert evaluates_alike(each)
+    of_mean = evaluate(train(engine, 12))
+    engine.save_checkpoint(FOLDER / job / "mean")
+    for each in make(setup, seed=1), engine:
+        each.load_checkpoint(FOLDER / job / "mean")
+        assert evaluate(each) == of_mean
 
 
 def without_prefix() -> None:
@@ -252,6 +287,6 @@ if __name__ == "__main__":
         notices._LOGGED_OPTIMIZERS = sys.maxsize  # each case stands for a script
         patches.start(os.environ["PREFIX_OPTIONS"])
     deepspeed.init_distributed("gloo")
-    name = sys.argv[-2]
-    globals().get(name, partial(local_steps, name))()
+    name, *arguments = sys.argv[-2].split(":")
+    globals().get(name, partial(local_steps, name))(*arguments)
     dist.barrier()

@@ -80,6 +80,7 @@ class Passes:
         self._batch_size = 0  # the largest of a training pass
         self._has_training = False
         self._had_training = False
+        self._has_resumed = False  # and has yet to train, so no pass is known as a teacher's
         self._is_evaluating = False
         self._evaluates_with_gradients = True  # until the script shows otherwise
         self._has_guessed_training = False  # for a pass with gradients in evaluation mode
@@ -88,7 +89,11 @@ class Passes:
     @property
     def sees_training(self) -> bool:
         """Whether hooks run in the training pass; they do not if all of it is compiled."""
-        return self._has_training or self._had_training
+        return self._has_training or self._had_training or self._has_resumed
+
+    def note_load(self) -> None:
+        """Take note that the workers have loaded different weights, perhaps before any step."""
+        self._has_resumed = not self._age
 
     def classify(self, module: nn.Module, arguments: Any) -> Purpose:
         """Return the purpose of an outermost pass that begins now."""
@@ -100,6 +105,8 @@ class Passes:
             return Purpose.OTHER
         size = _batch_size(arguments)
         is_training = _unwrapped(module).training
+        if self._has_resumed and not (has_gradients or is_training):
+            return Purpose.EVALUATION
         is_inference = torch.is_inference_mode_enabled()
         place = self.awaits_backward, first.is_leaf and first.grad is None
         kind = _Kind(id(module), is_training, has_gradients, is_inference, *place)
@@ -126,6 +133,7 @@ class Passes:
     def _train(self, size: int) -> Purpose:
         self.awaits_backward = True
         self._has_training = True
+        self._has_resumed = False
         self._is_evaluating = False
         self._batch_size = max(self._batch_size, size)
         return Purpose.TRAINING
@@ -161,6 +169,7 @@ class Passes:
     def note_step(self, optimizer: int, is_first: bool) -> None:
         """End a step of the optimizer with this number."""
         self.awaits_backward = False
+        self._has_resumed = False
         if is_first or optimizer in self._stepped:
             ended = self._streaks.keys() - self._seen.keys()
             self._occasional.update(k.anywhere for k in ended if self._streaks[k].steps == 1)

@@ -30,6 +30,7 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline, transfers
 from consensus_opt.transports.tensors import without_autocast
 
@@ -345,12 +346,33 @@ class Supervisor:
         self.common_model.after_step(self._workers, self._steps, is_due)
 
     def after_loading_workers(self) -> None:
-        """Follow a checkpoint with the weights of all workers, as the best one; collective."""
-        if self.is_active and self._steps:
-            self.common_model.forget()
-            self.common_model.after_step(self._workers, self._steps, is_due=True)
-            if not self.common_model.has_values:
-                self.use_true_mean()
+        """Follow a checkpoint with the weights of all workers; collective.
+
+        A script loads one to resume, or to return to its best model, and may evaluate it at once.
+        """
+        workers = self._workers
+        common_model = self.common_model
+        if not (self.is_active and (self._steps or workers.clock)):
+            return
+        self._script.passes.note_load()
+        common_model.forget()
+        common_model.statistics.note()
+        common_model.statistics.send(self._steps)
+        common_model.statistics.receive()
+        common_model.after_step(workers, self._steps, is_due=True)
+        if not common_model.lacks_mean:
+            return
+        if not obstacles.workers_differ(workers):  # after the last step, the reference is older
+            common_model.use_mean(self._copy_of_weights().rows)
+        elif not common_model.has_values and (self._steps or workers.method.topology is None):
+            self.use_true_mean()
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def _copy_of_weights(self) -> Buckets:
+        x = self._workers.parameters()
+        x.load()
+        return x.like([row.clone() for row in x.rows])
 
     @torch.inference_mode(False)
     @torch.no_grad()
@@ -365,9 +387,7 @@ class Supervisor:
         common_model.hide()
         workers.handshake(Call.AVERAGED)
         with workers.guard.hold():
-            x = workers.parameters()
-            x.load()
-            mean = x.like([row.clone() for row in x.rows])
+            mean = self._copy_of_weights()
             Pipeline(transfers(workers.transport, mean, None), workers.transport.window).wait()
             common_model.statistics.send(self._steps)
             common_model.statistics.receive()
