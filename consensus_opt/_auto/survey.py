@@ -22,8 +22,8 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _FIRST_BYTES, _MOST_BYTES = 1 << 13, 1 << 25
 _GROWTH = 4
-_SHORTEST, _LONGEST = 0.02, 0.25
-"""A timed transfer lasts about a step, but within these seconds; a token bucket holds less."""
+_SHORTEST, _LONGEST = 0.01, 0.125
+"""A timed transfer lasts at least half a step, within these seconds; a token bucket holds less."""
 _ROUND_TRIPS = 6
 """It also lasts at least so many round trips, or TCP's slow start would hide the bandwidth."""
 _FP32_BYTES = 4
@@ -90,14 +90,13 @@ def measure_cluster(context: Context, device: torch.device, step: float) -> Clus
         return min(_transfer(context, across, size, device) for _ in range(repetitions))
 
     round_trip = seconds(1, repetitions=3)
-    least = _ROUND_TRIPS * round_trip
-    enough = max(min(max(step, _SHORTEST), _LONGEST), least)
+    enough = max(min(max(step / 2, _SHORTEST), _LONGEST), _ROUND_TRIPS * round_trip)
     size = _FIRST_BYTES
     while True:
         taken = seconds(size, repetitions=1)
         if taken >= enough or size >= _MOST_BYTES:  # a second one tells a slow link from a hiccup
             taken = min(taken, seconds(size, repetitions=1))
-        if taken >= max(enough / 2, least) or size >= _MOST_BYTES:
+        if taken >= enough or size >= _MOST_BYTES:
             break
         size *= _GROWTH
     sent = context.job.ranks_per_worker * size

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import count, pairwise, product
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -41,6 +41,29 @@ def train(model: Any, optimizers: list[Any], rank: int, steps: int, **data: Any)
 def changes(names: list[str]) -> list[tuple[int, str]]:
     pairs = enumerate(pairwise(names), 2)
     return [(step, now) for step, (before, now) in pairs if now != before]
+
+
+def _bandwidth_with_hiccup(context: Any, late_transfer: int, delay: float) -> float:
+    """The link carries 300 MB/s, and its round trip takes 0.4 ms."""
+    numbers = count()
+
+    def transfer(_context: Any, _across: Any, size: int, _device: Any) -> float:
+        return 0.0004 + size / 3e8 + delay * (next(numbers) == late_transfer)
+
+    with patch.object(survey, "_transfer", transfer):
+        return survey.measure_cluster(context, torch.device("cpu"), step=0.004).bandwidth
+
+
+def _hiccups(rank: int) -> None:
+    model = DDP(network())
+    optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
+    for late_transfer, delay in product(range(12), (0.011, 0.015, 0.03, 1.0)):
+        bandwidth = _bandwidth_with_hiccup(optimizer._keeper.context, late_transfer, delay)
+        assert bandwidth == pytest.approx(3e8, rel=0.01), (late_transfer, delay)
+
+
+def test_one_late_transfer_does_not_pass_for_a_slow_link() -> None:
+    run_ranks(2, _hiccups)
 
 
 def _throttled(rank: int) -> tuple[list[tuple[int, str]], torch.Tensor]:
