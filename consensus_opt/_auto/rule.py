@@ -20,6 +20,9 @@ from consensus_opt.methods.method import EXACT_BITS
 _FOR_AUTO = {"exact_mean": False, "delay": 1}
 """Evaluations send no model in fp32, and each round is applied in time to show the link."""
 
+EXACT = f"quantized_gradients(bits={EXACT_BITS})"
+"""The call with which ``auto()`` follows the baseline of ``plan``."""
+
 
 class Workload(NamedTuple):
     """What a job computes.
@@ -91,7 +94,7 @@ def call_of(option: Option, max_bytes: int | None = None) -> tuple[Method, str]:
     if option.name == QUANTIZED:
         return recipes.quantized_gradients(), QUANTIZED
     if option.tolerance is None:
-        return recipes.quantized_gradients(EXACT_BITS), f"quantized_gradients(bits={EXACT_BITS})"
+        return recipes.quantized_gradients(EXACT_BITS), EXACT
     arguments = {**option.arguments, **_FOR_AUTO}
     if option.is_low_rank:
         del arguments["delay"]

@@ -286,7 +286,8 @@ class Tuner:
             line = wording.line(auto, findings, outcome, call)
             log.note_decision(line, f"{call} at step {findings.clock}")
         else:
-            line = wording.line(auto, findings, outcome, outcome.decision.name)
+            call = rule.EXACT if present.gradient_bits == EXACT_BITS else outcome.decision.name
+            line = wording.line(auto, findings, outcome, call)
             if not self._shared.surveys:  # the check after a resume
                 log.note_decision(line)
             elif keeper.context.is_rank_0:

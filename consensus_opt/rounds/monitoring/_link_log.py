@@ -56,7 +56,7 @@ class LinkLog:
         if self._rounds < self._pause:
             return
         ratio = median(self._ratios)
-        if ratio > max(_ABOVE, _WORSE * self._reported):
+        if is_link(record.limit) and ratio > max(_ABOVE, _WORSE * self._reported):
             cost = _more_steps(ratio, steering, reading)
             LOG.warning("consensus_opt: %s %s", _measured(record.step, link), _held(ratio, cost))
             self._reported = ratio

@@ -139,13 +139,23 @@ def test_a_sketch_does_not_depend_on_the_buckets() -> None:
     torch.testing.assert_close(in_parts.take(), whole.take())
 
 
-@pytest.mark.parametrize("link", [0.1, 3, 15])
-def test_a_resumed_job_goes_on_with_its_choice_and_checks_it(link: float, log: Any) -> None:
+@pytest.mark.parametrize(
+    ("link", "call"),
+    [
+        (0.1, "quantized_gradients(bits=32)"),
+        (3, "quantized_gradients()"),
+        (15, "controlled_streaming("),
+    ],
+)
+def test_a_resumed_job_goes_on_with_its_choice_and_checks_it(
+    link: float, call: str, log: Any
+) -> None:
     job = Job(auto(link=link)).train(20)
     resumed = job.resumed(auto(link=link))
     assert resumed.optimizer.method == job.optimizer.method
     assert torch.equal(resumed.train(20).x, job.train(20).x)
     assert log.text.count("It keeps ") == 1
+    assert f"It keeps {call}" in log.text
     assert "which it chose at step 9" in log.text
 
 

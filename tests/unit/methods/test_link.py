@@ -175,6 +175,17 @@ def test_the_log_says_when_the_budget_binds_when_that_worsens_and_when_it_ends(
     assert "no longer holds" in freed
 
 
+def test_the_log_blames_no_budget_that_has_ceased_to_bind(caplog: pytest.LogCaptureFixture) -> None:
+    job = Job(1e6)
+    job.run()
+    log = LinkLog()
+    for step, ratio in enumerate([5.0] * 20 + [0.9] * 40):
+        limit = '"max_bytes": "link"' if ratio > 1 else None
+        record = RoundRecord(step, step, 1, ratio, "", 1, None, 1, 0, False, 0, 0, limit=limit)
+        log.note(record, LINK, job.state.link, reading(ratio))
+    assert not caplog.messages
+
+
 def test_the_cost_in_the_log_is_that_of_the_benchmarks() -> None:
     for (is_adaptive, workers), more in MORE_STEPS.items():
         prices = PRICES["Adam" if is_adaptive else "SGD"][workers]
