@@ -12,12 +12,15 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import mse_loss
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.common import launchers
 from consensus_opt import ConsensusOptimizer, local_sgd
 from consensus_opt._prefix import patches
+from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport
 from tests.prefix.test_local_steps import options
@@ -76,6 +79,36 @@ def as_nodes(rank: int) -> None:
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_a_node_is_one_worker(nodes: int) -> None:
     run_ranks(2 * nodes, as_nodes)
+
+
+def as_sharded_replicas(rank: int) -> None:
+    """Each of two replicas has two shards. Gradients are noise, so only rounds keep them close."""
+    warnings.filterwarnings("error", ".*references")
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
+    distances = []
+    for method in local_sgd(99), low_rank(share=0.125):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(128, 256), nn.Linear(256, 128))
+        fully_shard(model, mesh=mesh["shard"])
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = fsdp.consensus(model, inner, method, mesh, total_steps=400)
+        basis = torch.randn(4, 128)
+        torch.manual_seed(1 + rank)
+        for x, noise in torch.randn(64, 2, 8, 4) @ basis:
+            optimizer.zero_grad()
+            (model(x) * noise).mean().backward()
+            optimizer.step()
+        distances.append(optimizer.consensus_distance())
+    alone, distance = distances
+    assert distance < 0.8 * alone
+    assert optimizer.workers.compressors[0].buffers[1].any()  # factors have been sent
+    reference = torch.cat(optimizer.workers.common_values().rows(), -1)
+    dist.all_gather_object(every := [None, None], reference, mesh["replica"].get_group())
+    assert torch.equal(*every)
+
+
+def test_replicas_under_fsdp2_keep_one_reference() -> None:
+    run_ranks(4, as_sharded_replicas)
 
 
 def test_different_processors_keep_one_reference() -> None:
