@@ -114,7 +114,7 @@ def test_the_ranks_of_a_node_are_one_worker(site: Site) -> None:
 def wait_for_newcomer(training: Training) -> None:
     """Stand still until a node asks to join, so that the next vote admits it."""
     membership = training.optimizer.workers._keeper.workers._job.membership
-    while not membership.view.asking("join"):
+    while not (view := membership.view) or not view.asking("join"):
         time.sleep(0.02)
 
 

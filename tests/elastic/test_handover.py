@@ -125,7 +125,7 @@ def train(node: Node, ranks: int, newcomers: int, least: int, prepare: Any) -> N
             if step == 0:
                 notes.values = awkward_values(node.number % ranks) | {"of": node.number}
                 node.say("step")
-                while len(job.membership.view.asking("join")) < newcomers:
+                while not (view := job.membership.view) or len(view.asking("join")) < newcomers:
                     time.sleep(0.02)
             training.step()
             if step % 4 == 3 and optimizer.transport.size >= least:

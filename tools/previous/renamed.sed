@@ -27,3 +27,7 @@ s/^(from consensus_opt.backends.gradients) import averager$/\1 import _hooks as 
 s/(deepspeed\._gradients import _PARTITIONS,) ShardAverager$/\1 ZeROAverager as ShardAverager/
 s/^(\s*)assert plain not in quantized\._HOOKS$/\1from consensus_opt.backends._ddp_hook import find_hook; assert find_hook(plain) is None/
 s/^(\s*)quantized\.hook_ddp\(exchange, ddp := DDP\(model\)\)$/\1from consensus_opt.backends._ddp_hook import hook_of; (buckets := quantized.BucketHook()).serve(ddp := DDP(model), exchange); hook_of(ddp).across_workers(map(id, model.parameters()), buckets.average, exchange.ranks)/
+
+# A node has no view while the store is late with its answer, as it can be on busy cores.
+s/while len\(job\.membership\.view\.asking\(/while not (view := job.membership.view) or len(view.asking(/
+s/while not membership\.view\.asking\(/while not (view := membership.view) or not view.asking(/
