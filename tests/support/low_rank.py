@@ -86,13 +86,14 @@ class Run:
         return self
 
 
-def assert_one_reference(run: Run, group: Any = None) -> None:
+def assert_one_reference(optimizer: ConsensusOptimizer, group: Any = None) -> None:
     """All ranks hold the same reference copy, which factors have moved; a collective call."""
-    run.optimizer.mean_of(0)  # no message stays in flight
+    optimizer.mean_of(0)  # no message stays in flight
+    reference = torch.cat(optimizer.workers.common_values().rows(), -1)
     every: list[Any] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(every, run.reference(), group)
+    dist.all_gather_object(every, reference, group)
     assert all(torch.equal(each, every[0]) for each in every)
-    assert run.optimizer.workers.compressors[0].buffers[1].any()
+    assert optimizer.workers.compressors[0].buffers[1].any()
 
 
 def gradient(shape: tuple[int, ...], worker: int, step: int, rank: int) -> Tensor:

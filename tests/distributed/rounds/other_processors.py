@@ -31,7 +31,7 @@ def main() -> None:
     for group in [None, pair] if rank < 2 else [None]:
         wrap = partial(ConsensusOptimizer, transport=TorchTransport(group))
         run = Run(low_rank(share=0.25), (wrap, rank), shapes).train(8, rank=40)
-        assert_one_reference(run, group)
+        assert_one_reference(run.optimizer, group)
     print("one reference")
     dist.destroy_process_group()
 

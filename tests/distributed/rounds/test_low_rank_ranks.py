@@ -42,7 +42,7 @@ def as_workers(rank: int) -> None:
             pass
         distance = whole.train(12).distance()
         resumed = make().load(saved).train(12)
-        assert_one_reference(resumed)
+        assert_one_reference(resumed.optimizer)
         assert torch.equal(resumed.values(), whole.values())
         simulated = Run(method, workers).train(24).distance()
         assert distance == pytest.approx(simulated, rel=0.5)
@@ -73,7 +73,7 @@ def as_nodes(rank: int) -> None:
     for method in METHODS[::2]:
         run = Run(method, (wrap, rank // 2), dtype=torch.bfloat16)
         run.optimizer.inner.register_step_post_hook(partial(perturb, run, 1e-3 * (rank % 2)))
-        assert_one_reference(run.train(12))
+        assert_one_reference(run.train(12).optimizer)
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
@@ -101,10 +101,7 @@ def as_sharded_replicas(rank: int) -> None:
         distances.append(optimizer.consensus_distance())
     alone, distance = distances
     assert distance < 0.8 * alone
-    assert optimizer.workers.compressors[0].buffers[1].any()  # factors have been sent
-    reference = torch.cat(optimizer.workers.common_values().rows(), -1)
-    dist.all_gather_object(every := [None, None], reference, mesh["replica"].get_group())
-    assert torch.equal(*every)
+    assert_one_reference(optimizer, mesh["replica"].get_group())
 
 
 def test_replicas_under_fsdp2_keep_one_reference() -> None:
@@ -127,7 +124,7 @@ def one_rank_is_late(rank: int, path: Path) -> None:
     else:
         store.wait(["ahead"], timedelta(seconds=30))
         run.train(4)
-    assert_one_reference(run.train(5))
+    assert_one_reference(run.train(5).optimizer)
 
 
 def test_no_step_waits_for_a_round_that_takes_several_steps(tmp_path: Path) -> None:
