@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from consensus_opt.backends._route import Route
 from consensus_opt.methods import Method
 from consensus_opt.methods.method import EXACT_BITS
+from consensus_opt.migrations.state_dicts import upgrade
 from consensus_opt.patching import WeakHook
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
@@ -34,7 +35,6 @@ from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
-from consensus_opt.rounds.state_dict.upgrades import upgrade
 from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
 

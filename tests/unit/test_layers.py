@@ -27,6 +27,7 @@ LAYERS = (
     "backends",
     "transports",
     "topology",
+    "migrations",
     "errors",
     "_advice",
     "_log",

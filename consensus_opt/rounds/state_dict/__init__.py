@@ -1,1 +1,1 @@
-"""The state of rounds in a checkpoint: its ``format``, its ``keys``, and ``upgrades``."""
+"""The state of rounds in a checkpoint: its ``format`` and its ``keys``."""

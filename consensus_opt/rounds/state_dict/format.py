@@ -20,13 +20,13 @@ from consensus_opt.methods import Method, _description
 from consensus_opt.methods._link import Link
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
+from consensus_opt.migrations.state_dicts import VERSION, Saved, upgrade
 from consensus_opt.rounds._agreement.handshake import fingerprint
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.outer_step import kind
 from consensus_opt.rounds.state import Changes, Period, State
 from consensus_opt.rounds.state_dict.keys import Keys
-from consensus_opt.rounds.state_dict.upgrades import VERSION, Saved, upgrade
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.compressors import AnyCompressor, restored
 

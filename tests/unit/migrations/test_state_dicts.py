@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from consensus_opt.rounds.state_dict.upgrades import upgrade
+from consensus_opt.migrations.state_dicts import upgrade
 
 
 @pytest.mark.parametrize(
