@@ -13,6 +13,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline
+from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.tensors import layout
 from consensus_opt.transports.transport import Pending, Transport, total
 
@@ -48,6 +49,7 @@ def of_outputs(keeper: Keeper, outputs: Tensor) -> Tensor:
 @torch.no_grad()
 def distances(context: Context, tensors: Sequence[Tensor]) -> dict[int, float]:
     """Return the exact consensus distance of each tensor by its ``id``, after a handshake."""
+    check_equally_many(context.shards, len(tensors), "the exact consensus distance")
     if not tensors:
         return {}
     x = context.cut(tensors)

@@ -59,3 +59,13 @@ def gather_texts(transport: Transport, text: str) -> list[str]:
     padded = torch.nn.functional.pad(data, (0, longest - len(data)))
     rows = transport.gather(padded.expand(*transport.batch, longest).contiguous())
     return [bytes(row).rstrip(b"\0").decode() for row in rows.tolist()]
+
+
+def check_equally_many(shards: Transport, tensors: int, what: str) -> None:
+    """Raise ``ValueError`` on all shards of a replica, unless each has as many tensors."""
+    counts = [int(each) for each in gather_numbers(shards, [tensors]).flatten()]
+    if len(set(counts)) > 1:
+        raise ValueError(
+            f"the shards of a replica hold {counts} tensors, and {what} adds up the shards of each "
+            "tensor; give every rank of shards= a piece of each parameter, which may be empty"
+        )

@@ -221,6 +221,15 @@ def distinct(tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return the tensors without those that alias an earlier one."""
     places: dict[object, Tensor] = {}
     for tensor in tensors:
-        place = (local(tensor).data_ptr(), tensor.numel()) if tensor.numel() else None
-        places.setdefault(place or id(tensor), tensor)
+        places.setdefault(_place(tensor), tensor)
     return list(places.values())
+
+
+def _place(tensor: Tensor) -> object:
+    """Return what aliases have in common, on every rank: an empty shard has no address."""
+    shard = local(tensor)
+    if shard.numel():
+        return shard.data_ptr(), tensor.numel()
+    if tensor.numel():
+        return shard.untyped_storage(), shard.storage_offset(), tensor.numel()
+    return id(tensor)

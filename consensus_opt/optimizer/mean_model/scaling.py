@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, batch_norms
+from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.transport import total
 
 
@@ -66,6 +67,7 @@ class Scaling:
         views = (torch.split(row, self._sizes[i], -1) for i, row in enumerate(scaled))
         layers = [(i, layer) for i, each in enumerate(views) for layer in each]
         squares = [v.double().square().sum(-1).cpu() * (i not in uncounted) for i, v in layers]
+        check_equally_many(workers.shards, len(squares), "normalize")
         norms = total(torch.stack(squares, -1), workers.shards).sqrt()
         for (_, layer), norm in zip(layers, torch.split(norms, 1, -1), strict=True):
             layer.div_(torch.where(norm > 0, norm, 1.0).to(layer.device))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import compress
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -14,7 +15,7 @@ from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.diagnostics import sample
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.tensors import checksum, distinct, has_mean, in_memory_order, layout
 from consensus_opt.transports.transport import Transport
 
@@ -27,10 +28,22 @@ def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
 def differing(
     tensors: Sequence[Tensor], levels: Sequence[Transport], shards: Transport | None = None
 ) -> list[Tensor]:
-    """Return the tensors that are not bitwise identical on these ranks, in any of the shards."""
+    """Return the tensors that are not bitwise identical on these ranks, in any of the shards.
+
+    The shards may hold unequally many tensors, as when only one of them has a layer's bias.
+    """
     levels = [level for level in levels if level.size > 1]
-    if not tensors or not levels:
+    if not levels:
         return []
+    positions = _differing_positions(tensors, levels) if tensors else []
+    if shards is not None and shards.size > 1:
+        of_shards = gather_texts(shards, json.dumps(positions))
+        positions = list(chain(*map(json.loads, of_shards)))
+    unequal = set(positions)
+    return distinct(tensor for position, tensor in enumerate(tensors) if position in unequal)
+
+
+def _differing_positions(tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[int]:
     sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
     # A tensor is identical on all ranks if its lowest checksum equals its highest.
     low = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
@@ -40,11 +53,7 @@ def differing(
         highs = level.gather(high)
         low = lows.amin(0)
         high = highs.amax(0)
-    differ = low != high
-    if shards is not None:
-        by_shard = shards.gather(differ.long())
-        differ = by_shard.any(0)
-    return distinct(compress(tensors, differ.tolist()))
+    return (low != high).nonzero().flatten().tolist()
 
 
 def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:

@@ -5,6 +5,7 @@ The oracle is the same training with two unsharded replicas, each on the batches
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -38,6 +39,7 @@ from consensus_opt import (
     dsgd_ac,
     gossip_sgd,
     local_sgd,
+    quantized_gradients,
     streaming,
 )
 from consensus_opt.integrations import fsdp
@@ -550,3 +552,71 @@ def test_what_all_ranks_of_a_replica_hold_whole_counts_once() -> None:
         assert distance == pytest.approx(0.5 * 16**0.5)  # 8 values that are shared, 8 that are not
         assert radius == pytest.approx(0.5 * 16**0.5)
         assert min(values[0], 1 - values[0]) == pytest.approx(0.2)  # 0.5 (0.5 - 0.2 / 2)
+
+
+# -------------------------------------------------------------------------- unequal shards
+
+
+def with_empty_shards(rank: int, mesh: DeviceMesh, method: Method, folder: Path) -> None:
+    """Two layers have one row each, so the second rank of a replica holds nothing of them."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(6, 1), nn.Linear(1, 6), nn.Linear(6, 1))
+    average = fully_shard(copy.deepcopy(model).requires_grad_(False), mesh=mesh["shard"])
+    fully_shard(model, mesh=mesh["shard"])
+    optimizer = fsdp.consensus(
+        model, OPTIMIZERS["adamw"](model.parameters()), method, mesh, timeout=20
+    )
+    optimizer.models.append(average)
+
+    def take_steps() -> None:
+        for step in range(3):
+            optimizer.zero_grad()
+            model(batch(rank, step)[0]).square().mean().backward()
+            optimizer.step()
+            with torch.no_grad():
+                for slow, fast in zip(average.parameters(), model.parameters(), strict=True):
+                    slow.lerp_(fast, 0.1)
+
+    def of_replicas(*modules: nn.Module) -> Tensor:
+        parts = [p.detach().full_tensor().flatten() for m in modules for p in m.parameters()]
+        return optimizer.transport.gather(torch.cat(parts))
+
+    take_steps()
+    rows = of_replicas(model)
+    distance = (rows - rows.mean(0)).square().sum(1).mean().sqrt().item()
+    assert optimizer.consensus_distance() == pytest.approx(distance, rel=1e-3, abs=1e-6)
+    mean = of_replicas(model, average).mean(0)
+    with optimizer.averaged():
+        torch.testing.assert_close(of_replicas(model, average), mean.expand(2, -1))
+    fsdp.save(folder, model, optimizer)
+    fsdp.load(folder, model, optimizer)
+    optimizer.set_method(quantized_gradients())
+    take_steps()
+    assert torch.equal(*of_replicas(model, average))
+
+
+def with_a_bias_on_one_shard(rank: int, mesh: DeviceMesh) -> None:
+    """Tensor parallelism, in which only the first rank of a replica adds a layer's bias."""
+    ways = [TorchTransport(mesh[name].get_group(), timeout=30) for name in ("replica", "shard")]
+    parts = [nn.Parameter(torch.full((4,), rank // 2 * 2.0)) for _ in range(2 - rank % 2)]
+    inner = torch.optim.SGD(parts, lr=0.1)
+    optimizer = ConsensusOptimizer(
+        inner, local_sgd(2), transport=ways[0], shards=ways[1], broadcast=False
+    )
+    optimizer.step()
+    with optimizer.averaged():
+        assert all(part.tolist() == [1.0] * 4 for part in parts)
+    with pytest.raises(ValueError, match=r"hold \[2, 1\] tensors.* a piece of each parameter"):
+        optimizer.consensus_distance()
+
+
+def with_unequal_shards(rank: int, folder: Path) -> None:
+    mesh = mesh_of_four()
+    methods = controlled_streaming(), local_sgd(2, state="average"), quantized_gradients()
+    for number, method in enumerate(methods):
+        with_empty_shards(rank, mesh, method, folder / str(number))
+    with_a_bias_on_one_shard(rank, mesh)
+
+
+def test_collective_calls_serve_replicas_whose_shards_are_unequal(tmp_path: Path) -> None:
+    run_ranks(4, with_unequal_shards, tmp_path, timeout=time_limit(120))
