@@ -27,7 +27,7 @@ from consensus_opt.optimizer.mean_model.buffers import (
     without_nan,
     without_statistics,
 )
-from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
 from consensus_opt.patching import patched
@@ -137,8 +137,10 @@ class MeanModel:
         modes = Modes(self.models)
         context = self._keeper.context
         at_first = Snapshot([], modes.written)
+        adapters = Adapters(self.models)
         with ExitStack() as undo:
             undo.callback(setattr, self, "in_place", self.in_place)
+            undo.callback(adapters.redo)
             with modes.training():
                 snapshot = Snapshot(self.models)
                 undo.callback(self._restore, modes, snapshot, at_first)
@@ -150,7 +152,9 @@ class MeanModel:
                     undo.callback(self._inner.train)
                 self.recompute(buffers)
                 if warns:
-                    undo.callback(MeanModelWatch(context.inventory, modes, at_first, snapshot).warn)
+                    watch = MeanModelWatch(context.inventory, modes, adapters, at_first, snapshot)
+                    undo.callback(watch.warn)
+                undo.callback(adapters.undo)
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)

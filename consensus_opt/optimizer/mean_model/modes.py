@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -62,6 +63,45 @@ class Modes:
                 (module.train if mode else module.eval)()
                 for parameter, flag in trainable:
                     parameter.requires_grad = flag
+
+
+class Adapters:
+    """Carries the merges of PEFT's adapters over from the mean model to the worker's own.
+
+    Attributes:
+        merged: The layers whose frozen weights held an adapter when this object was made.
+    """
+
+    def __init__(self, models: Sequence[nn.Module]) -> None:
+        self._models = models
+        self._at_first = self._current()
+        self._at_last: dict[nn.Module, list[str]] = {}
+        self.merged = [layer for layer, names in self._at_first.items() if names]
+
+    def undo(self) -> None:
+        """With the mean's adapters, take back what the script has merged or unmerged since."""
+        self._at_last = self._current()
+        self._set(self._at_first)
+
+    def redo(self) -> None:
+        """With the worker's own adapters, repeat what :meth:`undo` has taken back."""
+        self._set(self._at_last)
+
+    def _current(self) -> dict[Any, list[str]]:
+        """Leave out the layers that ZeRO stage 3 has emptied, into which nothing can be merged."""
+        modules = (module for model in self._models for module in model.modules())
+        layers = (m for m in modules if "merged_adapters" in vars(m))
+        whole = (m for m in layers if all(p.numel() for p in m.parameters()))
+        return {layer: list(vars(layer)["merged_adapters"]) for layer in whole}
+
+    def _set(self, wanted: dict[Any, list[str]]) -> None:
+        for layer, names in self._current().items():
+            if wanted.get(layer, names) == names:
+                continue
+            if names:
+                layer.unmerge()
+            if wanted[layer]:
+                layer.merge(adapter_names=wanted[layer])
 
 
 def _is_layer(module: nn.Module) -> bool:

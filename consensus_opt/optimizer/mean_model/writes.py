@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt._log import warn
-from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import checksum, local
@@ -22,9 +22,12 @@ _SUM_ERROR = 1e-5
 class MeanModelWatch:
     """Compares the tensors that snapshots will restore with the mean model, in training mode."""
 
-    def __init__(self, inventory: Inventory, modes: Modes, *snapshots: Snapshot) -> None:
+    def __init__(
+        self, inventory: Inventory, modes: Modes, adapters: Adapters, *snapshots: Snapshot
+    ) -> None:
         self._inventory, self._modes, self._snapshots = inventory, modes, snapshots
-        self._before, self._merged = self._checksums(), self._merged_adapters()
+        self._merged = {id(p) for layer in adapters.merged for p in layer.parameters()}
+        self._before = self._checksums()
         self._buffers = {name: b.clone() for name, b in self._float_buffers().items()}
 
     def warn(self) -> None:
@@ -32,20 +35,13 @@ class MeanModelWatch:
         if sys.is_finalizing():
             return
         with self._modes.training():
-            changed, merged = self._changed(), self._merged_adapters()
+            changed = self._changed()
         if changed:
             warn(
                 f"{len(changed)} tensors of the mean model were changed after optimizer.eval() or "
                 f"inside averaged() ({', '.join(changed[:3])}), and this worker's own values now "
                 "replace them. To keep a change, such as loaded weights, make it after "
                 "optimizer.train(); to change nothing, call model.eval()",
-                stacklevel=1,
-            )
-        if any(self._merged.get(key, flag) != flag for key, flag in merged.items()):
-            warn(
-                "adapters are merged with one of the mean model and this worker's own, and "
-                "unmerged with the other, which changes frozen weights; call both merge_adapter() "
-                "and unmerge_adapter() between optimizer.eval() and optimizer.train()",
                 stacklevel=1,
             )
 
@@ -67,10 +63,6 @@ class MeanModelWatch:
     def _modules(self) -> Iterator[nn.Module]:
         return (module for model in self._inventory.models for module in model.modules())
 
-    def _merged_adapters(self) -> dict[int, bool]:
-        layers = (m for m in self._modules() if "merged_adapters" in vars(m))  # of PEFT
-        return {id(layer): bool(layer.merged_adapters) for layer in layers}
-
     def _watched(self) -> list[Tensor]:
         """Return what is restored, without caches, observers, and what other optimizers write."""
         skipped = {key for later in self._snapshots[-1].later for key in later.values}
@@ -80,6 +72,7 @@ class MeanModelWatch:
                 if observes or name in module._non_persistent_buffers_set:
                     skipped.add(id(buffer))
         skipped -= set(map(id, self._inventory.engine.parameters()))
+        skipped |= self._merged
         found = [tensor for each in self._snapshots for tensor, _, _ in each.values.values()]
         found += [weight for weight in self._inventory.engine.weights() if weight.requires_grad]
         return [tensor for tensor in found if id(tensor) not in skipped and local(tensor).numel()]

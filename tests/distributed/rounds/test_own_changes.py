@@ -13,9 +13,10 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
-from consensus_opt import ConsensusOptimizer, controlled_streaming
+from consensus_opt import ConsensusOptimizer, controlled_streaming, local_sgd
 from tests.support.harness import run_ranks
 from tests.support.problems import loss_of, mlp
+from tests.support.problems import train as train_steps
 from tests.support.shared_jobs import needs, selected
 
 STEPS, CHANGE = 35, 20
@@ -127,3 +128,26 @@ def test_with_the_advice_all_workers_make_the_same_change_as_under_ddp(
 @needs(lambda kind: (kind, False))
 def test_a_healthy_run_is_not_warned(ranks: Any, kind: str) -> None:
     assert [runs[kind, False][0] for runs in ranks] == [[], []]
+
+
+def merge_across_the_mean_model(rank: int) -> None:
+    model = adapted("ReLoRA")
+    frozen = [p for p in model.parameters() if not p.requires_grad]
+    before = copy.deepcopy(frozen)
+    inner = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.03)
+    optimizer = ConsensusOptimizer(inner, local_sgd(100), model=model)
+    train_steps(model, optimizer, range(5), rank)
+    merge, unmerge = model.merge_adapter, model.unmerge_adapter
+    for calls in (
+        (optimizer.eval, merge, optimizer.train, unmerge),
+        (merge, optimizer.eval, unmerge, optimizer.train),
+    ):
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            for call in calls:
+                call()
+        torch.testing.assert_close(frozen, before)
+
+
+def test_frozen_weights_survive_a_merge_that_spans_eval_or_train() -> None:
+    run_ranks(2, merge_across_the_mean_model)
