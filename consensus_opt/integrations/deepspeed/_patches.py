@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt._log import warn
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.patching import origin_of, patched, require
@@ -200,10 +199,9 @@ class _GatheredBlock:
         written = (self._checksums() != self._before).int()
         if consensus.workers.join is not None:  # ranks without data do not come here
             if written.any():
-                warn(
-                    "inside join(), what is written in GatheredParameters stays in one worker; "
-                    "write it on all ranks, or after the block of join()",
-                    stacklevel=3,
+                raise RuntimeError(
+                    "inside join(), what is written in GatheredParameters would stay in one "
+                    "worker; write it before or after the block of join()"
                 )
             return
         is_other = consensus.transport.rank != self._modifier // consensus.workers.shards.size

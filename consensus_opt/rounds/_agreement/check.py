@@ -304,7 +304,7 @@ class Check:
             timer.of_workers = {m: each.step_time for m, each in headers.items() if each.step_time}
             context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
         elif self.call not in (Call.START, *FILE_CALLS):
-            context.diagnostics.check_steps(self.own, headers)
+            context.diagnostics.check_steps(self.own, headers, context.engine)
 
 
 def neighbourhood(context: Context, state: State) -> MixingMatrix | None:

@@ -14,6 +14,7 @@ from consensus_opt._advice import advice
 from consensus_opt._log import warn
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds._agreement.handshake import Header, fingerprint
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.rounds.monitoring._rescaled import Rescaled
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
@@ -49,6 +50,7 @@ class Diagnostics:
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
+        has_gradient: Whether each parameter that no round averages has had a gradient, by name.
         rescaled: How the optimizer's settings have been changed so far.
         routine_level: The level of the lines that each optimizer with these settings would log.
     """
@@ -60,6 +62,7 @@ class Diagnostics:
         self.gradient_sketch = GradientSketch()
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
+        self.has_gradient: dict[str, bool] = {}
         self.rescaled = Rescaled()
         self._warned: set[str] = set()
         self._slow = SlowRanks()
@@ -134,10 +137,13 @@ class Diagnostics:
                 example = spell("total_steps", 10000)
                 self.warn_once("schedule", _constant_schedule(name, schedule, example))
 
-    def check_steps(self, own: Header, headers: Mapping[int, Header]) -> None:
-        """Look for parameters that have diverged before the first step was counted."""
-        if own.clock == 0 and {header.sample for header in headers.values()} - {own.sample}:
-            self.warn_once("steps", _WRAPPER_BYPASSED)
+    def check_steps(self, own: Header, headers: Mapping[int, Header], engine: Engine) -> None:
+        """Raise if training has moved the parameters apart before the first step was counted."""
+        if own.clock or {header.sample for header in headers.values()} == {own.sample}:
+            return
+        if any(engine.state.values()) or any(p.grad is not None for p in engine.parameters()):
+            raise RuntimeError(_WRAPPER_BYPASSED)
+        self.warn_once("steps", _WRAPPER_BYPASSED)
 
     def check_radius(self, force: Force, push_now: float, norm: float) -> None:
         """Compare the radius that a given push leads to with the norm of x_C.

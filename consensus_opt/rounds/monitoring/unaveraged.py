@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import compress
+from typing import Any
 
 import torch
 
@@ -19,10 +21,19 @@ def norms(context: Context) -> Named:
     own = {id(p) for model in context.inventory.models[:1] for p in model.parameters()}
     untrained = context.inventory.untrained().items()
     found = {name: p for name, p in untrained if p.requires_grad and id(p) in own and has_mean(p)}
+    has_gradient = context.diagnostics.has_gradient
+    for name in found.keys() - has_gradient.keys():
+        has_gradient[name] = False
+        register: Any = found[name].register_post_accumulate_grad_hook
+        register(partial(_note_gradient, has_gradient, name))
     return {
         name: torch.linalg.vector_norm(local(t), dtype=torch.promote_types(t.dtype, torch.float32))
         for name, t in (found | other_buffers(context)).items()
     }
+
+
+def _note_gradient(has_gradient: dict[str, bool], name: str, _: object) -> None:
+    has_gradient[name] = True
 
 
 def other_buffers(context: Context) -> Named:
@@ -41,7 +52,11 @@ def other_buffers(context: Context) -> Named:
 
 
 def check(context: Context, before: Named) -> Named:
-    """Look for unaveraged tensors that have changed; return the ``norms`` for the next check."""
+    """Look for unaveraged tensors that have changed; return the ``norms`` for the next check.
+
+    Raises:
+        RuntimeError: If they are parameters with gradients. Those without are moving averages.
+    """
     now = norms(context)
     if not now:
         return now
@@ -54,16 +69,12 @@ def check(context: Context, before: Named) -> Named:
         # Masks that prune the same share have the same norm.
         values = [f"{now[n].item():.5g} {checksum(local(buffers[n]) == 0)}" for n in learning]
         context.diagnostics.note("learning buffers", learning_buffers(learning), values)
-    if parameters := [name for name in changed if name not in buffers]:
-        how = advice(
-            "Wrap each optimizer in a ConsensusOptimizer; for a moving average write "
-            "requires_grad_(False), and for a rank's own experts parameter.allreduce = False",
-            "Unless they are a moving average of others, leave --method out",
-        )
-        context.diagnostics.warn_once(
-            "unaveraged",
-            f"{len(parameters)} parameters of the model train and are in no round, so that workers "
-            f"drift apart in them: {', '.join(parameters[:5])}. {how}",
+    trained = [name for name in changed if context.diagnostics.has_gradient.get(name)]
+    if trained and context.transport.size > 1:
+        raise RuntimeError(
+            f"{len(trained)} parameters of the model train and are in no round, so that workers "
+            f"would drift apart in them: {', '.join(trained[:5])}. Wrap each optimizer in a "
+            "ConsensusOptimizer; for a rank's own experts write parameter.allreduce = False"
         )
     return now
 

@@ -89,25 +89,20 @@ def test_replicas_that_part_are_not_told_of(how: str) -> None:
     assert run_ranks(3, train_each_method, how) == [{name: [] for name in METHODS}] * 3
 
 
-def evaluate_without_steps(rank: int) -> dict[str, list[str]]:
-    texts = {}
-    for how in "past the wrapper", "loaded":
-        model = mlp()
-        inner = SGD(model.parameters(), lr=0.1)
-        optimizer = ConsensusOptimizer(inner, local_sgd(3), model=model, timeout=30)
-        if how == "loaded":
-            model.load_state_dict({key: value + 1 for key, value in model.state_dict().items()})
-        else:
-            train(model, inner, range(4), rank)
-        texts[how] = told(optimizer.eval)
-    return texts
+def evaluate_without_steps(rank: int) -> list[str]:
+    model = mlp()
+    inner = SGD(model.parameters(), lr=0.1)
+    optimizer = ConsensusOptimizer(inner, local_sgd(3), model=model, timeout=30)
+    train(model, inner, range(4), rank)
+    with pytest.raises(RuntimeError, match=r"step\(\) of the ConsensusOptimizer was not called"):
+        optimizer.eval()
+    optimizer = ConsensusOptimizer(SGD(model.parameters()), local_sgd(3), model=model, timeout=30)
+    model.load_state_dict({key: value + 1 for key, value in model.state_dict().items()})
+    return told(optimizer.eval)
 
 
-def test_steps_that_go_past_the_wrapper_are_told_in_the_first_evaluation() -> None:
-    for texts in run_ranks(2, evaluate_without_steps):
-        (text,) = texts["past the wrapper"]
-        assert "step() of the ConsensusOptimizer was not called yet" in text
-        assert texts["loaded"] == []
+def test_steps_that_go_past_the_wrapper_are_refused_in_the_first_evaluation() -> None:
+    assert run_ranks(2, evaluate_without_steps) == [[], []]
 
 
 def test_the_watch_ends_on_a_rank_that_stands_still_while_others_move() -> None:

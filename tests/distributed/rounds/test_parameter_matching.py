@@ -111,14 +111,26 @@ def what_all_pieces_hold_whole_counts_once(rank: int) -> None:
 
 
 @CHECKS.add
-def parameters_that_train_in_no_round_are_named(rank: int) -> None:
+def parameters_that_train_in_no_round_are_refused(rank: int) -> None:
     model = mlp()
     optimizers = [
         wrap(model[0].parameters(), local_sgd(2), model=model),
         SGD([model[2].weight], 0.1),
     ]
-    with pytest.warns(UserWarning, match=r"1 parameters .* in no round.*: 2.weight\. Wrap each"):
+    with pytest.raises(RuntimeError, match=r"1 parameters .* in no round.*: 2.weight\. Wrap each"):
         step_all(model, optimizers, rank)
+
+
+@CHECKS.add
+def a_target_network_inside_the_model_needs_no_wrapper(rank: int) -> None:
+    online, target = mlp(), mlp()
+    optimizer = wrap(online.parameters(), local_sgd(2), model=nn.ModuleList([online, target]))
+    for _ in range(2):
+        step_all(online, [optimizer], rank)
+        target.load_state_dict(online.state_dict())
+    mean = of_all(flat(target)).mean(0)
+    with optimizer.averaged():
+        assert_close(flat(target), mean)
 
 
 @CHECKS.add

@@ -138,7 +138,7 @@ def written_apart(folder: Path) -> dict[int, Any]:
         ends = [weights(train(each, range(3, 6))) for each in (engine, undisturbed)]
         found[stage] = evaluated, torch.equal(*ends)
     gathered = deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0)
-    with pytest.warns(match="stays in one worker"), consensus_of(engine).join(), gathered:
+    with consensus_of(engine).join(), pytest.raises(RuntimeError, match="in one worker"), gathered:
         engine.module.load_state_dict(mlp(5).state_dict())
     with pytest.warns(match="weights that were just loaded resets the outer optimizer"):
         engine.save_checkpoint(folder / "ema")
