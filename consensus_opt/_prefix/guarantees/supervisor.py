@@ -127,6 +127,7 @@ class Supervisor:
         hook = optimizer.register_step_pre_hook(self._before_step)
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # before any reader
         optimizer.register_step_post_hook(self._after_step)
+        optimizer._on_risk = self._fall_back_at_risk
         optimizer.register_load_state_dict_post_hook(lambda _: self.common_model.forget())
 
     @property
@@ -410,6 +411,12 @@ class Supervisor:
             self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
         self._obstacle = ""
         self.common_model.note_equal()
+
+    def _fall_back_at_risk(self, reason: str) -> None:
+        """Fall back because the optimizer has found that streaming would lose; collective."""
+        self._obstacle = self._obstacle or reason
+        self._drain()
+        self._fall_back()
 
     def after_change(self) -> None:
         """Follow a new method of ``auto()``; the old one's common values are gone. Collective."""
