@@ -18,7 +18,7 @@ from benchmarks.quality.released_rule import released_rule
 from consensus_opt.methods import default_rule, motion, tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
-from consensus_opt.rounds.extensions import measured_translation
+from consensus_opt.rounds.extensions import translation
 from consensus_opt.transports.compressors import one_bit, operations
 from consensus_opt.transports.compressors.plain import Part
 
@@ -127,16 +127,16 @@ ABLATIONS = {
         _replaced(DefaultRule, "gains", lambda *_: Gains(1.5, 1.5)), [("adafactor", 8)]
     ),
     "RMSprop keeps its `alpha`": Ablation(
-        _replaced(measured_translation, "alpha_cap", lambda _: 0.0), [_RMSPROP]
+        _replaced(translation, "alpha_cap", lambda _: 0.0), [_RMSPROP]
     ),
     "`alpha` rises in the first step": Ablation(
-        _replaced(measured_translation, "alpha_cap", lambda _: tuning.MAX_BETA2), [_RMSPROP]
+        _replaced(translation, "alpha_cap", lambda _: tuning.MAX_BETA2), [_RMSPROP]
     ),
     **_constant("SHORTFALL_POWER", 1, _RMSPROP),
     **_constant("AWAITED_PEAK", 1, _MUON, ("lamb", 8), _RMSPROP),
     **_constant("AWAITED_PLATEAU", 1.7, ("word2vec", 8)),
     "the warm-up is rescaled too": Ablation(
-        _replaced(measured_translation, "blocking_cap", lambda *_: tuning.AWAITED_PEAK),
+        _replaced(translation, "blocking_cap", lambda *_: tuning.AWAITED_PEAK),
         [("lamb", 8)],
     ),
     **_constant("TARGET_OVER_GRAPH", 0.6, _EIGHT, method='controlled_streaming(topology="ring")'),

@@ -19,7 +19,7 @@ from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.motion import Motion, rounded
 from consensus_opt.methods.steering_rules import peak_of, toward
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
-from consensus_opt.rounds.extensions import measured_translation
+from consensus_opt.rounds.extensions import translation
 
 
 class _Rule(DefaultRule):
@@ -60,7 +60,7 @@ def released_rule() -> Iterator[None]:
         patch.object(Motion, "shortfall", _shortfall),
         patch.object(motion, "newest_share", lambda weight: max((1 - 0.95) / weight, 0.1)),
         patch.object(
-            measured_translation, "blocking_cap", lambda lr, peak: 2.5 if lr == peak else 1.7
+            translation, "blocking_cap", lambda lr, peak: 2.5 if lr == peak else 1.7
         ),
     ):
         yield

@@ -1,4 +1,4 @@
-"""The rule of ``controlled_streaming()`` without ``target`` and ``share``, which may improve.
+"""The rule of ``controlled_streaming()`` without ``target`` and ``share``.
 
 Its target is a multiple of the mean's effective step length (``motion.py``). A step that blocks
 sends one message of several bits per parameter; over a graph it repeats the exchange instead.
@@ -23,14 +23,6 @@ class DefaultRule(Rule):
     """Derives the target from how the workers' mean moves; ``tolerance`` is a factor on it."""
 
     tolerance: float
-    measures_motion = True
-
-    def measured(self, reading: Reading, state: SteeringState) -> SteeringState:
-        state = super().measured(reading, state)._replace(normalizes=reading.normalizes)
-        if not reading.step:
-            return state
-        motion = state.motion.after(reading.updates)
-        return state._replace(motion=motion)
 
     def with_level(
         self, reading: Reading, state: SteeringState, most: float, decay: float

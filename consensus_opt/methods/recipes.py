@@ -94,7 +94,7 @@ def controlled_streaming(
         delay: Number of steps, at most 8, that a round may stay in flight while later rounds start.
             A round with more than ``1 / delay`` of the model is applied sooner.
         translate: Rescale the optimizer's settings, so that the workers' mean moves as DDP's model
-            does. With ``target`` or ``share``, only those of Adam and AdamW.
+            does.
         share: Turn control off, and send this fraction of the model in each step. Above 1 it is the
             number of exchanges that each step blocks for.
         wait: With ``share=1``, block for the exchange.
@@ -165,7 +165,7 @@ def streaming(
         period: Steps until a parameter is averaged again.
         pull: How far a worker moves toward the average, in (0, 2); see :class:`Parts`. By default
             1.5. Over a graph it is 1, or with "1bit" 0.75 (0.5 if the graph is directed).
-        translate: Rescale the settings of Adam and AdamW to a worker's batch size.
+        translate: Rescale the settings of an adaptive optimizer to a worker's batch size.
         compress: "fp16", "bf16", None for fp32, or with error feedback "int8" or "1bit".
         topology: Gossip over this graph. Each part goes through all phases of a time-varying one.
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.

@@ -1,7 +1,7 @@
 """Consensus control for streamed rounds: send as few bytes as keep the distance at its target.
 
-``Steering`` holds the user's settings, and selects one of three rules. Those of ``share=`` and
-``target=`` are frozen (``steering_rules.py``), and the default may improve (``default_rule.py``).
+``Steering`` holds the user's settings, and selects one of three rules: those of ``share=`` and
+``target=`` (``steering_rules.py``), and the default (``default_rule.py``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules of ``controlled_streaming(share=)`` and ``(target=)``, whose numbers are frozen.
+"""The rules of ``controlled_streaming(share=)`` and ``(target=)``, and what all rules share.
 
 A step that blocks repeats an exchange of one bit per parameter, as in Kong et al., "Consensus
 Control for Decentralized Deep Learning", ICML 2021. The rule for the level is our own.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Literal
 
 from consensus_opt.methods._link import Link
 from consensus_opt.methods.motion import rounded
@@ -44,8 +44,6 @@ class Rule(ABC):
     max_bytes: int | Literal["link"] | None
     max_exchanges: int
     min_share: float = field(default=0.0, kw_only=True)
-    measures_motion: ClassVar[bool] = False
-    """Whether the rule keeps ``SteeringState.motion``, from the sketches of the updates."""
 
     def observe(
         self, reading: Reading, state: SteeringState, parts: int, decay: float
@@ -86,8 +84,11 @@ class Rule(ABC):
 
     def measured(self, reading: Reading, state: SteeringState) -> SteeringState:
         """Return the state with the moving averages after the workers' last update."""
+        state = state._replace(normalizes=reading.normalizes)
         if reading.step is None:
             return state
+        if reading.step:
+            state = state._replace(motion=state.motion.after(reading.updates))
         step = _STEP_SMOOTHING * state.step + (1 - _STEP_SMOOTHING) * reading.step
         weight = _STEP_SMOOTHING * state.step_weight + (1 - _STEP_SMOOTHING)
         return state._replace(step=step, step_weight=weight, peak_step=max(state.peak_step, step))

@@ -67,7 +67,7 @@ class SteeringState(NamedTuple):
         lag: The usual ``Reading.lag``.
         jumps: A decaying count of the readings that were far above it.
         write_debt: Each write by the script adds some steps to it, and each step pays one off.
-        normalizes: The last ``Reading.normalizes``, under the default target.
+        normalizes: The last ``Reading.normalizes``.
         motion: How the mean moves.
         bits: The bits per parameter in each exchange that the step waits for.
         link: What ``max_bytes="link"`` has measured.

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import torch
 from torch import Tensor
-from torch.optim import AdamW
+from torch.optim import SGD, AdamW, RMSprop
 
 from consensus_opt import RoundRecord
-from tests.fuzz.cases import ADAMS, Case
+from tests.fuzz.cases import Case
 from tests.fuzz.oracle import LOCAL, Value, Values, eps, least, real_rows
 from tests.fuzz.run import Run
 from tests.support.problems import same
@@ -43,6 +43,7 @@ class StreamingRun(Run):
         self.first, self.peak_lr, self.spread = self._rows(), 0.0, 0.0
         self.written_at = -math.inf
         self.at_update: list[Tensor] | None = None
+        self.measured: bool | None = None  # whether the optimizer is adaptive, before this step
 
     def _rows(self) -> list[Tensor]:
         return [real_rows(self.workers.rows(i)) for i in range(len(self.parameters))]
@@ -51,6 +52,7 @@ class StreamingRun(Run):
         self.peak_lr = max(self.peak_lr, self.lr)
         self._note_spread()
         self.at_update = None
+        self.measured = self.optimizer._keeper.state.normalizes
         with self.optimizer.inner.register_step_pre_hook(self._note_update):
             super()._take_step(scale, skip)
         self.sent, self.arrived = self._rows(), None
@@ -75,15 +77,20 @@ class StreamingRun(Run):
 
     def _local_step(self) -> None:
         """With the settings of docs/methods/streaming.md, for the time of the update."""
-        if not (self.method.translate and self.case.make.func.__name__ in ADAMS and self.n > 1):
+        is_adaptive = self.case.make.func is not SGD if self.measured is None else self.measured
+        if not (self.method.translate and is_adaptive and self.n > 1):
             self.workers.step()
             return
         groups = [group for bare in self.workers.optimizers for group in bare.param_groups]
         own = [dict(group) for group in groups]
         for group in groups:
-            beta1, beta2 = group["betas"]
             group["lr"] = min(group["lr"] * self.n**0.5, self.peak_lr)
-            group["betas"] = beta1, max(beta2, min(beta2 ** (1 / self.n), 0.995))
+            if "betas" in group:
+                beta1, beta2 = group["betas"]
+                group["betas"] = beta1, max(beta2, min(beta2 ** (1 / self.n), 0.995))
+            if self.case.make.func is RMSprop:
+                most = min(0.995, 1 - 1 / self.optimizer.clock)
+                group["alpha"] = max(group["alpha"], min(group["alpha"] ** (1 / self.n), most))
             if self.case.make.func is AdamW:
                 group["weight_decay"] /= self.n**0.5
         self.workers.step()

@@ -6,7 +6,6 @@ from consensus_opt.methods import Method
 from consensus_opt.rounds.extensions.control_variates import ControlVariates
 from consensus_opt.rounds.extensions.drift import DriftMeter
 from consensus_opt.rounds.extensions.extension import Extension
-from consensus_opt.rounds.extensions.measured_translation import MeasuredTranslation
 from consensus_opt.rounds.extensions.optimizer_state import OptimizerState
 from consensus_opt.rounds.extensions.outer_step import OuterStep
 from consensus_opt.rounds.extensions.quasi_global_momentum import QuasiGlobalMomentum
@@ -23,8 +22,7 @@ def extensions_of(method: Method) -> list[Extension]:
     """Return a method's extensions in the order in which they run: the drift is measured last."""
     found = [_BY_STATE_POLICY[method.state]()] if method.state in _BY_STATE_POLICY else []
     if method.translate:
-        is_measured = method.steering is not None and method.steering.rule.measures_motion
-        found.append(MeasuredTranslation() if is_measured else Translation())
+        found.append(Translation())
     if method.outer is not None:
         found.append(OuterStep(method.outer))
     if method.force.radius is not None and not method.adds_differences:

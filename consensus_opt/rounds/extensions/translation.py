@@ -1,12 +1,14 @@
 """Rescales the optimizer's settings from the batch of all n workers to the batch of one.
 
 An adaptive optimizer moves the workers' mean less than DDP's model, by a *shortfall* of up to
-sqrt(n). This frozen rule rescales only Adam and AdamW, and assumes sqrt(n). The default of
-``controlled_streaming()`` measures instead (``measured_translation.py``).
+sqrt(n). Under ``Steering`` the headers measure it (``methods/motion.py``). Without them, and under
+``torch.compile``, it is taken to be sqrt(n). The first updates show whether the optimizer is
+adaptive (``linearity.py``). SGD needs no rescaling, and LARS must not get any
+(``_trust_ratio.py``).
 
 - The learning rate is multiplied by the shortfall, but not beyond its own peak: a larger one
   drives the workers apart. Under ``Steering`` a learning rate that is small beside the weights may
-  rise further, as in fine-tuning.
+  rise further, as in fine-tuning, and so may that of a blocking step.
 - Decoupled weight decay is divided by the shortfall, which keeps its ratio to the mean's move.
 - beta2 becomes beta2^(1/n), so that the second moment averages as many samples as before (Marek et
   al., arXiv 2507.07101).
@@ -17,7 +19,6 @@ own, so that nothing can be rescaled twice.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -25,19 +26,19 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.optim import RMSprop
+from torch.optim import Adam, AdamW, RMSprop
 
 from consensus_opt._log import LOG
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_second_moment
-from consensus_opt.rounds.extensions.extension import Extension, Step
+from consensus_opt.rounds.extensions._trust_ratio import TrustRatio, warning
+from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
+from consensus_opt.rounds.extensions.linearity import Linearity
 from consensus_opt.rounds.monitoring._rescaled import listed
 from consensus_opt.rounds.state import Changes, State
 from consensus_opt.rounds.streaming import parts
 
-_ADAM_CLASSES = {"torch": ("Adam", "AdamW"), "deepspeed": ("FusedAdam", "DeepSpeedCPUAdam")}
-"""By package, the optimizers that are rescaled without measuring."""
 _DECOUPLING_FLAGS = "decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple"
 
 
@@ -56,9 +57,28 @@ class Translation(Extension):
         self._has_logged = False
         self._factors: Factors | None = None  # those of the running step
         self._noted: Factors | None = None
+        self._linearity = Linearity()
+        self._trust_ratio: TrustRatio | None = None
+
+    def _measures(self, context: Context, state: State) -> bool:
+        is_open = state.normalizes is None and not self._linearity.has_given_up
+        return is_open and context.transport.size > 1
+
+    @property
+    def _has_trust_ratio(self) -> bool:
+        return self._trust_ratio is not None and bool(self._trust_ratio.is_found)
 
     def before_update(self, context: Context, state: State, step: Step) -> None:
         workers = context.transport.size
+        if self._trust_ratio is None and workers > 1:
+            self._trust_ratio = TrustRatio(context.engine.base_optimizer)
+        if self._measures(context, state):
+            where = context.engine.optimizer, context.transport.batch
+            note = partial(self._linearity.note_gradients, *where, state.clock == 1)
+            sample_gradients(step, note)
+        if self._trust_ratio is not None and self._trust_ratio.is_found is None:
+            note = partial(self._trust_ratio.note_gradients, context.transport.batch)
+            sample_gradients(step, note)
         self._factors = self.factors(context, state, step.is_compiled) if workers > 1 else None
         if self._factors is not None:
             change = partial(_rescaled, workers, self._factors)
@@ -66,21 +86,28 @@ class Translation(Extension):
                 _inside, partial(context.engine.around_update, change), step.update
             )
 
-    def after_update(self, context: Context, state: State, step: Step) -> Changes | None:
-        self.log_rule(context, state, step)
+    def after_update(self, context: Context, state: State, step: Step) -> Changes:
+        if self._measures(context, state):
+            state = state._replace(normalizes=self._linearity.normalizes())
+        if (trust_ratio := self._trust_ratio) is not None:
+            if trust_ratio.is_found is None:
+                trust_ratio.judge(self._factors.rate if self._factors else 1.0)
+            if trust_ratio.is_found:
+                state = state._replace(normalizes=False)
+            if trust_ratio.is_found and context.is_rank_0:
+                context.diagnostics.warn_once("trust ratio", warning(trust_ratio.name))
+        if not self._measures(context, state):
+            self.log_rule(context, state)
         self.log_changes(context, state)
-        return None
+        return {"normalizes": state.normalizes}
 
-    def log_rule(self, context: Context, state: State, step: Step) -> None:
+    def log_rule(self, context: Context, state: State) -> None:
         """Say once how the optimizer is treated."""
         if context.transport.size > 1 and not self._has_logged:
             self._has_logged = True
             if context.is_rank_0:
                 name = type(context.engine.base_optimizer).__name__
-                is_kept = self.factors(context, state, step.is_compiled) is None
-                may_end_worse = is_kept and parts.normalizes(context, state)
-                level = context.diagnostics.routine_level if may_end_worse else logging.DEBUG
-                LOG.log(level, "consensus_opt: %s %s", name, self.describe(context, state))
+                LOG.debug("consensus_opt: %s %s", name, self.describe(context, state))
 
     def log_changes(self, context: Context, state: State) -> None:
         """Note what this step has rescaled, and name each setting when it first changes."""
@@ -111,23 +138,49 @@ class Translation(Extension):
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""
-        if not _is_adam(context.engine.base_optimizer):
+        agreed = state.steering.normalizes
+        is_adaptive = parts.normalizes(context, state) if agreed is None else agreed
+        if self._has_trust_ratio or not is_adaptive:
             return None
-        return capped(context, state, math.sqrt(context.transport.size), state.peak_lr, is_compiled)
+        workers = context.transport.size
+        peak = state.peak_lr
+        shortfall = math.sqrt(workers)
+        if is_compiled:
+            return _capped(context, state, shortfall, peak, is_compiled)
+        if context.method.steering is not None:
+            shortfall = state.steering.motion.shortfall(workers)
+        if parts.is_awaited(context, state):
+            peak *= blocking_cap(context.engine.lr(), peak)
+        found = _capped(context, state, shortfall, peak, is_compiled)
+        return found._replace(max_alpha=alpha_cap(state.clock))
 
     def describe(self, context: Context, state: State) -> str:
         """Say what the optimizer does now, in a sentence that follows its name."""
-        if _is_adam(context.engine.base_optimizer):
-            return describe_changes(context, is_measured=False)
-        if not parts.normalizes(context, state):
-            return "keeps its settings"
-        return (
-            "keeps its settings, and the mean may move less than DDP's model; "
-            "controlled_streaming() without target and share rescales those of any optimizer"
-        )
+        how = "as measured" if state.normalizes is not None else "to judge by its settings"
+        if self._has_trust_ratio:
+            return "is treated as SGD is, and its learning rate is never raised"
+        if parts.normalizes(context, state):
+            return f"normalizes its updates, {how}, and {_describe_changes(context)}"
+        return f"is linear in the gradients, {how}, and keeps its settings"
 
 
-def capped(
+def blocking_cap(lr: float, peak_lr: float) -> float:
+    """Return the multiple of the peak learning rate so far that a blocking step may take."""
+    if lr > peak_lr:  # a larger rate would cut the user's warm-up short
+        return 1.0
+    return tuning.AWAITED_PLATEAU if lr == peak_lr else tuning.AWAITED_PEAK
+
+
+def alpha_cap(step: int) -> float:
+    """Return how far RMSprop's alpha may rise in a step, which is counted from 1.
+
+    RMSprop has no bias correction. If its second moment spanned more steps than have been taken,
+    it would be too small, and the updates would be too large.
+    """
+    return min(tuning.MAX_BETA2, 1 - 1 / step)
+
+
+def _capped(
     context: Context, state: State, shortfall: float, peak_lr: float, is_compiled: bool
 ) -> Factors:
     """Return the factors that make up for a shortfall, as far as the learning rate may rise."""
@@ -135,11 +188,6 @@ def capped(
     rms = state.steering.coarse_rms if is_compiled else state.steering.rms
     most = max(peak_lr, tuning.SMALL_RATE * rms if context.method.steering else 0.0)
     return Factors(min(shortfall, most / lr) if 0 < lr < most else 1.0, shortfall)
-
-
-def _is_adam(optimizer: Any) -> bool:
-    kind = type(optimizer)
-    return kind.__name__ in _ADAM_CLASSES.get(kind.__module__.partition(".")[0], ())
 
 
 @contextmanager
@@ -211,16 +259,17 @@ def _decouples_decay(optimizer: Any, group: dict[str, Any]) -> bool:
     flags = [getattr(optimizer, "adam_w_mode", None), *map(group.get, _DECOUPLING_FLAGS)]
     if (flag := next((each for each in flags if each is not None), None)) is not None:
         return bool(flag)
-    if _is_adam(optimizer):  # torch 2.6 and older
-        return type(optimizer).__name__ == "AdamW"
+    if type(optimizer) in (Adam, AdamW):  # torch 2.6 and older
+        return type(optimizer) is AdamW
     return isinstance(decay, Tensor) or decay >= tuning.DECOUPLED_DECAY
 
 
-def describe_changes(context: Context, is_measured: bool) -> str:
+def _describe_changes(context: Context) -> str:
     """Say how the settings are rescaled; with a measured shortfall, how far at most."""
     optimizer = context.engine.base_optimizer
     workers = context.transport.size
     most = math.sqrt(workers)
+    is_measured = context.method.steering is not None
     down_to, up_to = ("as little as ", "up to ") if is_measured else ("", "")
     changes = set()
     for group in optimizer.param_groups:
@@ -232,8 +281,9 @@ def describe_changes(context: Context, is_measured: bool) -> str:
         if new.get("weight_decay"):
             before, now = float(group["weight_decay"]), float(new["weight_decay"])
             changes.add(f"Its weight decay falls from {before:.4g} to {down_to}{now:.4g}. ")
-    limit = "its peak" + " (about twice that in a blocking step)" * is_measured
-    if context.method.steering is not None:
+    limit = "its peak"
+    if is_measured:
+        limit += " (about twice that in a blocking step)"
         limit += f" or {tuning.SMALL_RATE} of the weights' size, whichever is larger"
     return (
         f"has its settings rescaled for {workers} workers. {''.join(sorted(changes))}Its learning "

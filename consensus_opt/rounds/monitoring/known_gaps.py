@@ -17,7 +17,7 @@ _MANY_WORKERS = 48
 
 
 def check(context: Context, tolerance: float) -> None:
-    """Warn in the first step under the default rule, and say what that rule can cost."""
+    """Warn in the first step, and say what the method can cost."""
     if not context.is_rank_0 or context.transport.size == 1:
         return
     for what, text in _found(context):

@@ -76,7 +76,7 @@ class Monitor:
         self.start_log(context, state)
         steering = context.method.steering
         is_users_choice = context.method.auto is None
-        if steering and steering.rule.measures_motion and is_users_choice:
+        if steering and is_users_choice:
             if not self._has_named_gaps:  # a load does not repeat the advice
                 known_gaps.check(context, steering.tolerance)
             self._has_named_gaps = True

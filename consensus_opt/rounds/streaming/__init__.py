@@ -13,7 +13,7 @@ copy r. The files are below ``rounds/``, except for ``methods/default_rule.py`` 
      4  decide how much to send          default_rule.py
      5  keep or rebuild r                streaming/feedback.py
      6  move r and x                     one_bit.py
-        inner optimizer, rescaled        extensions/measured_translation.py
+        inner optimizer, rescaled        extensions/translation.py
      7  sketch x and its update          streaming/meter.py
      8  send before the header check?    streaming/ahead.py
      9  choose the parts and the pull    streaming/parts.py

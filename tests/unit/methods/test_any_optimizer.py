@@ -128,10 +128,34 @@ def test_rmsprops_alpha_rises_with_the_steps_taken_and_also_across_a_resume() ->
     assert resumed.optimizer.param_groups[0]["alpha"] == 0.9**4
 
 
-@pytest.mark.parametrize("options", [{"target": 2.2}, {"share": 0.25}, {"translate": False}])
-def test_only_the_default_rule_changes_rmsprops_alpha(options: dict[str, Any]) -> None:
-    run = Run(controlled_streaming(**options), 4, partial(optim.RMSprop, lr=0.01, alpha=0.5))
-    assert settings_in_the_next_update(run.train(8))["alpha"] == 0.5
+@pytest.mark.parametrize(
+    ("method", "alpha"),
+    [
+        (controlled_streaming(target=2.2), 0.5**0.25),
+        (controlled_streaming(share=0.25), 0.5**0.25),
+        (streaming(), 0.5**0.25),
+        (controlled_streaming(translate=False), 0.5),
+    ],
+)
+def test_every_streamed_method_rescales_rmsprop(method: Method, alpha: float) -> None:
+    run = Run(method, 4, partial(optim.RMSprop, lr=0.01, alpha=0.5))
+    assert settings_in_the_next_update(run.train(8))["alpha"] == pytest.approx(alpha)
+
+
+@pytest.mark.parametrize("options", [{"target": 2.2}, {"share": 0.25}])
+def test_workers_that_agree_have_no_shortfall(options: dict[str, Any]) -> None:
+    """With the same gradients on all workers, the mean takes DDP's step."""
+    x = torch.nn.Parameter(torch.ones(4, 300))
+    inner = optim.AdamW([x], lr=0.01, weight_decay=0.1)
+    method = controlled_streaming(**options)
+    optimizer = ConsensusOptimizer(inner, method, transport=StackedTransport(4))
+    seen: dict[str, Any] = {}
+    inner.register_step_pre_hook(lambda o, *_: seen.update(o.param_groups[0]))
+    for step in range(8):
+        inner.param_groups[0]["lr"] = 0.01 * 0.5**step
+        x.grad = torch.linspace(-1, 1, 300).repeat(4, 1)
+        optimizer.step()
+    assert (seen["lr"], seen["weight_decay"]) == pytest.approx((0.01 * 0.5**7, 0.1), rel=0.01)
 
 
 def test_the_alpha_of_another_optimizer_is_kept() -> None:
@@ -143,7 +167,7 @@ def test_the_alpha_of_another_optimizer_is_kept() -> None:
 def test_streaming_keeps_a_small_learning_rate_that_control_raised_before_a_resume() -> None:
     inner = partial(ADAM, lr=1e-4)
     before = Run(controlled_streaming(target=2.2), 4, inner)
-    assert settings_in_the_next_update(before)["lr"] == 2e-4
+    assert settings_in_the_next_update(before.train(8))["lr"] > 1.2e-4
     run = Run(streaming(), 4, inner)
     run.optimizer.load_state_dict(before.optimizer.state_dict())
     assert settings_in_the_next_update(run)["lr"] == 1e-4

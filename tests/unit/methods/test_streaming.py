@@ -85,18 +85,17 @@ def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
         (partial(Adam, **GIVEN), {"betas": (0.9, 0.9)}, TRANSLATED),
         (partial(Adam, betas=(0.9, 0.99)), {"betas": (0.9, 0.995)}, TRANSLATED),
         (Adam, {}, TRANSLATED),
-        (partial(Unknown, **GIVEN), {}, RATES),
+        (partial(Unknown, **GIVEN), {"betas": (0.9, 0.9), "weight_decay": 0.1}, TRANSLATED),
+        (partial(SGD, momentum=0.9, weight_decay=0.2), {}, RATES),
     ],
 )
-def test_adam_is_translated_and_says_so_once(
+def test_an_adaptive_optimizer_is_translated_and_says_so_once(
     inner: Any, settings: dict[str, Any], rates: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG", "consensus_opt")
     found = train(start(exact(), inner))
     torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
     assert caplog.text.count("rescaled for") == (rates is TRANSLATED)
-    shown = [each.message for each in caplog.records if each.levelname == "INFO"]
-    assert any("its settings" in line for line in shown) == (rates is not TRANSLATED)
     assert ("weight decay falls from 0.2 to 0.1." in caplog.text) == ("weight_decay" in settings)
 
 
