@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: run test test-all test-long test-setup check lint format bench gpu docs site reference dist engines newest oldest previous clean help
+.PHONY: run test test-all test-long test-setup check lint format bench gpu docs site reference dist engines newest oldest clean help
 
 run: $(STAMPS)/demo $(STAMPS)/kernels ## train an unedited script behind a slow link, plain and with auto (3 minutes)
 	@$(IN_ENV) python -m benchmarks.demo $(ARGS)
@@ -77,9 +77,6 @@ newest: ## test engines and frameworks with the newest torch, DeepSpeed, transfo
 
 oldest: ## the same tests with the lowest releases of torch and DeepSpeed that the package accepts (6 GB)
 	@tools/oldest.sh $(PYTEST) $(ARGS)
-
-previous: test-setup ## run the last release's own tests against today's package (RELEASE=0.4.0 for an earlier one)
-	@tools/previous.sh $(PYTEST) $(ARGS)
 
 clean: ## remove the environments and everything that was made here
 	rm -rf .venv .venv-newest .venv-oldest .cache build dist runs site *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

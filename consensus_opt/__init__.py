@@ -35,12 +35,15 @@ from consensus_opt.methods.recipes import (
 )
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
+from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import ConsensusOptimizer, Recompute
 from consensus_opt.quantized._hook import QuantizedState, quantized_hook
 from consensus_opt.rounds.monitoring.telemetry import JsonLines, RoundRecord, TensorBoard
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import StackedTransport, Transport
+
+pickles.install()
 
 __version__ = "0.7.0"
 

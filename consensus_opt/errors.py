@@ -10,8 +10,6 @@ import math
 import numbers
 from datetime import timedelta
 
-from consensus_opt.deprecation import moved
-
 TIMEOUT = 600.0
 """Seconds to wait for a peer if the job sets no timeout; torch's default for NCCL."""
 
@@ -111,6 +109,3 @@ def seconds(value: object) -> float:
     """Return a timeout, which may be a ``timedelta`` as in torch, as a plain float."""
     value = value.total_seconds() if isinstance(value, timedelta) else value
     return positive(value, "timeout", f"timeout={TIMEOUT}, in seconds")
-
-
-__getattr__ = moved(__name__, whole=f"{__name__}.integer", whole_field=f"{__name__}.integer_field")

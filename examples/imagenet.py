@@ -128,7 +128,7 @@ def default_method(options: argparse.Namespace, keys: set[str]) -> str:
     """The default method of the recipe, unless --period or --set belongs to another."""
     if options.period:
         return "local_sgd"
-    if choose(options).optimizer is sgd and keys <= {"bits", "column_scales"}:
+    if choose(options).optimizer is sgd and keys <= {"bits"}:
         return "quantized_gradients"
     return "controlled_streaming"
 

@@ -59,7 +59,7 @@ def losses(runs: Sequence[Run]) -> str:
             for each in others
         )
         rows.append([name, f"{exact:.3f}", *cells])
-    headings = "inputs and layer", "DDP's loss", "default", "`column_scales=False`", "`bits=8`"
+    headings = "inputs and layer", "DDP's loss", "default", "without column scales", "`bits=8`"
     return report.markdown(headings, rows)
 
 
@@ -84,7 +84,7 @@ def headers() -> str:
 
 def header_share(gradients: tuple[Gradient, ...], nodes: int, ranks: int) -> float:
     """Return the share of header rows in the messages of one node."""
-    codecs = Layout(gradients, 4, True, Place(nodes, 0, ranks, 0), updates.CPU).codecs
+    codecs = Layout(gradients, 4, Place(nodes, 0, ranks, 0), updates.CPU).codecs
     return 1 - sum(each.blocks for each in codecs) / sum(each.rows for each in codecs)
 
 

@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common.store import Run
-from benchmarks.quality.runs import DDP, EIGHT_BITS, FOUR_BITS, WITHOUT_COLUMNS, recipe
+from benchmarks.common.unscaled import WITHOUT_COLUMNS, without_column_scales
+from benchmarks.quality.runs import DDP, EIGHT_BITS, FOUR_BITS, recipe
 from consensus_opt import ConsensusOptimizer, StackedTransport
 
 WORKERS = 4
@@ -55,6 +56,9 @@ TABLES = {
 
 def train(name: str, method: str, seed: int) -> Run:
     """Return the held-out loss of a linear layer, and the logged error."""
+    if method == WITHOUT_COLUMNS:
+        with without_column_scales():
+            return train(name, FOUR_BITS, seed) | {"method": method}
     torch.manual_seed(seed)
     units, outputs, is_transposed, has_own_rates = TABLES[name]
     of_inputs = torch.ones_like(units) if has_own_rates else units

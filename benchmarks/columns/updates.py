@@ -39,7 +39,7 @@ class Variant(NamedTuple):
 DEFAULT = "default"
 VARIANTS = {
     DEFAULT: Variant(),
-    "`column_scales=False`": Variant(column_scales=False),
+    "without column scales": Variant(column_scales=False),
     **{f"residual up to {count}": Variant(kept_levels=count) for count in (1, 2, 16)},
     "vectors without scales": Variant(scales_vectors=False),
 }

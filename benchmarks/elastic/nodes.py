@@ -25,7 +25,7 @@ from typing import Any
 import torch
 
 from consensus_opt.elastic import store
-from consensus_opt.integrations import STORE
+from consensus_opt.elastic.store import STORE
 
 FORKS = multiprocessing.get_context("forkserver")
 Event = dict[str, Any]

@@ -39,7 +39,7 @@ from benchmarks.gpu import example, hidden, verify
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.elastic import store
-from consensus_opt.integrations import STORE
+from consensus_opt.elastic.store import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
 
 TIME = 1200.0
@@ -266,18 +266,11 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     return {"took": round(time.monotonic() - begun, 1), **found}
 
 
-def todays_name(name: str) -> str:
-    """Accept the names of released checks whose work `verify` now does."""
-    return "verify" if name in ("kernels", "methods", "replicas", "fsdp2", "zero3") else name
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
     parser = command_line("gpu", __doc__)
     everything = [*VERIFY, *CHECKS, *EXAMPLES, *STEP_COSTS, *TIMINGS]
-    parser.add_argument(
-        "--checks", nargs="+", type=todays_name, choices=everything, default=everything
-    )
+    parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")
     parser.add_argument("--check", choices=TOGETHER, help=argparse.SUPPRESS)

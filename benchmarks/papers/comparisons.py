@@ -12,6 +12,7 @@ from torch.optim import SGD, AdamW, Optimizer
 
 from benchmarks.common import models
 from benchmarks.common.store import Run
+from benchmarks.common.unscaled import WITHOUT_COLUMNS
 from consensus_opt import (
     GradientNorm,
     Method,
@@ -27,7 +28,7 @@ from consensus_opt.methods.schedules import Constant
 
 DDP = "DDP"
 OURS = "controlled_streaming()"
-QUANTIZED = "quantized_gradients(column_scales=False)"
+QUANTIZED = WITHOUT_COLUMNS
 IN_STEPS = "controlled_streaming(target=0.33)"
 FIRST_PHASE, SECOND_PHASE = "ring, control in the first phase", "ring, control in the second phase"
 DRAWN = ("ring", FIRST_PHASE, SECOND_PHASE)
@@ -170,7 +171,7 @@ _RESNET20 = Comparison(
     title="ResNet-20, 8 workers",
     methods={
         DDP: None,
-        QUANTIZED: lambda _: quantized_gradients(column_scales=False),
+        QUANTIZED: lambda _: quantized_gradients(),
         OURS: lambda _: controlled_streaming(),
     },
     model=partial(models.ResNet20, 3, 10, "batch"),

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from benchmarks.common.simulated import OneByOne
+from benchmarks.common.unscaled import without_column_scales
 from consensus_opt import Method, StackedTransport, local_sgd
 from consensus_opt.optimizer.mean_model.batch_norm import batch_norms
 from consensus_opt.quantized._codec import row_bytes
@@ -70,7 +71,7 @@ class DataParallel(Workers):
 
 
 class Quantized(DataParallel):
-    """`quantized_gradients()`: its workers are identical, so one model stands for all of them."""
+    """Identical workers, for all of which one model stands; the runs have no column scales."""
 
     def __init__(
         self, model: nn.Module, ranks: int, optimizer: MakeOptimizer, method: Method
@@ -78,19 +79,18 @@ class Quantized(DataParallel):
         super().__init__(model, ranks, optimizer)
         self._ranks = ranks
         self._bucket = [Gradient.of(name, p) for name, p in model.named_parameters()]
-        self._exchange = Exchange(method.gradient_bits, method.column_scales is not False)
+        self._exchange = Exchange.of(method)
         self._exchange.connect(StackedTransport(ranks))
 
     def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         gradients, losses = map(torch.cat, zip(*self._of_ranks(rows, x, y), strict=True))
-        self._exchange.start(gradients, self._bucket).wait()
+        with without_column_scales():
+            self._exchange.start(gradients, self._bucket).wait()
         return gradients[:1], losses.mean(0, keepdim=True)
 
     def bytes(self) -> float:
         runs = [Run(0, size, columns) for _, size, columns in self._bucket]
         rows = sum(run.blocks for run in runs)
-        if self._exchange.column_scales:
-            rows += sum(run.header_rows for run in runs)
         return rows * row_bytes(self._exchange.bits) / self.flat.nbytes
 
     def state_dict(self) -> State:

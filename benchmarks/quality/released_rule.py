@@ -59,8 +59,6 @@ def released_rule() -> Iterator[None]:
         patch.object(steering, "DefaultRule", _Rule),
         patch.object(Motion, "shortfall", _shortfall),
         patch.object(motion, "newest_share", lambda weight: max((1 - 0.95) / weight, 0.1)),
-        patch.object(
-            translation, "blocking_cap", lambda lr, peak: 2.5 if lr == peak else 1.7
-        ),
+        patch.object(translation, "blocking_cap", lambda lr, peak: 2.5 if lr == peak else 1.7),
     ):
         yield

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 import consensus_opt
 from benchmarks.common.store import Run
+from benchmarks.common.unscaled import WITHOUT_COLUMNS, without_column_scales
 from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
@@ -27,7 +28,6 @@ FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 TWO_BITS = "quantized_gradients(bits=2)"
 AUTO = "auto(link=30)"
 LOW_RANK = 'controlled_streaming(compress="low_rank", share=0.125)'
-WITHOUT_COLUMNS = "quantized_gradients(column_scales=False)"
 
 
 def recipe(text: str) -> Method:
@@ -50,6 +50,9 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
     with without_denormals():
         if method == DDP:
             found = _as_ddp(training, workers, seed)
+        elif method == WITHOUT_COLUMNS:
+            with without_column_scales():
+                found = train_with(training, workers, recipe(FOUR_BITS), seed)
         elif ablation := ABLATIONS.get(method):
             with ablation.change():
                 found = _with_method(training, workers, recipe(ablation.method), seed)
@@ -76,7 +79,7 @@ def _as_ddp(training: Training, n: int, seed: int) -> Run:
 def _quantized(training: Training, n: int, method: Method, seed: int) -> Run:
     """The exchange comes before clipping, as in a real backward pass."""
     workers = Stacked(training, training.model(), n)
-    exchange = Exchange(method.gradient_bits, method.column_scales is not False)
+    exchange = Exchange.of(method)
     exchange.connect(StackedTransport(n))
     workers.exchange = exchange
     list(fit(workers, workers.optimizers(), training.batches(seed, n)))

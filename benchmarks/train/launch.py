@@ -16,7 +16,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from consensus_opt.integrations import find_transport
+from consensus_opt.backends.detect import find_transport
 from consensus_opt.integrations.environment import place
 from consensus_opt.transports import SoloTransport, Transport
 

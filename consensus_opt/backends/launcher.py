@@ -37,9 +37,6 @@ class LaunchInfo:
     size: int
 
 
-Place = LaunchInfo  # its name in earlier releases
-
-
 class Launcher(NamedTuple):
     """The variables that a launcher sets; an empty name stands for one that it lacks."""
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import click
 
 from consensus_opt._auto.estimates import BASELINES, Cluster
-from consensus_opt.cli import advice, check, meeting, planner, units
+from consensus_opt.cli import advice, check, meeting, units
 from consensus_opt.cli.link import PAUSE, Link
 
 _ENGINES = click.Choice(list(BASELINES))
@@ -64,33 +64,33 @@ class _Job(NamedTuple):
 
 
 @click.command("plan", short_help="Recommend a method for a link that you describe.")
-@click.option("--nodes", "--machines", type=click.IntRange(1, _MAX_NODES), help="Number of nodes.")
-@click.option("--gpus", type=click.IntRange(1, 1024), help="GPUs per node.  [default: 1]")
-@click.option("--engine", type=_ENGINES, help="What your script uses.  [default: torch]")
+@click.option("--nodes", type=click.IntRange(1, _MAX_NODES), required=True, help="Number of nodes.")
+@click.option(
+    "--gpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="GPUs per node."
+)
+@click.option("--engine", type=_ENGINES, default="torch", show_default=True, help="Your engine.")
 @click.option("--through-horovod", is_flag=True, help='For rounds with transport="horovod".')
 @_SHARDED
 @_ELASTIC
 @_OFFLOAD
 @_CPU
 @_OPTIMIZER
-@click.option("--params", help="Trainable parameters: 124M  [default with --workers: 25.6M]")
+@click.option("--params", required=True, help="Trainable parameters: 124M")
 @click.option("--bandwidth", required=True, help="Bandwidth of a node's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="One-way latency.")
 @click.option("--flow", help="Bandwidth of one TCP flow: 5Gbit  [default: 3 MB in a round trip]")
 @click.option("--slow-start", help="What a message loses after a pause: 700ms  [default: nothing]")
 @click.option("--step-time", required=True, help="Time of a training step on one node: 250ms")
-@click.option("-n", "--workers", type=click.IntRange(2, _MAX_NODES), help="Plan local SGD instead.")
 def show_plan(
-    nodes: int | None,
-    gpus: int | None,
-    engine: str | None,
+    nodes: int,
+    gpus: int,
+    engine: str,
     through_horovod: bool,
     sharded: bool,
     elastic: bool,
     offload: bool,
     cpu: bool,
     optimizer: str | None,
-    workers: int | None,
     flow: str | None,
     slow_start: str | None,
     **texts: str,
@@ -108,29 +108,14 @@ def show_plan(
         None if flow is None else units.bandwidth(flow),
         0.0 if slow_start is None else units.duration(slow_start),
     )
-    size = texts.get("params")
-    params = units.count("25.6M" if size is None else size)
+    params = units.count(texts["params"])
     step = units.duration(texts["step_time"])
     job = _Job(sharded, elastic, offload, cpu)
-    if nodes and not workers:
-        if size is None:
-            raise click.UsageError("--nodes needs the size of your model: add --params 124M.")
-        if through_horovod and engine != "horovod":
-            raise click.UsageError("--through-horovod needs --engine horovod; add that.")
-        job.check(engine := engine or "torch")
-        cluster = Cluster(nodes, gpus or 1, *link, engine, *tcp, through_horovod=through_horovod)
-        click.echo(advice.advise(job.on(cluster), params, step, optimizer))
-    elif workers and not (nodes or gpus or engine or optimizer or any(job) or through_horovod):
-        cluster = Cluster(workers, 1, *link, "torch", *tcp)
-        click.echo(planner.plan(cluster.all_reduce(4 * params) + cluster.slow_start, step))
-        if note := advice.long_link(cluster, params, step):
-            click.echo(f"\n{note}")
-        click.echo(f"\nTo count the loss too, replace --workers by --nodes {workers}.")
-    else:
-        raise click.UsageError(
-            "Give either --nodes, as in --nodes 2 --gpus 8, or --workers without --nodes, "
-            "--gpus, --engine, --sharded, --elastic, --offload, --cpu and --optimizer."
-        )
+    if through_horovod and engine != "horovod":
+        raise click.UsageError("--through-horovod needs --engine horovod; add that.")
+    job.check(engine)
+    cluster = Cluster(nodes, gpus, *link, engine, *tcp, through_horovod=through_horovod)
+    click.echo(advice.advise(job.on(cluster), params, step, optimizer))
 
 
 @click.command("check", short_help="Measure the link between nodes, and recommend a method.")

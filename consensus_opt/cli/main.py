@@ -51,7 +51,6 @@ def command() -> None:
 @click.argument("address", default="127.0.0.1:29511")
 @click.option(
     "--nodes",
-    "--machines",
     type=click.IntRange(1),
     default=1,
     show_default=True,

@@ -1,5 +1,5 @@
 """DistributedDataParallel inside a worker: see :mod:`consensus_opt.backends.ddp`."""
 
-from consensus_opt.backends.ddp import averages_over_all, between_workers, local_gradients
+from consensus_opt.backends.ddp import local_gradients
 
-__all__ = ["averages_over_all", "between_workers", "local_gradients"]
+__all__ = ["local_gradients"]

@@ -1,5 +1,5 @@
 """Horovod as a transport: see :mod:`consensus_opt.backends.horovod`."""
 
-from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd, initialization
+from consensus_opt.backends.horovod import HorovodTransport
 
-__all__ = ["HorovodPeerError", "HorovodTransport", "hvd", "initialization"]
+__all__ = ["HorovodTransport"]

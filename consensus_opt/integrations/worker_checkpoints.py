@@ -250,17 +250,3 @@ def warn(place: object) -> None:
 def folder(parent: str | Path, worker: int) -> Path:
     """Return the folder of a sharded worker."""
     return Path(parent, f"replica_{worker}")
-
-
-# Earlier releases had these two, and programs may call them.
-def note(parent: str | Path, workers: int) -> None:
-    """Record the number of saved workers in worker 0's folder."""
-    (folder(parent, 0) / "workers").write_text(f"{workers}\n")
-
-
-def saved(parent: str | Path) -> int:
-    """Return the number of saved workers; 0 if there is no checkpoint."""
-    record = folder(parent, 0) / "workers"
-    if record.is_file():
-        return int(record.read_text())
-    return len(list(Path(parent).glob("replica_*")))

@@ -80,6 +80,7 @@ def _rebuilt(value: Any) -> Any:
         raise TypeError(f"it has {value['object']}")
     kind = _find(value.get("class") or value["optimizer"])
     arguments = {name: _rebuilt(each) for name, each in value["arguments"].items()}
+    arguments.pop("column_scales", None)  # format 16 has it
     if "optimizer" in value and issubclass(kind, Optimizer):
         return partial(kind, **arguments)
     if not (isinstance(kind, type) and kind.__dataclass_params__.frozen):  # type: ignore[attr-defined]

@@ -64,8 +64,6 @@ class Method:
         translate: Rescale the optimizer's settings from the global batch to that of one worker.
         gradient_bits: Keep the workers identical, by averaging their gradients in 2, 4 or 8 bits,
             or exactly in 32. There are no rounds then, so all other fields keep their defaults.
-        column_scales: False turns off the scale of each column of a matrix. Only that
-            is stored, and otherwise None, so that ``replace`` can change the bits.
         check_identical: False turns off the check that quantized gradients keep workers identical.
         exact_mean: False sends the mean model in 4 bits, if all workers exchange one-bit messages.
         auto: The settings of ``auto()``, if the job chooses its method itself.
@@ -84,7 +82,6 @@ class Method:
     parts: Parts | None = None
     translate: bool = False
     gradient_bits: int | None = None
-    column_scales: bool | None = None
     check_identical: bool = field(default=True, repr=False)  # it changes no result
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
     auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method
@@ -256,18 +253,8 @@ class Method:
         self._check_parts()
         self._check_round_trip()
         self._check_gradient_bits()
-        self._check_column_scales()
         self._check_switch("check_identical", recipe="quantized_gradients")
         self._check_exact_mean()
-
-    def __setstate__(self, state: dict[str, object]) -> None:
-        """Unpickle; a method from a release without column scales goes on without them."""
-        if state.get("gradient_bits") == 4:
-            vars(self)["column_scales"] = False  # a newer state overrides this
-        vars(self).update(state)
-        vars(self).setdefault("check_identical", True)
-        vars(self).setdefault("exact_mean", True)
-        vars(self).setdefault("auto", None)
 
     def _check_exact_mean(self) -> None:
         self._check_switch("exact_mean", recipe="controlled_streaming")
@@ -288,22 +275,6 @@ class Method:
             )
         switch_fields(self, name)
 
-    def _check_column_scales(self) -> None:
-        given = self.column_scales
-        bits = self.gradient_bits
-        if given not in (None, True, False):
-            raise TypeError(
-                f"column_scales is {given!r}; it must be True or False; write "
-                "quantized_gradients(column_scales=False)"
-            )
-        if given and bits not in (2, 4):
-            raise ValueError(
-                f"column_scales is {given!r}, which only gradients in 2 or 4 bits take, and bits "
-                f"is {bits}; leave it out, or write quantized_gradients(bits=4)"
-            )
-        is_off = bits in (2, 4) and given is not None and not given
-        object.__setattr__(self, "column_scales", False if is_off else None)
-
     def _check_gradient_bits(self) -> None:
         if (bits := self.gradient_bits) is None:
             return
@@ -313,7 +284,7 @@ class Method:
                 f"bits={EXACT_BITS} for an exact all-reduce"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
-        own = ("gradient_bits", "column_scales", "check_identical", "auto")
+        own = ("gradient_bits", "check_identical", "auto")
         others = (f.name for f in fields(self) if f.name not in own)
         if given := [name for name in others if getattr(self, name) != getattr(Method, name)]:
             raise ValueError(

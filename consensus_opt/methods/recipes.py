@@ -11,7 +11,6 @@ import torch
 from typing_extensions import Unpack
 
 from consensus_opt._log import warn
-from consensus_opt.deprecation import moved
 from consensus_opt.errors import integer, not_negative
 from consensus_opt.methods import _streamed, tuning
 from consensus_opt.methods._auto import MAX_GAP, Auto
@@ -25,7 +24,7 @@ from consensus_opt.methods.averaging import (
 )
 from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow, Target
 from consensus_opt.methods.force import Force
-from consensus_opt.methods.method import Method as Method  # older pickles look for it here
+from consensus_opt.methods.method import Method
 from consensus_opt.methods.outer import Outer, OuterOptimizer
 from consensus_opt.methods.parts import Parts
 from consensus_opt.methods.schedules import Annealed, CosineUp, LrPower, Schedule
@@ -38,8 +37,6 @@ from consensus_opt.transports.compressors import LOW_RANK, ONE_BIT
 
 AnyTopology: TypeAlias = str | nx.Graph | Topology
 """A topology, its name, or a networkx graph over the ranks."""
-
-__getattr__ = moved(__name__, POLICIES="consensus_opt.methods.method.POLICIES")
 
 
 class Options(TypedDict, total=False):
@@ -131,23 +128,19 @@ def controlled_streaming(
     return method if round_trip == 1 else _streamed.with_long_rounds(method, round_trip)
 
 
-def quantized_gradients(
-    bits: int = 4, *, column_scales: bool | None = None, check_identical: bool = True
-) -> Method:
+def quantized_gradients(bits: int = 4, *, check_identical: bool = True) -> Method:
     """Keep the workers identical, as DDP does, and send gradients between nodes in 2, 4 or 8 bits.
 
     Args:
         bits: 4 sends about 1/7.5 of DDP's bytes in fp32, 8 sends 1/3.9, and 2 sends 1/14.
             With 2 bits, a training may need more steps. 32 rounds nothing, and sends as much as
             DDP: a job can begin with that, and change its method later.
-        column_scales: Scale each column of a matrix by a power of two, so that small gradients
-            survive beside large ones. It is on by default, except that 8 bits do not take it.
         check_identical: Compare checksums of the workers' parameters in a few early steps, after a
             load, and in every 128th step, and warn once if they differ. It changes no result.
     """
     if bits is None:
         raise TypeError("bits is None; it must be 2, 4 or 8; write quantized_gradients(bits=4)")
-    return Method(gradient_bits=bits, column_scales=column_scales, check_identical=check_identical)
+    return Method(gradient_bits=bits, check_identical=check_identical)
 
 
 def streaming(

@@ -42,11 +42,6 @@ class Connection(Wrapper):
             )
         return self._keeper.context.transport
 
-    @property
-    def _rounds(self) -> Keeper:
-        """The name of ``_keeper`` in earlier releases, which profiling scripts use."""
-        return self._keeper
-
     def connect(
         self, transport: Transport | None = None, shards: Transport | None = None
     ) -> Transport:

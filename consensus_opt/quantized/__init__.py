@@ -19,7 +19,6 @@ hold bitwise identical gradients. ``_reference`` has this in plain arithmetic. F
 - ``_stages``: the threads and streams on which that runs beside the backward pass.
 - ``_layout``: which rank sends which blocks, and which node averages them.
 - ``_partition``: cuts a gradient so that its column scales take few bytes.
-- ``_resharding``: moves loaded residuals that were saved for another cut.
 - ``_residuals``: the error feedback, which outlasts a change of the buckets.
 - ``_self_check``: chooses the fastest codec whose results are bitwise those of ``_codec``.
 - ``_cpu_codec``, and ``_fused`` with ``_kernels``: the codec in C for a CPU, and in Triton.

@@ -15,7 +15,6 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt._advice import advice
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
-from consensus_opt.deprecation import moved
 from consensus_opt.quantized._comparison import Comparison
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import Gradient
@@ -142,9 +141,3 @@ def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
     count = torch.full((), float(is_in_backward()), device=device)
     dist.all_reduce(count, group=ddp.process_group)
     return count.div_(ddp.process_group.size())
-
-
-# A DDP that an earlier release has pickled names its hook.
-__getattr__ = moved(
-    __name__, _Hook=f"{__name__}.BucketHook", _average="consensus_opt.backends._ddp_hook.run"
-)

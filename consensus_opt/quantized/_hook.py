@@ -62,9 +62,8 @@ _CHECKERS: WeakSet[Checker] = WeakSet()
 class QuantizedState:
     """The state of :func:`quantized_hook`, for one DistributedDataParallel at a time.
 
-    ``bits``, ``column_scales`` and ``check_identical`` are as for :func:`quantized_gradients`, and
-    ``replica_size`` is as for ``ConsensusOptimizer``. A DDP over a part of the job takes only a
-    size of 1.
+    ``bits`` and ``check_identical`` are as for :func:`quantized_gradients`, and ``replica_size`` is
+    as for ``ConsensusOptimizer``. A DDP over a part of the job takes only a size of 1.
 
     The ranks connect in the first backward pass, so the state may be made before the process group.
     Pickle it to save this rank's residuals. Without them, a resume loses one step's rounding error.
@@ -74,15 +73,12 @@ class QuantizedState:
         self,
         *,
         bits: int = 4,
-        column_scales: bool | None = None,
         replica_size: ReplicaSize = None,
         check_identical: bool = True,
     ) -> None:
         if replica_size not in (None, "node"):
             replica_size = integer(replica_size, "replica_size", 'replica_size=8 or "node"')
-        method = quantized_gradients(
-            bits, column_scales=column_scales, check_identical=check_identical
-        )
+        method = quantized_gradients(bits, check_identical=check_identical)
         self._set_up(method, replica_size or 1)
 
     def _set_up(self, method: Method, replica_size: ReplicaSize) -> None:

@@ -77,13 +77,6 @@ class Place(NamedTuple):
     rank: int
 
 
-class Recut(NamedTuple):
-    """The two partitions of a gradient that is cut differently with and without column scales."""
-
-    used: Partition
-    other: Partition
-
-
 class Layout:
     """How a bucket is divided between the ranks and the nodes.
 
@@ -96,31 +89,21 @@ class Layout:
         of_slice: The codec for the slice of that shard which this node averages.
         rows: The number of blocks in each run of this rank's shard, by owner.
         slices: The number of rows in this rank's message to each owner.
+        partitions: How each gradient is cut.
         residual_names: The name of each gradient's residuals.
-        recuts: The gradients whose residuals may have been saved for another partition.
     """
 
     def __init__(
-        self,
-        gradients: tuple[Gradient, ...],
-        bits: int,
-        column_scales: bool,
-        place: Place,
-        device: torch.device,
+        self, gradients: tuple[Gradient, ...], bits: int, place: Place, device: torch.device
     ) -> None:
         self.gradients = gradients
         self.device = device
         owners = place.workers if place.workers > 2 and place.worker is not None else 1
-        in_grids = list(_partitions(gradients, place.ranks, owners))
-        contiguous = [each._replace(grid=None) for each in in_grids]
-        used, other = (in_grids, contiguous) if column_scales else (contiguous, in_grids)
-        self.residual_names = [each.residual_name for each in used]
-        pairs = map(Recut, used, other)
-        self.recuts = [
-            each for each in pairs if has_column_scales(bits) and each.used != each.other
-        ]
+        column_scales = has_column_scales(bits)
+        self.partitions = list(_partitions(gradients, place.ranks, owners, column_scales))
+        self.residual_names = [each.residual_name for each in self.partitions]
         shards = [
-            list(zip(*(each.runs(rank) for each in used), strict=True))
+            list(zip(*(each.runs(rank) for each in self.partitions), strict=True))
             for rank in range(place.ranks)
         ]
         self.codecs = [codec_for(bits, [*chain(*each)], device, column_scales) for each in shards]
@@ -153,10 +136,13 @@ def _is_stack(shape: torch.Size) -> bool:
     return has_matrices or math.prod(shape[1:]) >= _FAN_IN
 
 
-def _partitions(gradients: tuple[Gradient, ...], ranks: int, owners: int) -> Iterator[Partition]:
-    """Yield the partition that each gradient has with column scales."""
+def _partitions(
+    gradients: tuple[Gradient, ...], ranks: int, owners: int, column_scales: bool
+) -> Iterator[Partition]:
+    """Yield the partition of each gradient; only column scales need a grid."""
     origin = 0
     for name, size, columns in gradients:
         whole = Run(origin, size, min(columns, size), origin, size)
-        yield Partition(name, whole, ranks, owners, grid_for(size, columns, ranks * owners))
+        grid = grid_for(size, columns, ranks * owners) if column_scales else None
+        yield Partition(name, whole, ranks, owners, grid)
         origin += size

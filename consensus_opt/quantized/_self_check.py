@@ -12,17 +12,12 @@ import torch
 from torch import Tensor
 
 from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
-from consensus_opt.quantized._columns import Run
+from consensus_opt.quantized._columns import Run, has_column_scales
 from consensus_opt.quantized._cpu_codec import SOURCE, CpuCodec
 from consensus_opt.quantized._fused import FusedCodec
 from consensus_opt.transports._cpu import is_built
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.self_check import DEVICE_TYPE, check_kernels, noise
-
-
-class _Format(NamedTuple):
-    bits: int
-    column_scales: bool
 
 
 class _Results(NamedTuple):
@@ -38,7 +33,7 @@ _RUNS = (
     Run(0, 7 * BLOCK, columns=6 * BLOCK, origin=0, size=7 * BLOCK),
     Run(21 * BLOCK, 4 * BLOCK + 9, 3 * BLOCK, origin=20 * BLOCK, size=7 * BLOCK + 9, gap=BLOCK),
 )
-_FORMATS = _Format(4, True), _Format(4, False), _Format(8, False), _Format(2, True)
+_BITS = 2, 4, 8
 
 
 def codec_for(
@@ -66,7 +61,8 @@ def has_kernels(device: torch.device) -> bool:
 def _difference(device: torch.device) -> str:
     """Name the first result in which the kernels differ from the plain operations, if any."""
     kind = _fused_for(device) or FusedCodec
-    for (bits, shifted), dtype in product(_FORMATS, ADDRESSABLE):
+    for bits, dtype in product(_BITS, ADDRESSABLE):
+        shifted = has_column_scales(bits)
         fused = _results(kind(bits, _RUNS, device, shifted), dtype, device)
         plain = _results(Codec(bits, _RUNS, device, shifted), dtype, device)
         for name, expected in plain.exact.items():

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends._route import Route
-from consensus_opt.deprecation import moved
 from consensus_opt.methods import Method
 from consensus_opt.patching import find_caller
 from consensus_opt.transports.tensors import can_be_averaged
@@ -167,6 +166,3 @@ def has_setting(optimizer: Any, prefix: str) -> bool:
 def has_second_moment(group: Mapping[str, Any]) -> bool:
     """Tell whether a group's ``betas`` are Adam's; Lion has no eps, and two momenta."""
     return "eps" in group and len(group.get("betas") or ()) == 2
-
-
-__getattr__ = moved(__name__, ReducingEngine="consensus_opt.quantized._steps:ReducingEngine")

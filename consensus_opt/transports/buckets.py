@@ -16,7 +16,6 @@ from operator import is_
 import torch
 from torch import Tensor
 
-from consensus_opt.deprecation import moved
 from consensus_opt.transports.tensors import addresses, in_memory_order, overwrite
 
 SMALL_BYTES = 4 << 20
@@ -181,14 +180,3 @@ def _sample_strides(
     roots = [math.sqrt(width / number) for width, number in zip(widths, each, strict=True)]
     found = torch.tensor(roots, dtype=torch.float32, device="cpu")
     return steps, found.repeat_interleave(torch.tensor(each, device="cpu")).to(device)
-
-
-__getattr__ = moved(
-    __name__,
-    **{name: f"{__package__}.pipeline.{name}" for name in ("mixed", "transfers")},
-    Stream=f"{__package__}.pipeline.Pipeline",
-    **{
-        name: f"{__package__}.tensors.{name}"
-        for name in ("can_be_averaged", "checksum", "has_mean", "layout")
-    },
-)

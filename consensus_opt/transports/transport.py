@@ -224,8 +224,6 @@ class Transport(ABC):
         yield buffer[:size].view(like.dtype).view(like.shape)
         self._scratch.append(buffer)
 
-    lend = scratch  # its name in earlier releases
-
     def free_scratch(self) -> None:
         """Free the scratch buffers. No operation may be running, not even on a GPU."""
         self._scratch = []

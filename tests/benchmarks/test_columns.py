@@ -12,7 +12,8 @@ from benchmarks.columns import __main__ as columns
 from benchmarks.columns import units, updates
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.store import select
-from benchmarks.quality.runs import DDP, FOUR_BITS, WITHOUT_COLUMNS
+from benchmarks.common.unscaled import WITHOUT_COLUMNS
+from benchmarks.quality.runs import DDP, FOUR_BITS
 
 
 def test_a_wide_layer_with_units_up_to_1000_needs_column_scales() -> None:
@@ -32,7 +33,7 @@ def test_each_variant_changes_the_summed_updates(monkeypatch: pytest.MonkeyPatch
     runs = select(updates.measure("small"), parameters="sample")
     errors = {run["variant"]: (run["median matrix"], run["median vector"]) for run in runs}
     assert len(set(errors.values())) == len(updates.VARIANTS)
-    assert 0 < 2 * errors[updates.DEFAULT][0] < errors["`column_scales=False`"][0]
+    assert 0 < 2 * errors[updates.DEFAULT][0] < errors["without column scales"][0]
 
 
 def test_the_command_prints_the_tables_of_the_kept_runs(capsys: pytest.CaptureFixture[str]) -> None:

@@ -36,7 +36,7 @@ def test_verify_comes_first_and_the_timings_last(monkeypatch: pytest.MonkeyPatch
     assert order[0] == "verify"
     assert order[-len(timings) :] == timings
     order.clear()
-    gpu.main(["--device=cpu", "--checks", "methods", "zero3", "cost"])  # as in 0.5.0
+    gpu.main(["--device=cpu", "--checks", "verify", "cost"])
     assert order == ["verify", "cost"]
 
 

@@ -18,6 +18,7 @@ from torch.nn.functional import cross_entropy, pad
 from benchmarks.common import cifar, store
 from benchmarks.common.data import Split
 from benchmarks.common.store import Run
+from benchmarks.common.unscaled import without_column_scales
 from benchmarks.papers import __main__ as papers
 from benchmarks.papers import report, training
 from benchmarks.papers.comparisons import (
@@ -166,7 +167,8 @@ def under_ddp(rank: int) -> list[Any]:
             optimizer = ConsensusOptimizer(optimizer, quantized_gradients(), model=network)
         for images, labels in zip(x[:, rank], y[:, rank], strict=True):
             optimizer.zero_grad()
-            cross_entropy(network(images), labels).backward()
+            with without_column_scales():
+                cross_entropy(network(images), labels).backward()
             optimizer.step()
         found.append(flat(model))
     return found

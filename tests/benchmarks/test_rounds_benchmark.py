@@ -14,7 +14,7 @@ from benchmarks.rounds.__main__ import main
 
 COUNTING = """
 import sys
-assert sum(hook.__module__ == "consensus_opt.deprecation" for hook in sys.meta_path) == 1
+assert sum(hook.__module__ == "consensus_opt.migrations.pickles" for hook in sys.meta_path) == 1
 
 class ConsensusOptimizer(ConsensusOptimizer):
     def step(self):

@@ -10,7 +10,7 @@ from benchmarks.common import launchers
 
 RANK = """
 import sys
-from consensus_opt.integrations import find_transport
+from consensus_opt.backends.detect import find_transport
 from consensus_opt.integrations.environment import init_process_group, local_rank
 
 local = local_rank()

@@ -51,12 +51,11 @@ def it_follows_the_reference(rank: int) -> None:
 @CHECKS.add
 def it_gives_the_bits_of_the_wrapped_optimizer(rank: int) -> None:
     def wrapped(model: nn.Module, inner: Any) -> tuple[DDP, Any]:
-        ddp, method = DDP(model), quantized_gradients(column_scales=scales)
+        ddp, method = DDP(model), quantized_gradients()
         return ddp, ConsensusOptimizer(inner, method, model=ddp, replica_size=2)
 
-    for scales in None, False:
-        state = QuantizedState(column_scales=scales, replica_size=2)
-        assert torch.equal(trained(partial(hooked, state=state), rank), trained(wrapped, rank))
+    state = QuantizedState(replica_size=2)
+    assert torch.equal(trained(partial(hooked, state=state), rank), trained(wrapped, rank))
 
 
 @CHECKS.add

@@ -95,7 +95,7 @@ ONE_BIT = {
     **_NEW_IN_0_7,
 }
 _FIRST_QUANTIZED = {
-    "gradients_two": OneBit(co.quantized_gradients(column_scales=False), True, 2, width=90),
+    "gradients_two": OneBit(co.quantized_gradients(), True, 2, width=90),
     "gradients_three": OneBit(co.quantized_gradients(8), False, 3, width=90),
 }
 QUANTIZED = _FIRST_QUANTIZED | {

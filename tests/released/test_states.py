@@ -1,11 +1,15 @@
-"""What a release saved loads: training goes on to the numbers that the release itself reached."""
+"""What a release saved opens whole, and training goes on to where the release itself came.
+
+Where a rule has changed since, a test puts the old one back, so that any lost value would show.
+"""
 
 from __future__ import annotations
 
+import math
 import pickle
 import shutil
 import sys
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -14,6 +18,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.common.unscaled import without_column_scales
 from benchmarks.quality.released_rule import released_rule
 from consensus_opt import (
     ConsensusOptimizer,
@@ -21,8 +26,8 @@ from consensus_opt import (
     RoundRecord,
     checkpoint,
     gossip_sgd,
-    quantized_gradients,
 )
+from consensus_opt.methods.motion import Motion
 from tests.released import states
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
@@ -39,9 +44,11 @@ DAMPED = {("0.3.0", "control_three"), ("0.3.0", "tolerance")}
 """These took damped steps with a bit rate for each part, for which the package has no code."""
 ONLY_NEAR = [case for case in CONTROLLED if case[0] == "4f4dd6c" or case[:2] in DAMPED]
 EXACT = [case for case in CASES if case not in ONLY_NEAR]
-"""The cases whose numbers this tree reproduces; under control, with the rule of their release."""
-EARLIER_RULES = {"0.3.0": released_rule}
-"""A release needs an entry here once the default rule has changed after it."""
+"""The cases whose numbers this tree reproduces, with the rule of their release."""
+UNMEASURED = ("share", "share_ring", "low_rank", "changed")
+"""With ``share=`` and Adam, the shortfall was taken to be the root of the number of workers."""
+UNSCALED = "gradients_two"
+"""It was saved without column scales."""
 FULL_RELEASES = [release for release in states.RELEASES if "." in release and release != "0.1.0"]
 """Their archives also hold records and a Horovod optimizer."""
 
@@ -62,49 +69,42 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpacked
 
 
+def earlier_rule(release: str, name: str) -> AbstractContextManager[Any] | None:
+    """Return a context with the rule under which a training was saved, if that has changed."""
+    if name == UNSCALED:
+        return without_column_scales()
+    if name in UNMEASURED:
+        return mock.patch.object(Motion, "shortfall", lambda _, workers: math.sqrt(workers))
+    return released_rule() if release == "0.3.0" and name in NEAR else None
+
+
 def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict[Any, Resumed]:
     found = {}
     for release in states.RELEASES:
         place = folder / release
-        its_rule = EARLIER_RULES.get(release, nullcontext)
         cases = [each for each in states.cases_of(release, workers) if (release, *each) in chosen]
         numbers = torch.load(states.reached_file(place, rank, workers)) if cases else {}
         for name, form in cases:
             released = numbers[name, form]
             try:
                 run = states.load(place, name, form)
-                is_whole = is_as_saved(run, place, form, rank) if name in NEAR else None
+                has_changed = name in (*NEAR, *UNMEASURED, UNSCALED)
+                is_whole = is_as_saved(run, place, form, rank) if has_changed else None
                 reached = run.train(states.END).numbers()
-                if name in NEAR:
-                    found[release, name, form, "today's rule"] = Resumed(reached, released)
-                if name in NEAR and release in EARLIER_RULES and (release, name, form) in EXACT:
-                    with its_rule():
+                found[release, name, form, "today's rule"] = Resumed(reached, released)
+                if (rule := earlier_rule(release, name)) and (release, name, form) in EXACT:
+                    with rule:
                         reached = states.load(place, name, form).train(states.END).numbers()
             except Exception as error:
                 raise AssertionError(f"{name} of {release} does not resume from {form}") from error
             found[release, name, form] = Resumed(reached, released, is_whole)
-            if name == "gradients_two" and form in ("checkpoint", "state_dict"):
-                found[release, form, "column scales"] = with_column_scales(place, form, released)
             if name in states.ONE_BIT and form == "state_dict" and (release, name, form) in EXACT:
                 run = states.load(place, name, form)
                 run.optimizer.reset_memory()
-                with its_rule():
+                with earlier_rule(release, name) or nullcontext():
                     reached = run.train(states.END).numbers()
                 found[release, name, "reset"] = Resumed(reached, released)
     return found
-
-
-def with_column_scales(folder: Path, form: str, released: Tensor) -> Resumed:
-    """Resume as a script does that has not changed, and so has today's default."""
-    name = "gradients_two"
-    training = states.QUANTIZED[name]._replace(method=quantized_gradients())
-    with mock.patch.dict(states.QUANTIZED, {name: training}):
-        run = states.load(folder, name, form)
-    saved = torch.load(folder / name / f"state-{states.own_rank()}.pt")["optimizer"]
-    both = saved, run.optimizer.state_dict()
-    before, now = (each["consensus"]["history"]["residuals"] for each in both)
-    is_whole = bool(before) and same(before, now) and same(*(each["state"] for each in both))
-    return Resumed(run.train(states.END).numbers(), released, is_whole)
 
 
 def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
@@ -116,13 +116,16 @@ def is_as_saved(run: states.Run, folder: Path, form: str, rank: int) -> bool:
         same(run.model.state_dict(), weights)
         and same(run.optimizer.inner.state_dict()["state"], saved["optimizer"]["state"])
         and run.optimizer.clock == states.SAVED
-        and (form not in ("state_dict", "pickle") or has_control_of(run, saved["optimizer"]))
+        and (form not in ("state_dict", "pickle") or has_memory_of(run, saved["optimizer"]))
     )
 
 
-def has_control_of(run: states.Run, saved: dict[str, Any]) -> bool:
-    """Tell whether the control's state and the reference of the compression are saved again."""
+def has_memory_of(run: states.Run, saved: dict[str, Any]) -> bool:
+    """Tell whether the residuals, or the control's state and the reference, are saved again."""
     before, now = saved["consensus"], run.optimizer.state_dict()["consensus"]
+    if run.name == UNSCALED:
+        residuals = before["history"]["residuals"]
+        return bool(residuals) and same(residuals, now["history"]["residuals"])
     kept = {
         key: each
         for key, each in before["memory"].items()
@@ -131,7 +134,7 @@ def has_control_of(run: states.Run, saved: dict[str, Any]) -> bool:
     if before["memory"].get("is damped"):  # the level counted quarters of a bit
         kept["level"] = 1 + kept["level"] / 4
     return (
-        {"level", "step", "target"} <= before["memory"].keys()
+        {"level", "step"} <= before["memory"].keys()
         and kept.items() <= now["memory"].items()
         and same(*(each["history"]["compressed"][0][0] for each in (before, now)))
     )
@@ -190,16 +193,17 @@ def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], case: Any)
     assert (without.reached - whole.released).abs().max() > 1e-5
 
 
-@pytest.mark.parametrize("form", ["checkpoint", "state_dict"])
-@needs(lambda form: ("0.4.0", "gradients_two", form))
-def test_a_state_without_column_scales_opens_whole_with_them(
-    resumed: dict[Any, list[Resumed]], form: str
+@pytest.mark.parametrize(
+    "case", [case for case in CASES if case[1] in (*UNMEASURED, UNSCALED)], ids="-".join
+)
+def test_a_state_of_a_rule_that_has_gone_opens_whole_and_ends_near(
+    resumed: dict[Any, list[Resumed]], case: Any
 ) -> None:
-    first, second = resumed["0.4.0", form, "column scales"]
-    assert first.is_as_saved
-    assert second.is_as_saved
-    assert torch.equal(first.reached, second.reached)
-    assert 0 < first.reached.dist(first.released) < 0.03 * first.released[:-2].norm()
+    assert all(worker.is_as_saved for worker in resumed[case])
+    workers = resumed[(*case, "today's rule")]
+    reached = torch.stack([worker.reached[:-2] for worker in workers]).mean(0)
+    released = torch.stack([worker.released[:-2] for worker in workers]).mean(0)
+    assert reached.dist(released) < (0.03 if case[1] == UNSCALED else 0.1) * released.norm()
 
 
 def resume_hook(rank: int, folder: Path) -> None:
@@ -229,7 +233,6 @@ def test_the_first_releases_error_feedback_is_dropped_on_another_graph(folder: P
         optimizer.load_state_dict(saved)
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("release", FULL_RELEASES)
 def test_released_records_unpickle(folder: Path, release: str) -> None:
     records = pickle.loads((folder / release / "records-0.pickle").read_bytes())

@@ -27,14 +27,14 @@ LAYERS = (
     "backends",
     "transports",
     "topology",
-    "migrations",
     "errors",
     "_advice",
     "_log",
     "patching",
-    "deprecation",
 )
 """From the top down."""
+BESIDE = "migrations"
+"""Any layer may call it, and it may use the layer whose stored data it reads."""
 PACKAGE = Path(consensus_opt.__file__).parent
 SOURCES = {
     ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__"): path
@@ -65,11 +65,12 @@ def layer(module: str) -> int:
 
 
 def test_there_are_only_these_layers() -> None:
-    assert {module.partition(".")[0] for module in SOURCES} == set(LAYERS)
+    assert {module.partition(".")[0] for module in SOURCES} == {*LAYERS, BESIDE}
 
 
 def test_each_layer_imports_only_from_those_below_it() -> None:
     pairs = [(module, used) for module, path in SOURCES.items() for used in imported_by(path)]
+    pairs = [pair for pair in pairs if not any(each.startswith(BESIDE) for each in pair)]
     assert len(pairs) > 300
     assert [(module, used) for module, used in pairs if layer(used) < layer(module)] == []
 

@@ -6,12 +6,5 @@ As with Horovod, the ranks may run different passes, and a script may assign gra
 """
 
 from consensus_opt.backends.gradients.averager import GradientAverager
-from consensus_opt.deprecation import moved
 
 __all__ = ["GradientAverager"]
-
-__getattr__ = moved(
-    __name__,
-    ReplicaTransport="consensus_opt.backends.replicas.ReplicaTransport",
-    group_into_workers="consensus_opt.backends.replicas.group_into_workers",
-)

@@ -26,7 +26,6 @@ from consensus_opt.backends.launcher import disagreement, local_rank, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli._verify.roll_call import RollCall
 from consensus_opt.cli.meeting import Rendezvous, engine_of_launcher
-from consensus_opt.deprecation import moved
 from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
@@ -196,6 +195,3 @@ def versions(device: torch.device) -> str:
             found.append("driver " + Path("/sys/module/nvidia/version").read_text().strip())
         found.append(torch.cuda.get_device_name(device))
     return ", ".join([*found, platform.platform()])
-
-
-__getattr__ = moved(__name__, Job="consensus_opt.cli._verify.job.VerifyJob")

@@ -7,8 +7,7 @@ from pathlib import Path
 import click
 
 from consensus_opt.checkpoint.files import replacing
-from consensus_opt.cli import units
-from consensus_opt.cli.report import files, run, text, traffic
+from consensus_opt.cli.report import files, run, text
 
 _FORMATS = ".png", ".svg", ".pdf"
 
@@ -22,11 +21,7 @@ _FORMATS = ".png", ".svg", ".pdf"
     show_default=True,
     help="File of the picture: .png, .svg or .pdf.",
 )
-@click.option("--params", help="Trainable parameters, for records of earlier releases: 25.6M")
-@click.option("--workers", type=click.IntRange(2), help="Number of workers, with --params.")
-def show_report(
-    records: tuple[str, ...], out: str, params: str | None, workers: int | None
-) -> None:
+def show_report(records: tuple[str, ...], out: str) -> None:
     """Show a run's distance, bytes, waiting and straggler, and what to change.
 
     RECORDS are the files that consensus-opt run --records or telemetry=JsonLines(...) has written,
@@ -36,13 +31,8 @@ def show_report(
     path = Path(out).expanduser()
     if path.suffix.lower() not in _FORMATS:
         raise click.UsageError(f"--out is {out!r}; it must end in .png, .svg or .pdf.")
-    if workers and params is None:
-        raise click.UsageError("--workers needs the size of your model: add --params 25.6M.")
-    size = None if params is None else units.count(params)
     found, notes = files.read_all(records)
     joined = run.join(found)
-    if size is not None:
-        joined = traffic.with_ddp_bytes(joined, size, workers)
     click.echo(f"{text.report(joined, notes)}\n")
     click.echo(f"Picture:   {_save_picture(joined, path)}")
 

@@ -38,9 +38,7 @@ def findings(run: Run) -> list[Finding]:
 def held_back(rounds: Table) -> Table:
     """Return the rounds in which a limit kept the distance above its target, if they are many."""
     controlled = rounds[rounds["target"] > 0]
-    # Older records name no limit. If they sent the whole model, only max_exchanges could be it.
-    is_older = (controlled["method"] == "") & ~(controlled["share"] < 1)
-    is_limited = (controlled["limit"] != "") | is_older
+    is_limited = controlled["limit"] != ""
     held: Table = controlled[is_limited & (controlled["distance"] > _ABOVE * controlled["target"])]
     return held if len(held) >= max(_ENOUGH, _OFTEN * len(controlled)) else held[:0]
 
@@ -103,7 +101,6 @@ def _needless_control(largest_ratio: float) -> str:
 
 def _raise_limit(held: Table, rounds: int, method: str) -> str:
     ((limit, _),) = Counter(held["limit"]).most_common(1)
-    limit = limit or f"max_exchanges={held['exchanges'].max():.0f}"
     # The target of controlled_streaming() follows the learning rate, as its distance does.
     other = ", or lower the learning rate" * (method != "controlled_streaming")
     remedy = f"The link is the limit; {REMEDY}" if is_link(limit) else f"Raise the limit {limit}"
@@ -139,7 +136,7 @@ def _push(run: Run) -> Finding:
     if len(measured):
         radius, step = measured["radius"][-1], min(measured["step"][-1], run.last_step)
         text = f"At step {step:,.0f} the radius (the distance from the mean) was {radius:.3g}. "
-    pushed = (rounds["push"] > 0) & (rounds["pushed"] > 0)  # older records say "pushed" without one
+    pushed = rounds["pushed"] > 0
     if pushed.any():
         text += f"DPPF pushed in {percent(pushed.mean())} of the rounds"
         if last["push"] > 0 and last["pull"] > 0:

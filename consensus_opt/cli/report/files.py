@@ -1,7 +1,7 @@
 """Finds the files that ``JsonLines`` wrote, and reads each into a table with a row for a record.
 
 A job may be killed in mid-line and then append again, so whatever is no record is skipped and
-counted. What a release did not record, and what is not finite, is NaN or an empty text.
+counted. What a record lacks, and what is not finite, is NaN or an empty text.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from consensus_opt.cli.report.words import counted, listed
+from consensus_opt.migrations.records import upgrade
 
 Table: TypeAlias = NDArray[Any]
 """Records as a structured array, with the names of ``RoundRecord``'s fields."""
@@ -107,6 +108,7 @@ def read(path: Path) -> File:
     for name in _NUMBERS:
         table[name][np.isinf(table[name])] = np.nan
     table["bytes_sent"] += np.nan_to_num(table["gradient_bytes"])  # they crossed the link too
+    upgrade(table)
     return File(str(path), table, skipped)
 
 

@@ -2,29 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding, percent
 from consensus_opt.cli.units import scaled
-
-
-def with_ddp_bytes(run: Run, params: int, workers: int | None) -> Run:
-    """Compute DDP's bytes where records lack them: a ring all-reduce of fp32 gradients."""
-    rounds = run.rounds.copy()
-    is_missing = np.isnan(rounds["ddp_step_bytes"])
-    if not is_missing.any():
-        return replace(
-            run, notes=[*run.notes, "--params is not used: the records have DDP's bytes."]
-        )
-    seen = np.nanmax([2, len(run.ranks), *rounds["workers"][-1:], *(rounds["slowest_rank"] + 1)])
-    n = workers or int(seen)
-    rounds["ddp_step_bytes"][is_missing] = 2 * (n - 1) / n * 4 * params
-    note = f"DDP's bytes are computed for {params:,} fp32 parameters and {n} workers of one rank"
-    note += "." if workers else ": the records show no more. If there were more, add --workers."
-    return replace(run, rounds=rounds, notes=[*run.notes, note])
 
 
 def sender(run: Run) -> str:
@@ -62,9 +44,4 @@ def finding(run: Run) -> Finding:
     sizes = [table["bytes_sent"].sum() for table in run.ranks.values() if len(table) == len(rounds)]
     if sizes and max(sizes) > 1.5 * min(sizes):
         text += f". The ranks sent from {scaled(min(sizes), 'B')} to {scaled(max(sizes), 'B')}"
-    if np.isnan(ddp):
-        text += (
-            ". Older records lack DDP's bytes; to compare, add the number of trainable parameters, "
-            "as in --params 25.6M"
-        )
     return Finding("Bytes", f"{text}.")

@@ -23,7 +23,6 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.backends.gradients.buckets import Bucket, fill
-from consensus_opt.deprecation import moved
 from consensus_opt.integrations.deepspeed._gradient_edits import GradientEdits
 from consensus_opt.integrations.deepspeed._repeats import RepeatedGradients
 from consensus_opt.integrations.deepspeed._slices import Slice, find_slices
@@ -413,6 +412,3 @@ def is_last_pass(engine: Any) -> bool:
     """Tell whether the running backward pass ends gradient accumulation, and gets reduced."""
     reduces = engine.enable_backward_allreduce and not engine.inside_no_sync_ctxt
     return bool(reduces and engine.is_gradient_accumulation_boundary())
-
-
-__getattr__ = moved(__name__, ShardAverager=f"{__name__}.ZeROAverager")

@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from consensus_opt.deprecation import moved
 from consensus_opt.methods import Method
 from consensus_opt.transports.transport import Transport
 
@@ -70,6 +69,3 @@ def one_worker_warning(job: JobDescription, spell: Callable[[str, object], str])
         "does nothing: gradients are averaged in every step. Start more nodes, or make several "
         f"workers of these ranks, as with {spell('replica_size', smaller)}"
     )
-
-
-__getattr__ = moved(__name__, Job="consensus_opt.rounds.monitoring._job.JobDescription")

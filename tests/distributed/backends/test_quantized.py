@@ -576,8 +576,8 @@ def mistakes_are_named(rank: int) -> None:
     (ddp := DDP(model)).register_comm_hook(None, fp16_compress_hook)
     with pytest.raises(RuntimeError, match=r"leave register_comm_hook\(\) out"):
         ConsensusOptimizer(inner, FOUR_BITS, model=ddp)
-    with pytest.raises(RankMismatchError, match=r"rank 2 has .method.s column_scales: False"):
-        start(partial(wrap, method=quantized_gradients(column_scales=rank != 2)))
+    with pytest.raises(RankMismatchError, match=r"rank 2 has .method.s gradient_bits: 2"):
+        start(partial(wrap, method=quantized_gradients(2 if rank == 2 else 4)))
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
         ddp = DDP(network())
     with pytest.raises(ValueError, match=r"python_reducer.*at its default"):

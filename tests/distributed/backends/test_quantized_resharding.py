@@ -25,8 +25,8 @@ BUCKETS = (
 )
 
 
-def resume(transport: Transport, saved: Any, column_scales: bool = True) -> Exchange:
-    exchange = Exchange(4, column_scales)
+def resume(transport: Transport, saved: Any) -> Exchange:
+    exchange = Exchange(4)
     exchange.load(saved)
     exchange.connect(transport)
     return exchange
@@ -61,9 +61,6 @@ def resume_in_every_way(rank: int) -> Tensor:
             expected = two_steps(resume(transport, saved))
         assert not torch.equal(expected, first), "the residuals matter"
         assert torch.equal(two_steps(resume(transport, saved)), expected)
-
-    expected = two_steps(resume(transport, own, column_scales=False))
-    assert torch.equal(two_steps(resume(transport, current.save(), column_scales=False)), expected)
 
     with pytest.warns(UserWarning, match="on all ranks") if rank == 3 else nullcontext():
         alone = two_steps(resume(transport, own if rank == 3 else None))

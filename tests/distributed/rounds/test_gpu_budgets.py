@@ -28,8 +28,8 @@ from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from benchmarks.simulated_gpu.streams import Graph
 from consensus_opt import ConsensusOptimizer, quantized_gradients, streaming
 from consensus_opt.backends import node as node_backend
+from consensus_opt.backends.detect import find_transport
 from consensus_opt.elastic.transport import MemberTransport
-from consensus_opt.integrations import find_transport
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.transport import Done
 from tests.support.harness import run_ranks

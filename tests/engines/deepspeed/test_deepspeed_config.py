@@ -15,7 +15,6 @@ import torch
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, gossip_sgd, local_sgd
-from consensus_opt.deprecation import moved
 from consensus_opt.integrations.autopatch import block as deepspeed_block
 from consensus_opt.integrations.deepspeed import _config as configuration
 from consensus_opt.integrations.deepspeed import initialize
@@ -116,13 +115,6 @@ def test_an_empty_string_counts_as_null_with_a_warning(key: str) -> None:
     with pytest.warns(UserWarning, match=f'"{key}": "", which is empty'):
         found = deepspeed_block.consensus({"consensus": {"method": "dppf", key: ""}})
     assert found == deepspeed_block.consensus({"consensus": {"method": "dppf", key: None}})
-
-
-def test_a_method_that_was_renamed_keeps_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    finder = moved(recipes.__name__, push_pull="consensus_opt.dppf")
-    monkeypatch.setattr(recipes, "__getattr__", finder, raising=False)
-    with pytest.warns(DeprecationWarning, match="dppf"):
-        assert deepspeed_block.consensus({"consensus": {"method": "push_pull"}})[0] == dppf()
 
 
 @pytest.mark.deepspeed

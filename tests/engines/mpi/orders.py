@@ -19,7 +19,8 @@ KEPT: list[Any] = []
 
 def mean_of_ranks() -> list[float]:
     """The mean over the ranks by an MPITransport, which lives until Python ends."""
-    from consensus_opt.integrations.mpi import MPI, MPITransport
+    from consensus_opt.backends.mpi.runtime import MPI
+    from consensus_opt.integrations.mpi import MPITransport
 
     transport = MPITransport(timeout=60)
     row = torch.tensor([float(MPI.COMM_WORLD.Get_rank())])
@@ -60,7 +61,7 @@ def mpi4py_horovod_ours() -> None:
     import horovod.torch as hvd
 
     hvd.init()
-    from consensus_opt.integrations import find_transport
+    from consensus_opt.backends.detect import find_transport
 
     seen = {"mean": mean_of_ranks(), "found": repr(find_transport(60))}
     seen["theirs"] = hvd.allreduce(torch.tensor([float(hvd.rank())])).tolist()

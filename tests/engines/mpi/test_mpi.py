@@ -349,7 +349,7 @@ def test_the_job_ends_with_the_status_of_the_rank_that_failed_first(
 
 def test_a_child_process_such_as_a_data_loaders_starts_no_mpi() -> None:
     error = error_of(
-        "from consensus_opt.integrations.mpi import MPI; assert not MPI.Is_initialized()"
+        "from consensus_opt.backends.mpi.runtime import MPI; assert not MPI.Is_initialized()"
     )
     assert error == "nothing"
 

@@ -13,7 +13,8 @@ from mpi4py import MPI
 from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, gossip_sgd, local_sgd
-from consensus_opt.integrations.mpi import MPITransport, is_gpu_aware
+from consensus_opt.backends.mpi.runtime import is_gpu_aware
+from consensus_opt.integrations.mpi import MPITransport
 from consensus_opt.topology import topology
 from tests.engines.mpi.rank import RANK, SIZE, TIMEOUT, WORLD, error_of, sgd
 from tests.support.launchers import Checks

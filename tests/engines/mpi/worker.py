@@ -33,8 +33,8 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.backends import node
+from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.replicas import group_into_workers
-from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group
 from consensus_opt.integrations.mpi import MPITransport
 from consensus_opt.topology import topology

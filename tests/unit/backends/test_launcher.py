@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.common.launchers import free_port
+from consensus_opt.backends.detect import find_transport
 from consensus_opt.backends.launcher import disagreement, local_size
 from consensus_opt.backends.node import inside_workers
-from consensus_opt.integrations import find_transport
 from consensus_opt.integrations.environment import init_process_group, local_rank, place
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support.harness import run_ranks

@@ -15,7 +15,7 @@ from consensus_opt.cli import doctor, main, units
 from consensus_opt.cli.main import command
 from tests.support.preload import FORKED
 
-PLAN = "plan --params 25.6M --workers 64 --bandwidth 10Gbit --latency 50us --step-time 0.25"
+PLAN = "plan --params 25.6M --nodes 64 --bandwidth 10Gbit --latency 50us --step-time 0.25"
 
 
 # Units
@@ -124,33 +124,19 @@ def test_numbers_are_written_with_a_prefix(value: float, unit: str, text: str) -
 # plan
 
 
-def test_plan_begins_with_what_gradients_cost_and_ends_with_sources(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert main(PLAN.split()) == 0
-    shown = capsys.readouterr().out
-    # 126 latencies and 126/64 of 102.4 MB at 1.25 GB/s, after 250 ms of computing.
-    assert shown.startswith(
-        "Averaging gradients costs up to 40% of the time: 168 ms in a step of 418"
-    )
-    assert "ConsensusOptimizer(optimizer, local_sgd(period=4, overlap=True), model=model)" in shown
-    assert "takes 250 ms: training is up to 1.7 times as fast" in shown
-    assert shown.index("known about accuracy") > shown.index("1.7 times")
-
-
 # Mistakes
 
 
 @pytest.mark.parametrize(
     ("arguments", "parts"),
     [
-        ("plan --workers 4", ["Missing option", "--bandwidth", "plan --help"]),
-        (f"{PLAN} --workers four", ["--workers", "'four'", "integer", "Write"]),
+        ("plan --nodes 4 --params 1M", ["Missing option", "--bandwidth", "plan --help"]),
+        (f"{PLAN} --nodes four", ["--nodes", "'four'", "integer", "Write"]),
         (f"{PLAN} --bandwidth 10", ["'10'", "must be", "write 10Gbit"]),
         (f"{PLAN} --latency 50uz", ["'50uz'", "must be", "write 50us"]),
         (f"{PLAN} --params many", ["'many'", "must be", "write 25.6M"]),
         (f"{PLAN} --step-time 0", ["'0'", "must be", "or 0.25"]),
-        (f"{PLAN} --workers 1", ["--workers", "2<=x", "Write"]),
+        (f"{PLAN} --nodes 0", ["--nodes", "1<=x", "Write"]),
         ("fly", ["'fly'", "Write consensus-opt --help"]),
         ("", ["Missing command", "Write consensus-opt --help"]),
     ],

@@ -315,11 +315,6 @@ def test_an_unknown_optimizer_is_refused_at_once(
     assert "'adma', which is not known; write adam" in capsys.readouterr().err
 
 
-def test_workers_gives_one_answer(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["plan", "--workers=16", "--bandwidth=1Gbit", "--step-time=300ms"]) == 0
-    assert "streaming" not in capsys.readouterr().out
-
-
 def test_a_faster_step_is_refused_where_it_costs_more_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -382,29 +377,16 @@ def test_horovod_gets_quantized_gradients_as_its_method() -> None:
     assert "hvd.DistributedOptimizer(optimizer, method=quantized_gradients(), model=" in lines
 
 
-@pytest.mark.parametrize(
-    "given",
-    ["", "--gpus 8", "-n 16 --gpus 8", "-n 2 --nodes 2", "-n 2 --optimizer sgd", "-n 2 --elastic"],
-)
-def test_workers_and_nodes_do_not_mix(given: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(f"plan --bandwidth 1Gbit --step-time 1s {given}".split()) == 2
-    assert "--nodes 2 --gpus 8" in capsys.readouterr().err
-
-
-def test_machines_is_the_older_spelling_of_nodes(capsys: pytest.CaptureFixture[str]) -> None:
-    line, printed = "plan --bandwidth 1Gbit --params 124M --step-time 1s", []
-    for option in "--nodes", "--machines":
-        assert main([*line.split(), option, "2"]) == 0
-        printed.append(capsys.readouterr().out)
-    assert printed[0] == printed[1]
-    assert "machine" not in printed[0]
-
-
 def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]) -> None:
     line = "plan --bandwidth 1Gbit --step-time 1s"
     assert main(f"{line} --nodes 2".split()) == 2
-    assert "add --params" in capsys.readouterr().err
-    assert main(f"{line} --workers 2".split()) == 0, "this form has had a default since 0.1.0"
+    assert "Missing option '--params'" in capsys.readouterr().err
+
+
+def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
+    link = {"bandwidth": 1.25e9, "latency": 50e-6}  # 126 latencies, and 126/64 of the model
+    assert estimates.all_reduce_seconds(64, 102_400_000, **link) == pytest.approx(0.0063 + 0.16128)
+    assert estimates.all_reduce_seconds(1, 102_400_000, **link) == 0
 
 
 TIMED = {found.race.title: found for found in predictions.comparable(store.read(report.KEPT))}

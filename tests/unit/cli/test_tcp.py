@@ -99,7 +99,6 @@ def test_slow_start_is_paid_where_it_is_not_hidden(
     ("options", "notes"),
     [
         ("--nodes 2 --latency 50ms", ["240 Mbit/s", "tcp_slow_start_after_idle"]),
-        ("--workers 2 --latency 50ms", ["240 Mbit/s", "tcp_slow_start_after_idle"]),
         ("--nodes 2 --latency 50ms --gpus 8", ["tcp_slow_start_after_idle"]),
         ("--nodes 2 --latency 50ms --slow-start 700ms", ["240 Mbit/s"]),
         ("--nodes 2 --latency 50ms --flow 1Gbit", []),

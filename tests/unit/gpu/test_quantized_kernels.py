@@ -173,7 +173,8 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
         variants.add((name, given.get("BITS", 0), tuple(specialization)))
 
     fused.launch = note
-    for (bits, shifted), dtype in product(self_check._FORMATS, ADDRESSABLE):
+    for bits, dtype in product(self_check._BITS, ADDRESSABLE):
+        shifted = bits != 8
         self_check._results(FusedCodec(bits, self_check._RUNS, CPU, shifted), dtype, CPU)
         exchange(FusedCodec(bits, MATRICES[:1], CPU, shifted), dtype, 1)
         exchange(codec := FusedCodec(bits, [(0, 13 * BLOCK)], CPU), dtype, 1)

@@ -13,7 +13,14 @@ import pytest
 import torch
 from torch import Tensor, optim
 
-from consensus_opt import controlled_streaming, local_sgd, streaming
+from consensus_opt import (
+    ConsensusOptimizer,
+    Method,
+    StackedTransport,
+    controlled_streaming,
+    local_sgd,
+    streaming,
+)
 from consensus_opt.transports.compressors import signs
 from tests.support.noise import ADAM, SGD, Run
 

@@ -41,7 +41,7 @@ METHODS = [
     *map(with_needed_arguments, RECIPES),
     co.controlled_streaming(share=np.float64(0.25), exact_mean=False),
     co.controlled_streaming(topology="ring", tolerance=3),
-    co.quantized_gradients(2, column_scales=False, check_identical=False),
+    co.quantized_gradients(2, check_identical=False),
     co.dppf(stream=True),
     co.diloco(outer=partial(torch.optim.Adam, lr=0.1, betas=(0.5, 0.9))),
     co.gossip_sgd(FromGraph([(0, 1), (1, 2)])),

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import math
-import pickle
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.common.unscaled import without_column_scales
 from consensus_opt import ConsensusOptimizer, Method, StackedTransport, quantized_gradients
-from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.quantized import _codec
 from consensus_opt.quantized._columns import BLOCK, Run
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._reference import Reference
 from tests.unit.quantized.test_codec import DTYPES, Sender, noise
-
-WITHOUT = quantized_gradients(column_scales=False)
 
 
 def whole(size: int, columns: int) -> Sender:
@@ -215,9 +211,10 @@ def regression(
 def test_adam_reaches_ddps_loss_with_inputs_of_unequal_size(
     shape: tuple[int, ...], inputs: int, largest: float
 ) -> None:
-    (ddp, _), (ours, error), (without, lost) = (
-        regression(each, shape, inputs, largest) for each in (None, quantized_gradients(), WITHOUT)
-    )
+    ddp, _ = regression(None, shape, inputs, largest)
+    ours, error = regression(quantized_gradients(), shape, inputs, largest)
+    with without_column_scales():
+        without, lost = regression(quantized_gradients(), shape, inputs, largest)
     assert ours < 1.05 * ddp
     assert without > 1.5 * ddp
     assert error < 0.2
@@ -237,35 +234,9 @@ def stepped(method: Method, state: dict[str, object] | None = None) -> tuple[Ten
 @pytest.mark.filterwarnings("error")
 def test_residuals_from_a_run_without_column_scales_go_on_with_them() -> None:
     own, reference = unequal(3 * 640, BLOCK).view(3, 10, BLOCK).unbind(), Reference(640, 3, 4)
-    mean, state = stepped(WITHOUT)
+    with without_column_scales():
+        mean, state = stepped(quantized_gradients())
     assert torch.equal(mean, reference.mean(own))
     scaled = Reference(640, 3, 4, BLOCK)
     scaled._residuals, scaled._of_mean = reference._residuals, reference._of_mean
     assert torch.equal(stepped(quantized_gradients(), state)[0], scaled.mean(own))
-
-
-def test_the_option_is_on_for_4_bits_unless_it_is_turned_off() -> None:
-    assert quantized_gradients() == quantized_gradients(column_scales=True) != WITHOUT
-    assert quantized_gradients() == Method(gradient_bits=4)
-    eight = quantized_gradients(8)
-    assert eight == quantized_gradients(8, column_scales=False) == Method(gradient_bits=8)
-    assert eight == replace(quantized_gradients(), gradient_bits=8)
-    assert replace(WITHOUT) == WITHOUT
-    assert method_from_json({"method": "quantized_gradients", "column_scales": "false"}) == WITHOUT
-
-
-def test_a_method_that_was_pickled_without_the_option_keeps_its_numbers() -> None:
-    for bits, expected in (4, WITHOUT), (8, quantized_gradients(8)):
-        method = quantized_gradients(bits)
-        assert pickle.loads(pickle.dumps(method)) == method
-        del vars(method)["column_scales"]
-        assert pickle.loads(pickle.dumps(method)) == expected
-
-
-def test_a_wrong_option_says_what_to_write() -> None:
-    with pytest.raises(ValueError, match=r"gradients in 2 or 4 bits take, and bits is 8; leave it"):
-        quantized_gradients(8, column_scales=True)
-    with pytest.raises(TypeError, match=r"column_scales is 'no'; it must be True or False; write"):
-        quantized_gradients(column_scales="no")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match=r'"column_scales": true.*4 bits.*write "bits": 4'):
-        method_from_json({"method": "quantized_gradients", "bits": 8, "column_scales": True})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-from consensus_opt import quantized_gradients
 from consensus_opt.quantized._codec import BLOCK
 from consensus_opt.quantized._columns import Run
 from consensus_opt.quantized._reference import Reference
@@ -65,9 +64,3 @@ def test_only_a_block_with_inf_or_nan_is_decoded_as_nan(dtype: torch.dtype) -> N
     assert sent[:3].isnan().all()
     assert sent[3].isfinite().all()
     assert sender.residual.isfinite().all()
-
-
-def test_column_scales_are_on_unless_they_are_turned_off() -> None:
-    default = quantized_gradients(2)
-    assert default == quantized_gradients(2, column_scales=True)
-    assert default != quantized_gradients(2, column_scales=False)

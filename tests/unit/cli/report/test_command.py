@@ -42,29 +42,15 @@ def test_the_report_of_a_run_with_a_straggler(capsys: pytest.CaptureFixture[str]
     assert Path("report.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_params_give_older_records_the_bytes_of_ddp(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["report", OLD, "--params", "1k", "--workers", "4", "-o", "new/old.svg"]) == 0
-    assert "72 kB, 50% of the 144 kB" in capsys.readouterr().out  # a round in every other step
+def test_older_records_get_a_report_and_a_picture(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["report", OLD, "-o", "new/old.svg"]) == 0
+    assert "sent 72 kB." in capsys.readouterr().out
     assert "<svg" in Path("new/old.svg").read_text()
-    assert main(["report", OLD, "--params", "1k"]) == 0
-    assert "2 workers of one rank: the records show no more" in " ".join(
-        capsys.readouterr().out.split()
-    )
 
 
-@pytest.mark.parametrize(
-    ("options", "error"),
-    [
-        ("--out rounds.jsonl", "it must end in .png, .svg or .pdf"),
-        ("--workers 4", "add --params"),
-        ("--params many", "write 25.6M"),
-    ],
-)
-def test_a_wrong_option_is_refused(
-    options: str, error: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(["report", OLD, *options.split()]) == 2
-    assert error in capsys.readouterr().err
+def test_a_wrong_picture_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["report", OLD, "--out", "rounds.jsonl"]) == 2
+    assert "it must end in .png, .svg or .pdf" in capsys.readouterr().err
 
 
 def test_the_sentences_come_before_an_unwritable_picture(

@@ -1,6 +1,6 @@
 """Moves loaded residuals between the ranks, if they were saved for another cut of their gradients.
 
-Release 0.5.0 cut no gradient into a grid, and neither does a job without column scales.
+Releases up to 0.5.0 cut no gradient into a grid, and neither did ``column_scales=False``.
 
 A rank may load alone, so a load cannot communicate. Instead the ranks vote when they first exchange
 a gradient, and move its residuals if all have loaded such a state. A rank that has not knows the
@@ -17,7 +17,8 @@ from torch import Tensor
 
 from consensus_opt._log import warn
 from consensus_opt.quantized._columns import BLOCK, Run
-from consensus_opt.quantized._layout import Layout, Recut
+from consensus_opt.quantized._layout import Layout
+from consensus_opt.quantized._partition import Partition
 from consensus_opt.quantized._residuals import ErrorFeedback
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
@@ -43,10 +44,11 @@ class Resharding:
         across: Transport,
     ) -> Pending:
         """Prepare the residuals of a bucket, and return what is left of the vote; collective."""
-        new = [each for each in layout.recuts if each.used.name not in self._exchanged]
-        self._exchanged.update(each.used.name for each in new)
+        in_grids = [each for each in layout.partitions if each.grid is not None]
+        new = [each for each in in_grids if each.name not in self._exchanged]
+        self._exchanged.update(each.name for each in new)
         vote: Pending = Done()
-        if any(each.other.residual_name in self.loaded for each in new):
+        if any(_without_grid(each).residual_name in self.loaded for each in new):
             is_agreed = _vote_to_move(inside, across)
             if is_agreed:
                 for each in new:
@@ -54,14 +56,18 @@ class Resharding:
         elif new:
             vote = _start_veto(inside, across)
         if self.loaded:
-            _drop_unmoved(layout, residuals)
+            _drop_unmoved(in_grids, residuals)
         return vote
 
 
-def _drop_unmoved(layout: Layout, residuals: ErrorFeedback) -> None:
-    for each in layout.recuts:
-        residuals.means.take(each.other.residual_name)
-        dropped = residuals.sent.take(each.other.residual_name)
+def _without_grid(partition: Partition) -> Partition:
+    return partition._replace(grid=None)
+
+
+def _drop_unmoved(in_grids: list[Partition], residuals: ErrorFeedback) -> None:
+    for each in map(_without_grid, in_grids):
+        residuals.means.take(each.residual_name)
+        dropped = residuals.sent.take(each.residual_name)
         if dropped:
             warn(
                 "some loaded residuals of quantized gradients now belong to other ranks, and start "
@@ -97,9 +103,9 @@ def _start_gather(across: Transport, own: Tensor, rows: Tensor) -> Pending:
     return across.start_all_to_all(sends, rows.view(torch.uint8).unbind())
 
 
-def _move(recut: Recut, residuals: ErrorFeedback, inside: Transport, across: Transport) -> None:
+def _move(used: Partition, residuals: ErrorFeedback, inside: Transport, across: Transport) -> None:
     """Gather the residuals of one gradient on the host, and keep those of this rank's new runs."""
-    used, other = recut
+    other = _without_grid(used)
     before = [other.runs(rank) for rank in range(inside.size)]
     held = before[inside.rank]
     wanted = used.runs(inside.rank)

@@ -1,0 +1,15 @@
+"""The ablation of column scales, for which the package has no option."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from unittest.mock import patch
+
+from consensus_opt.quantized import _layout
+
+WITHOUT_COLUMNS = "4 bits without column scales"
+
+
+def without_column_scales() -> AbstractContextManager[object]:
+    """Let the buckets that are first sent in this block have no column scales."""
+    return patch.object(_layout, "has_column_scales", return_value=False)

@@ -1,0 +1,65 @@
+"""Finds the classes and functions that stored pickles name at paths which no longer exist.
+
+Users call ``torch.load`` themselves. It imports ``consensus_opt`` before any module in it, and that
+calls :func:`install`. A class that users may have pickled gets a row here when it moves.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from functools import partial
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_DDP_HOOK = "backends._ddp_hook:run"
+_BUCKET_HOOK = "quantized._ddp:BucketHook"
+MOVED = {
+    # Up to 0.2.0.
+    "integrations.horovod_engine": {"HorovodEngine": "integrations.horovod._engine:HorovodEngine"},
+    "methods.recipes": {"Method": "methods.method:Method"},
+    "optimizer.batch_norm": {"Recompute": "optimizer.mean_model.batch_norm:Recompute"},
+    "optimizer.sharpness": {"Sharpness": "sharpness:Sharpness"},
+    "rounds.telemetry": {
+        name: f"rounds.monitoring.telemetry:{name}"
+        for name in ("JsonLines", "RoundRecord", "TensorBoard")
+    },
+    # A DistributedDataParallel of 0.4.0 to 0.6.0 names its communication hook.
+    "backends.ddp": {"_average_in_worker": _DDP_HOOK},
+    "backends.quantized": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
+    "quantized._ddp": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
+}
+"""For each old module below ``consensus_opt``, where its names are today."""
+_OLD_MODULES = {f"consensus_opt.{module}": names for module, names in MOVED.items()}
+
+
+def _find(module: str, name: str) -> object:
+    if name not in _OLD_MODULES[module]:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return pkgutil.resolve_name(f"consensus_opt.{_OLD_MODULES[module][name]}")
+
+
+def _add_old_names(module: ModuleType) -> None:
+    vars(module)["__getattr__"] = partial(_find, module.__name__)
+
+
+class _OldModules:
+    """Finds and loads an old module that has no file any more."""
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        loader: Any = self
+        return ModuleSpec(name, loader) if name in _OLD_MODULES else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python make an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        _add_old_names(module)
+
+
+def install() -> None:
+    """Serve the old paths. Call it after the package has imported those that still exist."""
+    sys.meta_path.append(_OldModules())
+    for name in _OLD_MODULES.keys() & sys.modules.keys():
+        _add_old_names(sys.modules[name])
