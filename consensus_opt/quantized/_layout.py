@@ -94,7 +94,12 @@ class Layout:
     """
 
     def __init__(
-        self, gradients: tuple[Gradient, ...], bits: int, place: Place, device: torch.device
+        self,
+        gradients: tuple[Gradient, ...],
+        bits: int,
+        _: bool,
+        place: Place,
+        device: torch.device,
     ) -> None:
         self.gradients = gradients
         self.device = device

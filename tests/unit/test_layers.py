@@ -31,6 +31,7 @@ LAYERS = (
     "_advice",
     "_log",
     "patching",
+    "deprecation",
 )
 """From the top down."""
 BESIDE = "migrations"
