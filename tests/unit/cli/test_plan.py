@@ -552,7 +552,7 @@ def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(
     assert f"\n{verdict}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("given", ["--nodes 1000000", "-n 16385", "--nodes 2 --gpus 1025"])
+@pytest.mark.parametrize("given", ["--nodes 1000000", "--nodes 16385", "--nodes 2 --gpus 1025"])
 def test_a_cluster_beyond_the_limit_is_refused(
     given: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
