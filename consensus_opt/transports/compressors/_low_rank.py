@@ -23,7 +23,7 @@ Sources: Vogels et al., "PowerSGD", NeurIPS 2019, and "PowerGossip", arXiv 2008.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain, zip_longest
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -193,9 +193,8 @@ class _Round:
         return used
 
     def exchange(self) -> Iterator[Pending]:
-        """Start each phase of both messages before waiting for either."""
-        for phase in zip_longest(*(each.exchange() for each in self.signs)):
-            yield from (pending for pending in phase if pending is not None)
+        """Send one message: over NCCL, the script's own calls would wait behind a second one."""
+        return OneBit.exchange_as_one(self.signs)
 
     def apply(self, model: _Model, strength: float, gate: Tensor | None) -> Tensor:
         """Move the reference and the parameters, and return the mean factors in int8."""

@@ -176,8 +176,15 @@ class OneBit(ModelCompressor):
 
     def exchange(self) -> Iterator[Pending]:
         for transfer in self._transfers:
-            yield from transfer.start()
+            yield from Transfer.start(transfer)
         yield from (transfer.last for transfer in self._due())
+
+    @staticmethod
+    def exchange_as_one(compressors: Sequence[OneBit]) -> Iterator[Pending]:
+        """Exchange the current rounds of several compressors in one message."""
+        transfers = [transfer for each in compressors for transfer in each._transfers]
+        yield from Transfer.start(*transfers)
+        yield from (transfer.last for transfer in transfers)
 
     def gather_with_gate(
         self, transport: Transport, x: Buckets, gate: Tensor | None

@@ -10,6 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,11 +20,19 @@ from consensus_opt.transports.compressors.operations import MeanFactors, Operati
 from consensus_opt.transports.compressors.plain import Part, all_to_all, post
 from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
 from consensus_opt.transports.gates import all_open
-from consensus_opt.transports.transport import Done, Pending, Transport
+from consensus_opt.transports.transport import Done, Pending, Then, Transport
 
 _ALIGNMENT = 16
 """NCCL is slow with messages that are not aligned to this many bytes."""
 _ALIGNED_ROWS = _ALIGNMENT // math.gcd(_ALIGNMENT, BLOCK_BYTES)
+
+
+class _Phase(NamedTuple):
+    """The bytes that a rank sends in one message, and where those of its peers arrive."""
+
+    sent: Tensor
+    received: Sequence[Tensor]
+    is_last: bool
 
 
 class Transfer(ABC):
@@ -66,11 +75,41 @@ class Transfer(ABC):
     def tensors(self) -> list[Tensor]:
         return [self._state, *self._whole, *self._shards.own, *self.operations.tensors()]
 
-    def start(self) -> Iterator[Pending]:
-        """Start all operations, unless an earlier round has; wait for all but the last."""
-        if not self._is_started:
-            self._is_started = True
-            yield from self._send(*self._shards.own)
+    @staticmethod
+    def start(*transfers: Transfer) -> Iterator[Pending]:
+        """Start all phases, unless an earlier round has; wait for all but the last.
+
+        Several transfers, which have to be of one kind, share the message of each phase.
+        """
+        new = [each for each in transfers if not each._is_started]
+        for each in new:
+            each._is_started = True
+        for phases in zip(*(each._phases(*each._shards.own) for each in new), strict=True):
+            pending = new[0]._post(phases[0]) if len(new) == 1 else new[0]._post_as_one(phases)
+            if not phases[0].is_last:
+                yield pending
+                continue
+            last = new[0]._transport.levels()[-1].leave_running(pending)
+            for each in new:
+                each.last = last
+
+    def _post_as_one(self, phases: Sequence[_Phase]) -> Pending:
+        """Send these phases side by side in one message, and hand out what arrives."""
+        sizes = [each.sent.shape[-1] for each in phases]
+        padded = -(-sum(sizes) // _ALIGNMENT) * _ALIGNMENT
+        first = phases[0]
+        sent, *received = (
+            each.new_empty(*each.shape[:-1], padded)[..., : sum(sizes)]
+            for each in (first.sent, *first.received)
+        )
+        torch._foreach_copy_(sent.split_with_sizes(sizes, -1), [each.sent for each in phases])
+
+        def hand_out() -> None:
+            for number, joined in enumerate(received):
+                targets = [each.received[number] for each in phases]
+                torch._foreach_copy_(targets, joined.split_with_sizes(sizes, -1))
+
+        return Then(self._post(_Phase(sent, received, first.is_last)), hand_out)
 
     def gather_in_node(self, gate: Tensor | None) -> Tensor | None:
         """Complete the message and what has arrived on all ranks of this worker; return their gate.
@@ -90,16 +129,17 @@ class Transfer(ABC):
         rows = -(-rows // _ALIGNED_ROWS) * _ALIGNED_ROWS
         return self.message.new_empty(*self._transport.batch, senders, rows, BLOCK_BYTES)
 
-    def _leave_running(self, pending: Pending) -> None:
-        self.last = self._transport.levels()[-1].leave_running(pending)
-
     @abstractmethod
     def _allocate(self) -> Sequence[Tensor]:
         """Make ``_received``; return it as tensors of which each rank receives one shard."""
 
     @abstractmethod
-    def _send(self, own: Tensor, *results: Tensor) -> Iterator[Pending]:
-        """Start the operations, given this rank's shards of the message and of those tensors."""
+    def _phases(self, own: Tensor, *results: Tensor) -> Iterator[_Phase]:
+        """Yield each phase once the one before has arrived, given this rank's shards."""
+
+    @abstractmethod
+    def _post(self, phase: _Phase) -> Pending:
+        """Start the message of a phase."""
 
     @abstractmethod
     def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
@@ -124,18 +164,21 @@ class Swap(Transfer):
         self._received = self._padded(len(self._peers), rows).narrow(-2, 0, rows)
         return self._received.unbind(-3)
 
-    def _send(self, own: Tensor, *results: Tensor) -> Iterator[Pending]:
+    def _phases(self, own: Tensor, *results: Tensor) -> Iterator[_Phase]:
+        yield _Phase(own, results, is_last=True)
+
+    def _post(self, phase: _Phase) -> Pending:
         across = self._transport.levels()[-1]
-        incoming = list(zip(self._peers, results, strict=True))
+        own = phase.sent
+        incoming = list(zip(self._peers, phase.received, strict=True))
         if across.batch:
             for peers, result in incoming:
                 result.copy_(own[[peer for peer, _ in peers]])
                 across.bytes_sent += own.shape[-1] * sum(weight != 0 for _, weight in peers)
-        else:
-            sends = [(peer, own) for peer in self._sends(across.rank)]
-            receives = [(peers[0][0], result) for peers, result in incoming]
-            self._leave_running(post(across, sends, receives))
-        return iter(())
+            return Done()
+        sends = [(peer, own) for peer in self._sends(across.rank)]
+        receives = [(peers[0][0], result) for peers, result in incoming]
+        return post(across, sends, receives)
 
     def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
         received = self._received if self._peers else self.message.unsqueeze(-3)
@@ -180,7 +223,7 @@ class ShardedMean(Transfer):
     def tensors(self) -> list[Tensor]:
         return [*super().tensors(), self._residual]
 
-    def _send(self, own: Tensor, *results: Tensor) -> Iterator[Pending]:
+    def _phases(self, own: Tensor, *results: Tensor) -> Iterator[_Phase]:
         *inside, across = self._transport.levels()
         first = inside[0].rank * across.size if inside else 0
         rows = self._received.shape[-2]
@@ -188,14 +231,17 @@ class ShardedMean(Transfer):
         sent = self._padded(across.size, rows).narrow(-2, 0, rows)
         sent.copy_(by_owner.narrow(-3, first, across.size))
         received = self._padded(across.size, rows).narrow(-2, 0, rows)
-        yield all_to_all(across, sent.flatten(-2), received.flatten(-2))
+        yield _Phase(sent.flatten(-2), [received.flatten(-2)], is_last=False)
         owner = slice(None) if across.batch else first + across.rank
         mean = own.new_empty(*across.batch, rows, BLOCK_BYTES)
         gain = self.part.mean_gain
         self.operations.average(owner, received, self._state, gain, mean, self._residual)
         result = results[0].view(*across.batch, across.size, -1)[..., : rows * BLOCK_BYTES]
         means = mean.view(*across.batch, 1, -1).expand_as(result)
-        self._leave_running(all_to_all(across, means, result))
+        yield _Phase(means, [result], is_last=True)
+
+    def _post(self, phase: _Phase) -> Pending:
+        return all_to_all(self._transport.levels()[-1], phase.sent, *phase.received)
 
     def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
         self.operations.keep(self._residual, self._state)
