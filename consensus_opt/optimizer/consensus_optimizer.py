@@ -287,6 +287,8 @@ class ConsensusOptimizer(MethodChanges):
         self._keeper.after_update(step)
         if self._keeper.context.method.auto is not None:
             self._tune()
+        if self._keeper.context.timer.is_exposure_due:
+            self._keeper.expose()
         return loss
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

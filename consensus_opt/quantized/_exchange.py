@@ -57,6 +57,7 @@ class Exchange:
         sums: Set it to a list to measure the quantization error. Each bucket then appends a tensor
             with the squared norms of its error and of its gradients. None measures nothing.
         timing: Returns a context manager that times how long a device waits.
+        holds_buckets: Whether buckets leave the node only once one of them is waited for.
         checker: Sets up the check that the workers are identical, which is off at first.
         sketch: If set, it gets this rank's own gradients before they are averaged.
     """
@@ -71,6 +72,7 @@ class Exchange:
         self.wait_seconds = 0.0
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+        self.holds_buckets = False
         self.checker = Checker()
         self.sketch: GradientSketch | None = None
         self._captured: dict[str, Messages] = {}
@@ -169,11 +171,15 @@ class Exchange:
                 vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
         send = partial(bucket.send, reduced, stages.outgoing)
         receive = partial(bucket.receive, stages.second)
+        start = partial(stages.start, send, receive, flat.device)
+        if self._suits_ring(flat, stages.first):
+            start = partial(stages.first.start_mean, flat, flat)
         with self._failing_together():
-            if self._suits_ring(flat, stages.first):
-                pending = stages.first.start_mean(flat, flat)
+            if self.holds_buckets and not is_capturing(flat.device):
+                pending = stages.hold(start, flat.device)
             else:
-                pending = stages.start(send, receive, flat.device)
+                stages.release()
+                pending = start()
         return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
 
     def _suits_ring(self, flat: Tensor, across: PointToPoint) -> bool:
@@ -243,6 +249,7 @@ class Exchange:
             return stages.first.start_gather(own, rows)
         sends = [own.view(torch.uint8)] * len(rows)
         send = partial(stages.outgoing.start_all_to_all, sends, rows.view(torch.uint8).unbind())
+        stages.release()
         return stages.start(send, lambda sent: sent, own.device)
 
     @contextmanager

@@ -290,6 +290,10 @@ class GradientSteps(Keeper):
             note = partial(self.trust_ratio.note_gradients, context.transport.batch)
             sample_gradients(step, note)
 
+    def expose(self) -> None:
+        self.context.timer.note_exposure()
+        self.exchange.holds_buckets = True
+
     def _end_start(self) -> None:
         """Undo the broadcast outside of DDP, if no constructor has told what lies there."""
         if (watch := self.route.watch) is not None:
@@ -321,6 +325,7 @@ class GradientSteps(Keeper):
         """Count the step, and record what its backward passes have sent."""
         if self.trust_ratio is not None and self.trust_ratio.is_found is None:
             self.trust_ratio.judge(rate=1.0)
+        self.exchange.holds_buckets = False
         self._mark_moved()
         self.skip_step()
         self.exchange.checker.step = self.state.clock + 1

@@ -230,6 +230,10 @@ class Flight:
         if self._sends is not None:
             self._sends.store()
 
+    def wait_for_arrival(self) -> None:
+        """Let the training wait for the messages in the background; ``wait`` raises any error."""
+        self._pipeline.wait_for_arrival()
+
     @property
     def waited(self) -> float:
         """Seconds that the host has blocked on this round in the background."""

@@ -95,6 +95,13 @@ class Keeper(ABC):
         """Do what follows that update."""
 
     @abstractmethod
+    def expose(self) -> None:
+        """Keep the coming step from overlapping its messages, so that its waits can be timed.
+
+        No result changes. With identical workers, call it on all ranks after the same step.
+        """
+
+    @abstractmethod
     def answer(self) -> Call:
         """Shadow the other ranks' next handshake, on a rank without data; return their call."""
 
@@ -154,6 +161,8 @@ class Keeper(ABC):
         """
         old.context.transport.agreed = None
         old.context.latest_mean.reset(old.state.clock)
+        old.context.timer.computation = None
+        old.context.timer.is_exposure_due = False
         own = self.context
         own.diagnostics.rescaled = old.context.diagnostics.rescaled
         self.context = replace(

@@ -34,6 +34,7 @@ from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import State
+from consensus_opt.rounds.step_timer import Computation
 from consensus_opt.rounds.streaming import ahead, feedback
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
@@ -169,6 +170,8 @@ class Rounds(RoundKeeper):
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(self.state.moved).x.rows)
         context.latest_mean.reset(self.state.clock)
+        if context.times_link and method.follows_link:
+            context.timer.computation = Computation()
         if (method.keeps or context.latest_mean.is_wanted) and context.has_rounds:
             x = context.participants(self.state.moved).x
             x.load()
@@ -224,6 +227,7 @@ class Rounds(RoundKeeper):
             self.monitor.report(self.context, self.state, flight)
         elif context.method.overlap and not flight.plan.part.is_awaited:
             context.timer.start(clock, x.device)
+            context.timer.plan_exposure(self.state.rounds)
         return Call.STEP
 
     def _launch(
@@ -270,6 +274,13 @@ class Rounds(RoundKeeper):
             context.timer.start(max(self.state.clock, flight.plan.clock), parameters.device)
 
     # ------------------------------------------------------------------ a round in flight
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def expose(self) -> None:
+        self.context.timer.note_exposure()
+        if self._flight is not None:
+            with self.context.timer.waiting(self._flight.write_back.x.device):
+                self._flight.wait_for_arrival()
 
     def apply_flight(self, before_step: bool = False) -> None:
         timer = self.context.timer

@@ -1,109 +1,35 @@
-"""Times a rank's own steps, without waiting: that shows stragglers, and steers ``by_time``."""
+"""Times a rank's steps and its waits for messages, on the clock of the device that trains.
+
+On a GPU it uses events, and reads them once the GPU has passed them, so the host never waits.
+
+A step may also wait for a message outside of this package: in the script's ``synchronize()``, or in
+a collective call that queues behind the message. No event tells such a wait from computation. So
+some steps are *exposed*: they do not overlap their messages with the script's work, and then all
+waiting happens here. See ``Keeper.expose``.
+"""
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 
 from consensus_opt.transports.tensors import is_capturing
 
-
-class _Start(NamedTuple):
-    """The beginning of an interval."""
-
-    moment: Any  # a CUDA event, or the host's time
-    clock: int
-    device: torch.device
-
-
-class _Interval(NamedTuple):
-    """The time between two CUDA events."""
-
-    begun: Any
-    ended: Any
-    steps: int = 1
-
-    def seconds(self) -> float:
-        return float(self.begun.elapsed_time(self.ended) / 1000)
-
-
-class StepTimer:
-    """Times the steps of a rank, and its waits for communication.
-
-    On a GPU it uses events, which are read a round later, so that the host does not wait.
-    An event is dropped when it has been read, so only those that the GPU has yet to reach are kept.
-
-    Attributes:
-        given: The seconds that a loop by time has measured itself; None outside of such a loop.
-        of_workers: Seconds per step of each worker, from the last headers.
-    """
-
-    def __init__(self) -> None:
-        self.given: float | None = None
-        self.of_workers: dict[int, float] = {}
-        self._started: _Start | None = None
-        self._intervals: deque[_Interval] = deque()
-        self._waits: deque[_Interval] = deque()
-        self._seconds = 0.0
-        self._waited = 0.0
-
-    @property
-    def seconds(self) -> float:
-        """Seconds per step in the last interval that is complete; 0 if there is none."""
-        return self._seconds if self.given is None else self.given
-
-    def start(self, clock: int, device: torch.device) -> None:
-        """Begin an interval in which this rank only computes."""
-        self._started = _Start(now(device), clock, device)
-
-    def stop(self, clock: int) -> None:
-        """End that interval, if there is one."""
-        if self._started is None:
-            return
-        begun, first, device = self._started
-        self._started = None
-        ended = now(device)
-        steps = max(1, clock - first)
-        if device.type != "cuda":
-            self._seconds = (ended - begun) / steps
-            return
-        while self._intervals and self._intervals[0].ended.query():
-            interval = self._intervals.popleft()
-            self._seconds = interval.seconds() / interval.steps
-        self._intervals.append(_Interval(begun, ended, steps))
-
-    @contextmanager
-    def waiting(self, device: torch.device) -> Iterator[None]:
-        """Time how long a GPU stands still for what the block waits for."""
-        is_timed = device.type == "cuda" and not is_capturing(device)  # no graph can be timed
-        begun = now(device) if is_timed else None
-        yield
-        if is_timed:
-            self._read_waits()
-            self._waits.append(_Interval(begun, now(device)))
-
-    def take_idle_seconds(self, device: torch.device, host_wait: float) -> float:
-        """Return the time lost to waiting, given the seconds for which the host has blocked.
-
-        A GPU may compute while the host waits, so there only the device's own waits count.
-        """
-        return self.take_device_wait() if device.type == "cuda" else host_wait
-
-    def take_device_wait(self) -> float:
-        """Return the seconds of those waits that have ended since the last call."""
-        self._read_waits()
-        seconds = self._waited
-        self._waited = 0.0
-        return seconds
-
-    def _read_waits(self) -> None:
-        while self._waits and self._waits[0].ended.query():
-            self._waited += self._waits.popleft().seconds()
+_EXPOSED_LAPS, _OTHER_LAPS = 3, 5
+"""Medians of so many laps ignore a compilation or an evaluation."""
+_NOTICEABLE = 1.25
+"""Set: steps that differ from the exposed ones by this factor have changed, or hide a wait."""
+_OFTEN, _RARELY = 16, 128
+"""Set: one in so many rounds is exposed while steps differ like that, and otherwise."""
 
 
 def now(device: torch.device) -> Any:
@@ -113,3 +39,244 @@ def now(device: torch.device) -> Any:
     event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
     event.record(torch.cuda.current_stream(device))  # the current device may be another one
     return event
+
+
+class _Span(NamedTuple):
+    """The time between two results of :func:`now`."""
+
+    begun: Any
+    ended: Any
+
+    def is_over(self) -> bool:
+        return isinstance(self.ended, float) or bool(self.ended.query())
+
+    def seconds(self) -> float:
+        if isinstance(self.ended, float):
+            return float(self.ended - self.begun)
+        return float(self.begun.elapsed_time(self.ended) / 1000)
+
+
+class _Waits:
+    """A sum of spans, which keeps only the events that the GPU has yet to reach."""
+
+    def __init__(self) -> None:
+        self.unread: deque[_Span] = deque()
+        self.seconds = 0.0
+
+    def add(self, span: _Span) -> None:
+        self.read()
+        self.unread.append(span)
+
+    def read(self) -> bool:
+        """Add up the spans that are over, and tell whether all are."""
+        while self.unread and self.unread[0].is_over():
+            self.seconds += self.unread.popleft().seconds()
+        return not self.unread
+
+
+class Lap(NamedTuple):
+    """The time of one or more steps.
+
+    Attributes:
+        clock: The clock at its end.
+        steps: The number of its steps.
+        seconds: How long they took together.
+        waited: The part of that in which this package waited for messages, of any optimizer.
+        is_exposed: Whether no wait can have surfaced anywhere else.
+    """
+
+    clock: int
+    steps: int
+    seconds: float
+    waited: float = 0.0
+    is_exposed: bool = False
+
+    @property
+    def computed(self) -> float:
+        """The rest of the time, which is only a bound on the computation unless ``is_exposed``."""
+        return max(0.0, self.seconds - self.waited)
+
+
+@dataclass
+class _Running:
+    """A lap that has begun."""
+
+    begun: Any
+    clock: int
+    device: torch.device
+    waits: _Waits = field(default_factory=_Waits)
+    is_exposed: bool = False
+
+
+class Stopwatch:
+    """Times laps of steps. While one runs, it learns of every wait in this process.
+
+    Args:
+        is_of_job: Whether its laps are the steps of the whole job, which any optimizer exposes.
+    """
+
+    def __init__(self, is_of_job: bool = True) -> None:
+        self.is_of_job = is_of_job
+        self.running: _Running | None = None
+        self._ended: deque[tuple[_Running, _Span, int]] = deque()
+        with _LOCK:
+            _STOPWATCHES.add(self)
+
+    def start(self, clock: int, device: torch.device) -> None:
+        """Begin a lap, and drop the one that is running."""
+        self.running = _Running(now(device), clock, device)
+
+    def stop(self, clock: int) -> None:
+        """End the running lap, if there is one."""
+        lap = self.running
+        self.running = None
+        if lap is not None:
+            self._ended.append((lap, _Span(lap.begun, now(lap.device)), clock))
+
+    def lap(self, clock: int, device: torch.device) -> None:
+        """End the running lap, if there is one, and begin the next."""
+        self.stop(clock)
+        self.start(clock, device)
+
+    def take(self) -> list[Lap]:
+        """Return the laps that the device has finished since the last call; it never blocks."""
+        laps = []
+        while self._ended:
+            lap, span, clock = self._ended[0]
+            if not (span.is_over() and lap.waits.read()):
+                break
+            self._ended.popleft()
+            steps = max(1, clock - lap.clock)
+            laps.append(Lap(clock, steps, span.seconds(), lap.waits.seconds, lap.is_exposed))
+        return laps
+
+
+_STOPWATCHES: WeakSet[Stopwatch] = WeakSet()
+_LOCK = threading.Lock()
+
+
+def _running_laps() -> dict[Stopwatch, _Running]:
+    with _LOCK:
+        return {each: lap for each in _STOPWATCHES if (lap := each.running) is not None}
+
+
+class Computation:
+    """Tells a step's computation from the waits that hide in it, by the latest exposed steps."""
+
+    def __init__(self) -> None:
+        self._exposures = 0
+        self._exposed: deque[Lap] = deque(maxlen=_EXPOSED_LAPS)
+        self._others: deque[Lap] = deque(maxlen=_OTHER_LAPS)
+
+    def add(self, lap: Lap) -> float:
+        """Learn from a lap, and return the seconds of it that were computation at most."""
+        (self._exposed if lap.is_exposed else self._others).append(lap)
+        if not self._exposed:
+            return lap.computed
+        return min(lap.computed, lap.steps * _typical_step(self._exposed))
+
+    @property
+    def hidden_wait(self) -> float:
+        """The seconds that a typical step waits elsewhere, if that stands out from the noise."""
+        if not self._has_changed():
+            return 0.0
+        excess = _typical_step(self._others) - _typical_step(self._exposed)
+        messages = self._exposed[-1].waited / self._exposed[-1].steps
+        return max(0.0, min(excess, messages))
+
+    def _has_changed(self) -> bool:
+        if not self._exposed or len(self._others) < _OTHER_LAPS:
+            return False
+        shorter, longer = sorted(map(_typical_step, (self._exposed, self._others)))
+        return longer > _NOTICEABLE * shorter
+
+    def exposes(self, number: int) -> bool:
+        """Tell whether the round of this number is to be exposed, and count it if so.
+
+        Each rank decides by its own times. An exposed round delays them all, so they choose
+        among the same few.
+        """
+        interval = _OFTEN if self._has_changed() else _RARELY
+        is_due = self._exposures < _EXPOSED_LAPS or number % interval == 0
+        self._exposures += is_due
+        return is_due
+
+
+def _typical_step(laps: deque[Lap]) -> float:
+    return median_low(lap.computed / lap.steps for lap in laps)
+
+
+class StepTimer:
+    """Times an optimizer's steps between its rounds, and its waits for the log.
+
+    Attributes:
+        given: The seconds that a loop by time has measured itself; None outside of such a loop.
+        of_workers: Seconds per step of each worker, from the last headers.
+        computation: Takes hidden waits out of the steps, if a budget depends on them.
+        is_exposure_due: Whether that needs the coming step to be exposed.
+    """
+
+    def __init__(self) -> None:
+        self.given: float | None = None
+        self.of_workers: dict[int, float] = {}
+        self.computation: Computation | None = None
+        self.is_exposure_due = False
+        self._stopwatch = Stopwatch(is_of_job=False)
+        self._seconds = 0.0
+        self._device_waits = _Waits()
+        self._hidden_waits = 0.0
+
+    @property
+    def seconds(self) -> float:
+        """Seconds that a step computed in the last lap that is complete; 0 if there is none."""
+        return self._seconds if self.given is None else self.given
+
+    def start(self, clock: int, device: torch.device) -> None:
+        """Begin a lap in which this optimizer does no work on rounds."""
+        self._stopwatch.start(clock, device)
+
+    def stop(self, clock: int) -> None:
+        """End that lap, if there is one."""
+        self._stopwatch.stop(clock)
+        for lap in self._stopwatch.take():
+            computed = lap.computed
+            if self.computation is not None:
+                computed = self.computation.add(lap)
+                if not lap.is_exposed:
+                    self._hidden_waits += self.computation.hidden_wait * lap.steps
+            self._seconds = computed / lap.steps
+
+    def plan_exposure(self, number: int) -> None:
+        """Decide whether to expose the round of this number, which has just been launched."""
+        self.is_exposure_due = self.computation is not None and self.computation.exposes(number)
+
+    def note_exposure(self) -> None:
+        """Take note that the running laps do not overlap messages with the script's work."""
+        self.is_exposure_due = False
+        for stopwatch, lap in _running_laps().items():
+            lap.is_exposed |= stopwatch.is_of_job or stopwatch is self._stopwatch
+
+    @contextmanager
+    def waiting(self, device: torch.device) -> Iterator[None]:
+        """Time how long the training stands still for the messages that the block waits for."""
+        sums = [(lap.device, lap.waits) for lap in _running_laps().values()]
+        if device.type == "cuda":
+            sums.append((device, self._device_waits))
+        devices = {each for each, _ in sums if not is_capturing(each)}  # no graph can be timed
+        begun = {each: now(each) for each in devices}
+        yield
+        spans = {each: _Span(begun[each], now(each)) for each in devices}
+        for each, waits in sums:
+            if each in spans:
+                waits.add(spans[each])
+
+    def take_idle_seconds(self, device: torch.device, host_wait: float) -> float:
+        """Return the time lost to waiting since the last call, given how long the host has blocked.
+
+        A GPU may compute while the host waits, so there only the device's own waits count.
+        """
+        self._device_waits.read()
+        seen = self._device_waits.seconds if device.type == "cuda" else host_wait
+        seconds = seen + self._hidden_waits
+        self._device_waits.seconds = self._hidden_waits = 0.0
+        return seconds

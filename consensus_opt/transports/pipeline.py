@@ -139,6 +139,18 @@ class Pipeline:
             raise (error if is_in_background() else error.args[0]()) from error.__cause__
         self.waited += time.perf_counter() - begun
 
+    def wait_for_arrival(self) -> None:
+        """Wait for what moves in the background, and leave any error to :meth:`wait`.
+
+        Where all buckets are queued on a GPU, only the current stream waits.
+        """
+        begun = time.perf_counter()
+        if self._device_done is None:
+            with suppress(RuntimeError):
+                self.settle()
+        self._follow_side_stream()
+        self.waited += time.perf_counter() - begun
+
     def settle(self) -> bool:
         """Wait for the background thread and stream, which needs no call on other ranks.
 
@@ -147,11 +159,14 @@ class Pipeline:
         self._is_awaited.set()
         if self._join is not None:
             self._join()
+        self._follow_side_stream()
+        return self._is_complete
+
+    def _follow_side_stream(self) -> None:
         if self._device_done is not None:
             # An event, because the side stream may already hold another optimizer's round.
             device, event = self._device_done
             torch.cuda.current_stream(device).wait_event(event)
-        return self._is_complete
 
     @torch.no_grad()
     def _run_thread(self, device: torch.device, preamble: Preamble | None) -> None:

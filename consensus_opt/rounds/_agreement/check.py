@@ -169,7 +169,8 @@ class Check:
             if streamed and streamed.delay > 1 and not self.part.is_awaited:
                 time.sleep(_HEAD_START)
         else:
-            self._rows = across.gather(own)
+            with self._context.timer.waiting(own.device):
+                self._rows = across.gather(own)
 
     def wait(self) -> None:
         """Complete the gather, then gather the results among the ranks of this worker."""

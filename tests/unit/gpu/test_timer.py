@@ -43,9 +43,9 @@ def host_ahead(_: int) -> tuple[float, float, int]:
         with timer.waiting(DEVICE):
             gpu.run(0.25)
         gpu.host.time = max(gpu.host.time, gpu.compute_stream.time - 20)
-        kept = max(kept, len(timer._waits), len(timer._intervals))
+        kept = max(kept, len(timer._device_waits.unread), len(timer._stopwatch._ended))
     gpu.synchronize()
-    return timer.seconds, timer.take_device_wait(), kept
+    return timer.seconds, timer.take_idle_seconds(DEVICE, 0.0), kept
 
 
 def test_events_are_kept_until_the_gpu_has_reached_them_and_no_longer() -> None:
