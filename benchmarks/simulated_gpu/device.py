@@ -5,7 +5,8 @@ values. Each stream and host thread has a simulated time, and a vector clock tha
 Races include those over a freed block, and a CUDA graph can be captured. The sharing of a GPU
 between kernels is not simulated.
 
-``SimulatedGPU()`` patches torch for good: create it only in a child process.
+``SimulatedGPU()`` patches torch and ``time.perf_counter`` for good: create it only in a child
+process.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import ctypes
 import sys
 import threading
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -52,6 +54,7 @@ from consensus_opt.transports.compressors import fused, self_check
 from consensus_opt.transports.compressors.blocks import ADDRESSABLE
 from consensus_opt.transports.compressors.signs import BLOCK
 
+MEMORY_BYTES = 80 << 30
 LAUNCH_SECONDS = 1e-5
 MEMORY_SPEED = 1.5e12
 HOST_COPY_SPEED = 12e9
@@ -94,6 +97,7 @@ class SimulatedGPU:
         has_kernels: What the self-check of the fused kernels is taken to have found.
         finds_races: Whether to search for them, which takes time.
         python_seconds: What the host computes when it joins a round's thread, beside launches.
+        free_bytes: The memory that it reports as free, whatever is allocated.
     """
 
     def __init__(self) -> None:
@@ -105,6 +109,7 @@ class SimulatedGPU:
         self.has_kernels = True
         self.finds_races = True
         self.python_seconds = 0.0
+        self.free_bytes = MEMORY_BYTES
         self.graph: Graph | None = None
         self.allocator = Allocator(self)
         self._queued = set[Stream]()
@@ -129,6 +134,10 @@ class SimulatedGPU:
             "default_stream": lambda _: self.compute_stream,
             "set_stream": self.set_stream,
             "set_device": self.set_device,
+            "synchronize": lambda device=None: self.synchronize(),
+            "mem_get_info": lambda device=None: (self.free_bytes, MEMORY_BYTES),
+            "memory_reserved": lambda device=None: 0,
+            "max_memory_allocated": lambda device=None: 0,
             "is_initialized": lambda: True,
             "is_current_stream_capturing": lambda: self.current_stream().graph is not None,
             "_get_device_index": lambda *_: self.host.device_index,
@@ -149,7 +158,7 @@ class SimulatedGPU:
         vars(stages)["ThreadPoolExecutor"] = self._one_thread
         vars(channel)["ThreadPoolExecutor"] = self._one_thread
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
-        vars(link_timer)["perf_counter"] = lambda: self.host.time
+        vars(link_timer)["perf_counter"] = vars(time)["perf_counter"] = lambda: self.host.time
 
     def pause(self, seconds: float) -> None:
         """Let the host sleep or compute."""
@@ -277,7 +286,7 @@ class SimulatedGPU:
     def _one_thread(self, *_: Any) -> Any:
         """Return an executor whose tasks each begin when the one before has ended."""
         submit = partial(self._submit, thread=Timeline())
-        return SimpleNamespace(submit=submit, shutdown=lambda wait: None)
+        return SimpleNamespace(submit=submit, shutdown=self.run_threads)
 
     def _submit(self, function: Any, *arguments: Any, thread: Timeline | None = None) -> Any:
         """Start a thread in simulated time now, and in real time when any thread is joined.
