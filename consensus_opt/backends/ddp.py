@@ -19,7 +19,6 @@ from consensus_opt.backends._ddp_hook import find_hook, has_scripts_hook, hook_o
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.backends.replica_size import ReplicaSize, divide, ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.deprecation import moved
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
 Model = TypeVar("Model", bound=nn.Module)
@@ -175,11 +174,3 @@ def warn_of_parameters_outside(model: nn.Module, found: list[DDP]) -> None:
             "put DDP around the whole model, after adding adapters",
             stacklevel=2,
         )
-
-
-# A DDP that an earlier release has pickled names its hook.
-__getattr__ = moved(
-    __name__,
-    _average_in_worker="consensus_opt.backends._ddp_hook.run",
-    limit_to_worker=f"{__name__}.route_to_worker",
-)

@@ -10,7 +10,6 @@ package has what does not depend on a backend:
   or one bit. The codec for gradients is in ``quantized/``.
 """
 
-from consensus_opt.deprecation import moved
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.stacked import StackedTransport
@@ -25,4 +24,3 @@ __all__ = [
     "Transport",
     "all_reduce_bytes",
 ]
-__getattr__ = moved(__name__)
