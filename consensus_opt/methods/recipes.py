@@ -10,7 +10,6 @@ import networkx as nx
 import torch
 from typing_extensions import Unpack
 
-from consensus_opt._log import warn
 from consensus_opt.errors import integer, not_negative
 from consensus_opt.methods import _streamed, tuning
 from consensus_opt.methods._auto import MAX_GAP, Auto
@@ -336,9 +335,9 @@ def _dppf_force(
     lam: float | Schedule | None,
 ) -> Force:
     if alpha is not None and pull not in (_PULL, alpha):
-        warn(f"dppf() ignores {pull=} beside {alpha=}; leave one out", stacklevel=3)
+        raise ValueError(f"dppf() got {pull=} and {alpha=}, which mean the same; leave one out")
     if lam is not None and radius != _RADIUS:
-        warn(f"dppf() ignores {radius=} beside {lam=}; leave one out", stacklevel=3)
+        raise ValueError(f"dppf() got {radius=} and {lam=}, which both set the push; leave one out")
     pull, name = (pull, "pull") if alpha is None else (alpha, "alpha")
     final_pull = _schedule(pull, name=name)
     if lam is not None:

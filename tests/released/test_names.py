@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from consensus_opt import dppf
 from tests.support.harness import run_ranks
 
 LINES = Path(__file__).with_name("names.txt").read_text().splitlines()
@@ -80,10 +79,3 @@ def test_the_check_notices_what_would_break_a_program() -> None:
     lines = ["gone", "Every.gone", "Every(steps)", "local_sgd()", "lsgd(pull, period)"]
     lines += ["lsgd(period=5)", "dppf(period, radius)"]
     assert len(broken(0, lines)) == len(lines)
-
-
-def test_dppf_says_which_of_two_arguments_it_ignores() -> None:
-    with pytest.warns(UserWarning, match="ignores pull=0.5 beside alpha=0.2"):
-        assert dppf(pull=0.5, alpha=0.2) == dppf(alpha=0.2)
-    with pytest.warns(UserWarning, match="ignores radius=99 beside lam=0.5"):
-        assert dppf(radius=99, lam=0.5) == dppf(lam=0.5)
