@@ -84,7 +84,7 @@ def headers() -> str:
 
 def header_share(gradients: tuple[Gradient, ...], nodes: int, ranks: int) -> float:
     """Return the share of header rows in the messages of one node."""
-    codecs = Layout(gradients, 4, True, Place(nodes, 0, ranks, 0), updates.CPU).codecs
+    codecs = Layout(gradients, 4, Place(nodes, 0, ranks, 0), updates.CPU).codecs
     return 1 - sum(each.blocks for each in codecs) / sum(each.rows for each in codecs)
 
 

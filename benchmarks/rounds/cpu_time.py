@@ -89,7 +89,7 @@ def time_codecs(shapes: Shapes, turns: int) -> dict[str, float]:
     """Return the CPU seconds of each codec: as the package chooses it, and in plain operations."""
     flat, out = torch.randn(2, values(shapes))
     gradients = tuple(Gradient.of(str(i), torch.empty(each)) for i, each in enumerate(shapes))
-    chosen = Layout(gradients, 4, True, Place(2, 0, 1, 0), flat.device).codec
+    chosen = Layout(gradients, 4, Place(2, 0, 1, 0), flat.device).codec
 
     def pass_through_memory() -> None:
         out.add_(flat)

@@ -21,12 +21,11 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods.method import EXACT_BITS, Method
+from consensus_opt.migrations.residuals import Resharding
 from consensus_opt.quantized._checker import Checker
-from consensus_opt.quantized._columns import has_column_scales
 from consensus_opt.quantized._exact import ExactMessages
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
-from consensus_opt.quantized._resharding import Resharding
 from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.rounds.monitoring._data_skew import GradientSketch
@@ -48,7 +47,6 @@ class Exchange:
     All ranks must start the same buckets, and wait for them, in the same order.
 
     Attributes:
-        column_scales: Whether each column of a matrix has a scale, which 8 bits do not offer.
         bytes_sent: Payload that this process has sent to other nodes.
         plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
         is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
@@ -62,9 +60,8 @@ class Exchange:
         sketch: If set, it gets this rank's own gradients before they are averaged.
     """
 
-    def __init__(self, bits: int, column_scales: bool = True) -> None:
+    def __init__(self, bits: int) -> None:
         self.bits = bits
-        self.column_scales = column_scales and has_column_scales(bits)
         self.bytes_sent = 0
         self.plain_bytes = 0
         self.count = 0
@@ -86,7 +83,7 @@ class Exchange:
     def of(cls, method: Method) -> Exchange:
         """Return an exchange with the settings of this ``quantized_gradients()``."""
         assert method.gradient_bits is not None
-        return cls(method.gradient_bits, method.column_scales is not False)
+        return cls(method.gradient_bits)
 
     def connect(self, transport: Transport) -> None:
         """Use this transport from now on, without communicating."""
@@ -227,7 +224,7 @@ class Exchange:
         """Return the layout of a bucket, which is cached until its gradients are regrouped."""
         layout = self._layouts.get(gradients[0].name)
         if layout is None or (layout.gradients, layout.device) != (gradients, device):
-            layout = Layout(gradients, self.bits, self.column_scales, self._place, device)
+            layout = Layout(gradients, self.bits, self._place, device)
             self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
         return layout
 

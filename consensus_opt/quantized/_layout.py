@@ -97,7 +97,6 @@ class Layout:
         self,
         gradients: tuple[Gradient, ...],
         bits: int,
-        _: bool,
         place: Place,
         device: torch.device,
     ) -> None:

@@ -16,7 +16,6 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from consensus_opt.deprecation import moved
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors.plain import Compressor, Matrices
 from consensus_opt.transports.transport import Pending, Transport, arithmetic_dtype
@@ -298,6 +297,3 @@ def broadcast(transport: Transport, x: Buckets) -> None:
         transport.broadcast(values)
         x.write(number, values)
     x.store()
-
-
-__getattr__ = moved(__name__, Stream=f"{__name__}.Pipeline")

@@ -31,7 +31,6 @@ LAYERS = (
     "_advice",
     "_log",
     "patching",
-    "deprecation",
 )
 """From the top down."""
 BESIDE = "migrations"

@@ -162,7 +162,10 @@ def test_the_runs_of_all_ranks_and_owners_cover_each_value_once(ranks: int, owne
     bucket = tuple(Gradient(str(size), size) for size in (0, 1, 64, 65, 6400, 100_003))
     counts = torch.zeros(sum(each.size for each in bucket))
     for rank, owner in product(range(ranks), range(owners)):
-        runs = [each.runs(rank)[owner] for each in _partitions(bucket, ranks, owners)]
+        runs = [
+            each.runs(rank)[owner]
+            for each in _partitions(bucket, ranks, owners, column_scales=True)
+        ]
         assert sum(length for _, length, *_ in runs) < 1.2 * len(counts) / (ranks * owners)
         for start, length, *_ in runs:
             counts[start : start + length] += 1
