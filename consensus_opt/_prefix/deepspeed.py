@@ -104,7 +104,7 @@ def _workers(
         return Workers(size)
     library.select_device(arguments)
     own = TrainingState.of(arguments["model"], arguments.get("optimizer"), config)
-    states = library.all_gather(own)
+    states = library.all_gather(own, TrainingState)
     room = smallest_room()
     return choose(states[0], room, job.options.method, world, size, is_given)
 

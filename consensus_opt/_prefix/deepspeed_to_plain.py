@@ -110,7 +110,8 @@ def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: universa
         with universal.refusing(saved):
             own = _read_back(draft)
         with universal.refusing(saved):
-            checksums.compare(loaded.contents, checksums.joined(all_gather(own)))
+            of_ranks = all_gather(own, checksums.Entry, checksums.Checksum)
+            checksums.compare(loaded.contents, checksums.joined(of_ranks))
     original = layout.draft(folder, "original")
     with on_all_ranks(f"replace {folder}"):
         if leads_node:

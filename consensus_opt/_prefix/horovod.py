@@ -143,6 +143,8 @@ class _Guards:
 
     def _join(self, join: Callable[[], int]) -> int:
         """Wait for the ranks that still have data, and then go on with the reports of all."""
+        from consensus_opt.backends.horovod import allgather_values
+
         method = self._job.given_method
         if method.keeps_workers_identical and method.auto is None:
             return join()
@@ -152,7 +154,7 @@ class _Guards:
             each.before_join()
         last_rank = join()
         own = {each.number: each.steps_taken for each in supervisors}
-        of_ranks = self._horovod.allgather_object(own, "consensus_opt reports")
+        of_ranks = allgather_values(own, "reports")
         for each in supervisors:
             if all(each.number in steps for steps in of_ranks):
                 each.after_join([steps[each.number] for steps in of_ranks])

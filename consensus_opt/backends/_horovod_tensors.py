@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from consensus_opt.backends.horovod import hvd
+from consensus_opt.backends.horovod import allgather_values
 from consensus_opt.transports.tensors import can_be_averaged, checksum
 
 
@@ -22,6 +22,6 @@ def without_equal(params: Any) -> Any:
         for name, each in named
         if isinstance(each, Tensor) and can_be_averaged(each)
     }
-    of_ranks = hvd.allgather_object(own, "consensus_opt checksums")
+    of_ranks = allgather_values(own, "checksums")
     equal = {name for name in own if all(each.get(name) == own[name] for each in of_ranks)}
     return [(name, each) for name, each in named if name not in equal]

@@ -30,7 +30,7 @@ from consensus_opt.backends.gradients.coordinator import unguarded
 from consensus_opt.backends.stores import meet
 from consensus_opt.errors import PeerError
 from consensus_opt.patching import require
-from consensus_opt.transports import Pending
+from consensus_opt.transports import Pending, plain_values
 from consensus_opt.transports.pipeline import is_in_background, wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
@@ -310,6 +310,16 @@ def meet_in_join(
     with unguarded():
         ports = hvd.allgather(torch.tensor([port], device="cpu"), name="consensus_opt join")
     return int(last), int(ports.max())
+
+
+def allgather_values(value: Any, name: str) -> list[Any]:
+    """Return the plain value of each rank; collective over the whole job."""
+
+    def gather(own: Tensor) -> Any:
+        return hvd.allgather(own[None], name=f"consensus_opt {name} {own.dtype}")
+
+    with unguarded():
+        return plain_values.all_gather(gather, value)
 
 
 def initialization() -> object:

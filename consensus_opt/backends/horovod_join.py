@@ -18,6 +18,7 @@ from consensus_opt.backends.gradients.coordinator import Call, add_zeros, in_scr
 from consensus_opt.backends.horovod import (
     ATTACHED,
     HorovodTransport,
+    allgather_values,
     hvd,
     is_running,
     meet_in_join,
@@ -60,7 +61,7 @@ def join(device: int = -1) -> int:
 
 def _adopt_largest_clocks(optimizers: dict[int, Any], answered: set[int]) -> None:
     own = {port: (each.clock, port in answered) for port, each in optimizers.items()}
-    ranks = hvd.allgather_object(own, "consensus_opt clocks")
+    ranks = allgather_values(own, "clocks")
     for port, optimizer in optimizers.items():
         found = {ranks[rank].get(port) for rank in _across(optimizer).job_ranks}
         if len(found) > 1 and None not in found and optimizer.workers.has_rounds:

@@ -6,6 +6,7 @@ package has what does not depend on a backend:
 - ``transport`` and ``point_to_point``: the interfaces that a backend implements.
 - ``hierarchical`` and ``stacked``: transports for workers of several ranks, and for simulations.
 - ``buckets`` and ``pipeline``: cut the parameters into messages, and keep some of them in flight.
+- ``plain_values``: sends Python values without unpickling them.
 - ``compressors/``, which is most of the code: sends the parameters of a round in 16 bits, 8 bits
   or one bit. The codec for gradients is in ``quantized/``.
 """

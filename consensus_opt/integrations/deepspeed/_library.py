@@ -9,10 +9,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 
 from consensus_opt._advice import advice
 from consensus_opt.integrations.autopatch.block import BLOCK
 from consensus_opt.patching import importing
+from consensus_opt.transports import plain_values
 
 _INSTALL = "DS_BUILD_OPS=0 pip install --no-build-isolation"
 
@@ -53,8 +55,19 @@ def select_device(arguments: Mapping[str, Any]) -> None:
         import_deepspeed().get_accelerator().set_device(index)
 
 
-def all_gather(value: Any) -> list[Any]:
-    """Return the value of each rank in the job; collective."""
-    values = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
+def device_of_messages() -> str:
+    """Return the device whose tensors the job's backend can send."""
+    if "cpu:" in dist.get_backend_config():
+        return "cpu"
+    return str(import_deepspeed().get_accelerator().current_device_name())
+
+
+def all_gather(value: Any, *kinds: type) -> list[Any]:
+    """Return each rank's value, made of plain types and these classes; collective."""
+
+    def gather(own: Tensor) -> Tensor:
+        rows = own.new_empty(dist.get_world_size(), len(own), device=device_of_messages())
+        dist.all_gather(list(rows), own.to(rows.device))
+        return rows
+
+    return plain_values.all_gather(gather, value, *kinds)

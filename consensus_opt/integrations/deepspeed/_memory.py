@@ -98,7 +98,7 @@ def smallest_room() -> Memory:
     accelerator = import_deepspeed().get_accelerator()
     machines = all_gather(machine())
     gpu = 0 if accelerator.device_name() == "cpu" else _gpu_memory(accelerator)
-    rooms = all_gather(Memory(gpu, host=_main_memory() / machines.count(machine())))
+    rooms = all_gather(Memory(gpu, host=_main_memory() / machines.count(machine())), Memory)
     return Memory(gpu=min(each.gpu for each in rooms), host=min(each.host for each in rooms))
 
 

@@ -19,10 +19,12 @@ from torch import Tensor
 
 from consensus_opt.backends._horovod_tensors import without_equal
 from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
-from consensus_opt.backends.horovod import hvd
+from consensus_opt.backends.horovod import allgather_values, hvd
+from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.patching import patched
 from consensus_opt.rounds.extensions.control_variates import MEAN, STEPS, VARIATE
+from consensus_opt.transports import plain_values
 
 OPTIMIZERS: WeakSet[ConsensusOptimizer] = WeakSet()
 _elastic = hvd.elastic.state
@@ -47,7 +49,7 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
     hvd.broadcast_parameters(without_equal(params), root_rank)
     tensors = [p for _, p in (sorted(params.items()) if isinstance(params, dict) else params)]
     loaded = [i for i, tensor in enumerate(tensors) if tensor.data_ptr() in written]
-    loaded = hvd.broadcast_object(loaded, root_rank, "consensus_opt loaded")
+    loaded = allgather_values(loaded, "loaded")[root_rank]
     addresses = _addresses(tensors[i] for i in loaded)
     for optimizer in _optimizers_of(tensors):
         if addresses & _addresses(optimizer.workers.engine.parameters()):
@@ -67,7 +69,7 @@ def broadcast_state(
     """
     engine = optimizer.workers.engine
     step = optimizer.clock if engine.is_watching and engine.is_current else None
-    is_training = set(hvd.allgather_object(step, "consensus_opt steps")) == {step} != {None}
+    is_training = set(allgather_values(step, "steps")) == {step} != {None}
     is_root = hvd.rank() == root
     state: dict[str, Any] = {}
     if is_root and is_training:  # state_dict() would count as a save of one worker's model
@@ -78,7 +80,8 @@ def broadcast_state(
     file = _broadcast_saved(state, root)
     if is_root and (is_training or not engine.is_watching):
         return
-    state = torch.load(file, map_location="cpu", weights_only=False)
+    with allowing_numpy():
+        state = plain_values.read(file)
     if is_training:
         _load_inner(optimizer, state)
     else:
@@ -91,7 +94,7 @@ def _broadcast_saved(state: dict[str, Any], root: int) -> io.BytesIO:
     file = io.BytesIO()
     if hvd.rank() == root:
         torch.save(state, file)
-    length = hvd.broadcast_object(file.tell(), root)
+    length = allgather_values(file.tell(), "length")[root]
     file = file if hvd.rank() == root else io.BytesIO(bytes(length))
     for part in torch.split(torch.frombuffer(file.getbuffer(), dtype=torch.uint8), 1 << 30):
         hvd.broadcast_(part, root, "consensus_opt state")

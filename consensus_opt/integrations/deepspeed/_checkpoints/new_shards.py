@@ -49,7 +49,7 @@ def compare(engine: Any, saved: checksums.Contents) -> None:
     shapes = engine._get_zero_param_shapes()
     with on_all_ranks("read its new shard"):
         own = checksums.of_optimizer(engine.optimizer.state_dict(), shapes, rank, ranks)
-    of_job = all_gather(own)
+    of_job = all_gather(own, checksums.Entry, checksums.Checksum)
     of_worker = dist.get_process_group_ranks(engine.optimizer.dp_process_group)
     loaded = checksums.joined(of_job[each] for each in of_worker)
     owners = {entry.owner for entry in loaded}  # the job may train fewer weights than it has saved

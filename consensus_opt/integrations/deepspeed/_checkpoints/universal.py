@@ -19,12 +19,15 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from inspect import getmembers, isclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 
 from consensus_opt._advice import advice
+from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.deepspeed._checkpoints import (
     checksums,
@@ -39,8 +42,9 @@ from consensus_opt.integrations.deepspeed._checkpoints.conversion import (
 )
 from consensus_opt.integrations.deepspeed._checkpoints.failures import deferring, on_all_ranks
 from consensus_opt.integrations.deepspeed._checkpoints.saved_mean import mean_of_workers
-from consensus_opt.integrations.deepspeed._library import all_gather
+from consensus_opt.integrations.deepspeed._library import all_gather, device_of_messages
 from consensus_opt.rounds.monitoring.run_log import LOG
+from consensus_opt.transports import plain_values
 
 _CHUNK_BYTES = 2**26
 _PATTERN_CHARACTERS = re.compile(r"[][(){}*+?^$|\\]")
@@ -187,8 +191,11 @@ def _collect(saved: Saved, target: Path | None, errors: list[Exception]) -> None
             with deferring(errors):
                 _link(folder / name, target / name)
         if len(holders) < len(listings):
-            copy_to = None if target is None or name in own else target / name
+            copy_to = None if target is None or name in own else target / Path(name).name
             _broadcast_file(folder / name, listings[holders[0]][name], holders[0], copy_to, errors)
+            if copy_to is not None and not errors:
+                with deferring(errors):
+                    _check_fetched(copy_to)
 
 
 def _link(file: Path, link: Path) -> None:
@@ -202,15 +209,27 @@ def _broadcast_file(
     file: Path, size: int, sender: int, copy_to: Path | None, errors: list[Exception]
 ) -> None:
     for start in range(0, size, _CHUNK_BYTES):
-        chunk = [b""]
+        chunk = torch.zeros(min(_CHUNK_BYTES, size - start), dtype=torch.uint8, device="cpu")
         if dist.get_rank() == sender:
             with deferring(errors), file.open("rb") as source:
                 source.seek(start)
-                chunk = [source.read(_CHUNK_BYTES)]
-        dist.broadcast_object_list(chunk, sender)
+                source.readinto(chunk.numpy().data)
+        chunk = chunk.to(device_of_messages())
+        dist.broadcast(chunk, sender)
         if copy_to is not None and not errors:
             with deferring(errors), copy_to.open("ab") as target:
-                target.write(chunk[0])
+                target.write(chunk.cpu().numpy().data)
+
+
+def _check_fetched(file: Path) -> None:
+    """Raise if another node's file holds more than plain types and DeepSpeed's own classes."""
+    from deepspeed.runtime.fp16 import loss_scaler
+    from deepspeed.runtime.zero.config import ZeroStageEnum
+    from deepspeed.utils.tensor_fragment import fragment_address
+
+    scalers = [kind for name, kind in getmembers(loss_scaler, isclass) if "LossScale" in name]
+    with file.open("rb") as fetched, allowing_numpy():
+        plain_values.read(fetched, ZeroStageEnum, fragment_address, *scalers, device="meta")
 
 
 @contextmanager
