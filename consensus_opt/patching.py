@@ -9,7 +9,7 @@ do nothing without a ``"consensus"`` block in a DeepSpeed configuration:
   subclass's methods to the object; otherwise it would evaluate and export one worker's model.
 - ``DeepSpeedEngine.__init__`` and ``Accelerator.__init__`` warn if the block was ignored.
 
-The import also adds finders to ``sys.meta_path``, for these hooks and for old module paths.
+The import also adds finders to ``sys.meta_path``, for these hooks and for stored pickles.
 
 ``consensus-opt run`` adds these (``_prefix/``), in the processes that it starts:
 

@@ -73,11 +73,6 @@ class Sketch:
         integer_field(self, "values", "Sketch(512)")
         check_limit(self.values, 2**26, "the size of a Sketch", "write Sketch(512)")
 
-    def measure(self, vectors: Sequence[Tensor], transport: Transport, turn: int = 0) -> Distance:
-        """Return an estimate of Xi; a collective call, with the arguments of :meth:`gather`."""
-        rows, _ = self.gather(vectors, transport, turn)
-        return of_squares(((rows - rows.mean(0)) ** 2).mean(0))
-
     def gather(
         self,
         vectors: Sequence[Tensor],

@@ -6,10 +6,7 @@ from enum import IntEnum
 
 
 class Broadcast(IntEnum):
-    """Which tensors all workers take from rank 0.
-
-    The default equals True, which is what the signatures and pickles of earlier releases hold.
-    """
+    """Which tensors all workers take from rank 0; pickles hold these numbers."""
 
     NONE = 0
     DEFAULT = 1

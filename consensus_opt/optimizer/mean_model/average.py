@@ -271,15 +271,10 @@ class MeanModel:
         return distinct([*self._trained(), *self._differing(found, levels)])
 
     def _without_equal(self, parameters: list[Tensor]) -> list[Tensor]:
-        """Return no parameter if the workers hold the same model already; a collective call.
-
-        Only for two or four workers does an all-reduce return equal values bitwise. Others keep its
-        rounding, as in earlier releases, unless the method is for far links.
-        """
-        context = self._keeper.context
-        may_skip = context.transport.size in (2, 4) or context.method.is_for_far_links
-        if self._keeper.has_local_steps and may_skip:
-            return parameters if self._differing(parameters, context.transport.levels()) else []
+        """Return no parameter if the workers hold the same model already; a collective call."""
+        levels = self._keeper.context.transport.levels()
+        if self._keeper.has_local_steps and not self._differing(parameters, levels):
+            return []
         return parameters
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:

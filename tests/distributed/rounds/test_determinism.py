@@ -12,6 +12,7 @@ from consensus_opt import ConsensusOptimizer, Method, Sketch, StackedTransport, 
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.methods.consensus_distance import Distance
 from consensus_opt.topology import BaseGraph, FromGraph, Torus
+from tests.support import sketches
 from tests.support.harness import run_ranks
 from tests.support.problems import random_rows, same, stacked
 
@@ -37,7 +38,7 @@ def measured(transport: TorchTransport) -> list[Distance]:
     found = []
     for turn, rows in enumerate(DISTANCES):
         before = transport.bytes_sent
-        found.append(Sketch(512).measure([rows[transport.rank]], transport, turn))
+        found.append(sketches.measure(Sketch(512), [rows[transport.rank]], transport, turn))
         assert transport.bytes_sent - before == 3 * 512 * 8
     return found
 
@@ -65,6 +66,6 @@ def test_accelerated_gossip_gives_the_bits_of_stacked_workers(ranks: list[dict[s
 def test_sketches_are_the_same_bits_on_all_ranks(ranks: list[dict[str, Any]]) -> None:
     assert all(found["measured"] == ranks[0]["measured"] for found in ranks)
     for turn, (rows, distance) in enumerate(zip(DISTANCES, ranks[0]["measured"], strict=True)):
-        expected = Sketch(512).measure([rows], StackedTransport(4), turn)
+        expected = sketches.measure(Sketch(512), [rows], StackedTransport(4), turn)
         assert distance.value == pytest.approx(expected.value, rel=1e-9)
         assert distance.error == pytest.approx(expected.error, rel=1e-9)

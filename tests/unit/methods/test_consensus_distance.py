@@ -15,6 +15,7 @@ from consensus_opt import Sketch, StackedTransport, consensus_control, local_sgd
 from consensus_opt.methods.averaging import AllReduce, Gossip
 from consensus_opt.methods.consensus_distance import Distance, of_squares
 from consensus_opt.topology import topology
+from tests.support import sketches
 from tests.support.problems import random_rows, same, stacked
 
 WIDTH = 300_000
@@ -56,7 +57,7 @@ STRUCTURES: dict[str, Callable[[int, int], Tensor]] = {
 
 
 def measure(rows: Tensor, values: int = 512, turn: int = 0) -> Distance:
-    return Sketch(values).measure([rows], StackedTransport(len(rows)), turn)
+    return sketches.measure(Sketch(values), [rows], StackedTransport(len(rows)), turn)
 
 
 # ------------------------------------------------------------------ what a sketch is
@@ -191,12 +192,13 @@ def test_several_buffers_are_one_vector() -> None:
         10 * random_rows(4, 20_000, seed=7, dtype=torch.bfloat16),
     ]
     truth = math.hypot(*(exact(part) for part in parts))
-    measured = Sketch(2048).measure(parts, StackedTransport(4))
+    measured = sketches.measure(Sketch(2048), parts, StackedTransport(4))
     assert abs(measured.value / truth - 1) < 4 * measured.error
     # Equal buffers must not have equal signs: then their sketches would add up, not their squares.
     rows = constant(4, 200)
     twice = [
-        Sketch(128).measure([rows, rows], StackedTransport(4), t).value ** 2 for t in range(20)
+        sketches.measure(Sketch(128), [rows, rows], StackedTransport(4), t).value ** 2
+        for t in range(20)
     ]
     assert np.mean(twice) == pytest.approx(2 * exact(rows) ** 2, rel=0.15)
 
@@ -213,7 +215,7 @@ def test_what_is_sent_beside_comes_back_as_means_over_the_workers() -> None:
 @pytest.mark.parametrize("values", [128, 512])
 def test_a_rank_sends_its_values_in_fp64_to_each_other(values: int) -> None:
     transport = StackedTransport(4)
-    Sketch(values).measure([random_rows(4, 1000)], transport)
+    sketches.measure(Sketch(values), [random_rows(4, 1000)], transport)
     assert transport.bytes_sent == 4 * 3 * values * 8
 
 
@@ -257,7 +259,9 @@ def test_an_all_reduce_leaves_no_distance() -> None:
 
 def test_each_measurement_looks_from_another_side() -> None:
     rows = two_directions(4, WIDTH)
-    found = np.array([Sketch(512).measure([rows], StackedTransport(4), t).value for t in range(60)])
+    found = np.array(
+        [sketches.measure(Sketch(512), [rows], StackedTransport(4), t).value for t in range(60)]
+    )
     assert abs(found.mean() / exact(rows) - 1) < 4 * 0.03 / math.sqrt(60)
     neighbours = np.corrcoef(found[:-1], found[1:])[0, 1]
     assert abs(neighbours) < 0.4

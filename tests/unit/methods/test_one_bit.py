@@ -301,7 +301,7 @@ def test_a_small_constant_rate_is_raised_and_a_large_one_is_not() -> None:
             lambda o, *_, r=rates: r.append(o.param_groups[0]["lr"])
         )
         run.train(3)
-        assert rates == pytest.approx(3 * [gain * lr])
+        assert rates == pytest.approx([lr, gain * lr, gain * lr])  # the first step measures
 
 
 @pytest.mark.slow

@@ -112,7 +112,7 @@ def test_json_sets_the_option_and_an_older_pickle_gets_its_default() -> None:
     method = method_from_json({"method": "controlled_streaming", "exact_mean": False})
     assert method == controlled_streaming(exact_mean=False) != controlled_streaming()
     del vars(method)["exact_mean"]
-    assert vars(pickle.loads(pickle.dumps(method))) == vars(controlled_streaming())
+    assert pickle.loads(pickle.dumps(method)) == controlled_streaming()
 
 
 def test_wrong_uses_say_what_to_write() -> None:

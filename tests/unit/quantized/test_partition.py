@@ -29,7 +29,7 @@ MODELS = {
 
 
 def runs_of(gradient: Gradient, ranks: int, owners: int) -> list[Run]:
-    (partition,) = _partitions((gradient,), ranks, owners)
+    (partition,) = _partitions((gradient,), ranks, owners, column_scales=True)
     return [run for rank in range(ranks) for run in partition.runs(rank)]
 
 
