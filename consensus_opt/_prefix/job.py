@@ -36,7 +36,7 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
 from consensus_opt.backends.torch_distributed import HostTransport
 from consensus_opt.errors import PeerError
-from consensus_opt.integrations.from_json.values import open_sinks
+from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.quantized._hook import compare_options

@@ -9,8 +9,8 @@ import os
 import re
 from dataclasses import dataclass, replace
 
-from consensus_opt.integrations.from_json._spellings import as_method
 from consensus_opt.methods import Method
+from consensus_opt.methods.description import calls, reading
 from consensus_opt.methods.recipes import quantized_gradients
 
 
@@ -44,7 +44,7 @@ class Options:
         method = quantized_gradients(int(values["bits"]))
         if "method" in values:
             method = read_method(_decoded(values["method"]))
-            values["method"] = str(method)  # nodes may spell the same method differently
+            values["method"] = calls.as_call(method)  # nodes may spell the same method differently
         if values.get("check-identical") == "no" and method.keeps_workers_identical:
             method = replace(method, check_identical=False)
         size = values["replica-size"]
@@ -69,17 +69,5 @@ def _decoded(digits: str) -> str:
 
 
 def read_method(text: str) -> Method:
-    """Return the method of ``--method TEXT``; a ``ValueError`` gives its advice in that form."""
-    try:
-        return as_method(text)
-    except (TypeError, ValueError) as error:
-        raise ValueError(_as_call(str(error))) from None
-
-
-def _as_call(message: str) -> str:
-    """Reword an error that advises the author of a block in JSON."""
-    message = re.sub(r"^the '?consensus'? block( of method '[^']*')?|^method", "--method", message)
-    message = message.replace('has "method": ', "names ").replace('"method": ', "--method ")
-    message = message.replace("it takes method, ", "it takes ")
-    message = message.replace(", all directly in the block", "")
-    return re.sub(r'(\{.*?\})|"(\w+)": ', lambda found: found[1] or f"{found[2]}=", message)
+    """Return the method of ``--method TEXT``, or raise ``ValueError``."""
+    return reading.read_method(text, "--method")

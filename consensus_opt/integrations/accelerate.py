@@ -19,10 +19,15 @@ from torch import nn
 
 from consensus_opt.checkpoint.files import allowing_numpy, read
 from consensus_opt.integrations import worker_checkpoints
-from consensus_opt.integrations.autopatch.block import BLOCK, OPTIONS, deepspeed_config, is_disabled
+from consensus_opt.integrations.autopatch.block import (
+    BLOCK,
+    OPTIONS,
+    deepspeed_config,
+    is_disabled,
+    settings,
+)
 from consensus_opt.integrations.deepspeed import consensus_of
-from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
-from consensus_opt.integrations.from_json.values import tidied
+from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.integrations.replicas import Replicas, averaged, no_sync
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -184,9 +189,11 @@ class Accelerator(accelerate.Accelerator):
 
     def _block(self, original: Any) -> Any:
         """Return the block as a read-only mapping: Accelerate rejects "auto" inside a dict."""
-        if self.method is None and not isinstance(original, Mapping):
-            return original
-        original = tidied(original or {})
+        if self.method is None and original is None:
+            return None
+        if is_disabled({BLOCK: original}):
+            return {"enabled": False}
+        original = settings(original or {})
         block = {**original, **self.consensus}
         if self.method is not None:
             if twice := sorted(set(original) - {*OPTIONS, "enabled"}):

@@ -18,7 +18,7 @@ import torch
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations.accelerate import Accelerator, extend, save_all_workers
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
-from consensus_opt.integrations.from_json._spellings import MethodLike
+from consensus_opt.integrations.from_json import MethodLike
 from consensus_opt.integrations.replicas import averaged, end_training, metrics
 from consensus_opt.integrations.worker_checkpoints import needing_mean
 from consensus_opt.patching import importing, patched, require

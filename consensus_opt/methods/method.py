@@ -15,6 +15,7 @@ from consensus_opt.methods.averaging import (
     MovingCentre,
 )
 from consensus_opt.methods.control import Control, Fixed, GradientNorm, KeepBelow
+from consensus_opt.methods.description.writing import as_text, each_described
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.parts import Parts, check_pull
@@ -213,10 +214,10 @@ class Method:
         return next((_RECIPES[kind] for kind in kinds if kind in _RECIPES), usual)
 
     def __str__(self) -> str:
-        """Return the recipe's name, with the fields that do not have their default."""
+        """Return a call with the fields that do not have their default, as ``--method`` takes."""
         given = {each.name: getattr(self, each.name) for each in fields(self)}
-        changed = [f"{name}={v!r}" for name, v in given.items() if v != getattr(Method, name)]
-        return f"{self.name} [{', '.join(changed)}]" if changed else self.name
+        changed = {name: value for name, value in given.items() if value != getattr(Method, name)}
+        return as_text({"type": "Method", **each_described(changed)})
 
     def validate(self, size: int) -> None:
         """Raise ``ValueError`` if the method does not fit this number of workers."""

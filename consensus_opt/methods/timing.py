@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from consensus_opt.errors import integer_field, positive
 
 
+@runtime_checkable
 class Timing(Protocol):
     """When rounds happen.
 
@@ -33,7 +34,7 @@ class Every(Timing):
     period: int = 1
 
     def __post_init__(self) -> None:
-        integer_field(self, "period", "local_sgd(period=4)")
+        integer_field(self, "period", "period=4")
 
     def next_round(self, step: int, lr: float, total: int | None) -> int:
         return step - step % self.period + self.period

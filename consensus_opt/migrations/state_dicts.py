@@ -45,11 +45,6 @@ def _from_14(saved: Saved) -> Saved:
     return saved | {"memory": memory} | ({"travelling": _from_14(launched)} if launched else {})
 
 
-def _from_16(saved: Saved) -> Saved:
-    """Version 17 describes a method without naming a module of the package."""
-    return saved
-
-
 UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     8: _from_8,
     9: _from_9,
@@ -59,7 +54,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     13: dict,  # 14 may hold the residuals of quantized gradients
     14: _from_14,
     15: dict,  # 16 may name the method
-    16: _from_16,
+    16: dict,  # 17 names no module in the method's description; see descriptions.py
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

@@ -19,6 +19,7 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import as_call
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer._change import MethodChanges, keeper_for
 from consensus_opt.optimizer.arguments import (
@@ -256,7 +257,8 @@ class ConsensusOptimizer(MethodChanges):
 
     def __repr__(self) -> str:
         workers = self._keeper.state.workers
-        return f"{type(self).__name__}({self.method}, workers={workers}) around {self._inner!r}"
+        method = as_call(self.method)
+        return f"{type(self).__name__}({method}, workers={workers}) around {self._inner!r}"
 
     # ------------------------------------------------------------------ the step
 

@@ -20,7 +20,8 @@ import consensus_opt as co
 from consensus_opt import methods, topology
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.from_json import RECIPES, method_from_json
-from consensus_opt.integrations.from_json.values import EXPECTED, TYPES, open_sinks
+from consensus_opt.integrations.from_json.sinks import open_sinks
+from consensus_opt.methods.description.validation import COMPONENTS
 from consensus_opt.methods.recipes import Options
 from consensus_opt.methods.schedules import Constant, CosineUp, Linear, LrPower
 from consensus_opt.topology import FromGraph, FromMatrix, Torus
@@ -91,16 +92,7 @@ def test_an_outer_optimizer_is_written_as_deepspeed_writes_optimizers() -> None:
 
 
 def test_no_argument_or_component_is_left_out() -> None:
-    """If this fails, add the new class to ``TYPES``, or the new option to ``OPTIONS``."""
-    classes = {each for family in TYPES.values() for each in family}
-    ours = {each for each in classes if each.__module__.startswith("consensus_opt")}
-    signatures = map(inspect.signature, [*RECIPES.values(), *ours, co.Method])
-    annotations = [p.annotation for each in signatures for p in each.parameters.values()]
-    annotations += [each.__forward_arg__ for each in Options.__annotations__.values()]
-    words = {word for each in annotations for word in re.findall(r"\b\w+\b(?!\.)", each)}
-    others = {"None", "str", "Literal", "link", "Graph", "Unpack", "Options"}
-    assert words - {*TYPES, *EXPECTED} == others
-
+    """If this fails, add the class's module to ``COMPONENTS``, or the option to ``OPTIONS``."""
     defined = {
         each
         for package in (methods, topology)
@@ -108,8 +100,7 @@ def test_no_argument_or_component_is_left_out() -> None:
         for each in vars(import_module(module.name)).values()
         if isinstance(each, type) and dataclasses.is_dataclass(each)
     }
-    assert {each.__name__ for each in defined - classes} == {
-        "Method",  # "replace" has its fields
+    assert {each.__name__ for each in defined} - COMPONENTS.keys() == {
         *("Weighted", "Topology", "Undirected", "_ByRows", "_FixedSize"),  # base classes
         *("Distance", "Outcome", "MixingMatrix"),  # results
         *("Rule", "FixedShare", "StepTarget", "DefaultRule"),  # Steering selects one of them
@@ -123,17 +114,17 @@ def test_no_argument_or_component_is_left_out() -> None:
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ({"lam": {"value": 0.5}}, 'needs a "type", one of ["Constant", '),
+        ({"lam": {"value": 0.5}}, "type is not known; it can be one of Constant, "),
         ({"lam": {"type": "Constnt"}}, 'did you mean "Constant"?'),
-        ({"lam": {"type": "Ring"}}, '"LrPower"]; write "lam": 0.5'),
-        ({"lam": {"type": "Linear"}}, 'Linear needs "value"; its keys are ["value", "start"]'),
+        ({"lam": {"type": "Ring"}}, 'an instance of Schedule; write "lam": 0.5'),
+        ({"lam": {"type": "Linear"}}, "Linear needs value"),
         ({"lam": {"type": "Linear", "valeu": 1}}, 'did you mean "value"?'),
-        ({"lam": {"type": "Linear", "value": "0,5"}}, '"value" of Linear: it must be a number'),
-        ({"stream": {"type": "Constant", "value": 0}}, "true or false"),
-        ({"topology": [[0, 1], [1, 2], [2, 0]]}, '{"type": "FromGraph", "edges": '),
+        ({"lam": {"type": "Linear", "value": "0,5"}}, "value: Input should be a valid number"),
+        ({"stream": {"type": "Constant", "value": 0}}, "a valid boolean"),
+        ({"topology": [[0, 1], [1, 2], [2, 0]]}, "or use FromGraph(graph)"),
         ({"topology": {"type": "FromGraph", "edges": [[0, 1], [2, 3]]}}, "must be connected"),
-        ({"replace": {"timing": 4}}, '"timing" of Method: an object needs a "type"'),
-        ({"replace": {"period": 4}}, 'Method has no key "period"'),
+        ({"replace": {"timing": 4}}, "Input should be an instance of Timing"),
+        ({"replace": {"period": 4}}, "period: Method has no such argument"),
     ],
 )
 def test_a_wrong_object_is_told_what_is_known(settings: dict[str, Any], said: str) -> None:
@@ -142,7 +133,7 @@ def test_a_wrong_object_is_told_what_is_known(settings: dict[str, Any], said: st
 
 
 def test_each_rank_writes_a_path_with_its_rank_and_rank_0_any_other(tmp_path: Path) -> None:
-    board = {"type": "TensorBoard", "log_dir": f"{tmp_path}/{{rank}}"}
+    board = {"type": "TensorBoard", "Log-Dir": f"{tmp_path}/{{rank}}", "#": ""}
     written = {"method": "dppf", "telemetry": ["all.jsonl", "rounds-{rank}.jsonl", board, print]}
     telemetry = block.consensus({"consensus": written})[1]["telemetry"]
     assert list(tmp_path.iterdir()) == []
@@ -205,10 +196,6 @@ def test_in_python_none_turns_a_switch_off_as_in_every_release() -> None:
             {"lam": {"type": "Constant", "value": 0.5}},
         ),
         ({"replace": {"_comment": "", "delay": 1}}, {"delay": 1}),
-        (
-            {"telemetry": [{"type": "JsonLines", "path": "A.jsonl", "#": ""}]},
-            {"telemetry": [{"type": "JsonLines", "path": "A.jsonl"}]},
-        ),
     ],
 )
 def test_names_are_read_as_people_type_them_and_comments_are_skipped(
@@ -223,5 +210,5 @@ def test_names_are_read_as_people_type_them_and_comments_are_skipped(
 def test_a_method_and_the_switch_of_the_block_may_have_capitals() -> None:
     assert method_from_json({"Method": "ControlledStreaming"}) == co.controlled_streaming()
     assert block.is_disabled({"consensus": {"Enabled": "False"}})
-    with pytest.raises(ValueError, match='"period" and "Period" are the same key'):
+    with pytest.raises(ValueError, match="period is given twice"):
         method_from_json({"method": "dppf", "period": 2, "Period": 4})

@@ -11,7 +11,7 @@ from lightning.pytorch.cli import LightningCLI
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, post_localSGD_hook
 
 from consensus_opt import local_sgd, quantized_gradients
-from consensus_opt.integrations.from_json._spellings import as_method
+from consensus_opt.integrations.from_json import as_method
 from consensus_opt.integrations.lightning import ConsensusStrategy
 
 pytestmark = pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
@@ -26,7 +26,7 @@ EIGHT_BITS = [
     {"class_path": "consensus_opt.quantized_gradients", "init_args": {"bits": 8}},
     {"class_path": "consensus_opt.Method", "init_args": {"gradient_bits": 8}},
     {"quantized_gradients": {"bits": 8}},
-    {"gradient_bits": 8},
+    {"method": "quantized_gradients(bits=8)"},
 ]
 
 
@@ -60,14 +60,14 @@ def test_the_command_line_gives_options_and_its_saved_configuration_loads(tmp_pa
     ("method", "said"),
     [
         ("quantised_gradients", 'did you mean "quantized_gradients"'),
-        ("quantized_gradients(bits=5)", 'write "bits": 4'),
-        ("quantized_gradients(bits=", "no call with keywords"),
-        ("local_sgd(8, 2)", "no call with keywords"),
-        ("local_sgd(period=print())", "plain values"),
-        ({"bits": 8}, "has to name one method"),
-        ({}, "has to name one method"),
-        ({"name": "dppf", "method": "lsgd"}, "has to name one method"),
-        (quantized_gradients, r"write method=quantized_gradients\(\)"),
+        ("quantized_gradients(bits=5)", "has bits=5: .* 2, 4 or 8"),
+        ("quantized_gradients(bits=", "a value has to follow"),
+        ("local_sgd(8, 2)", "needs a name"),
+        ("local_sgd(period=print())", "type is not known"),
+        ({"bits": 8}, "has to name a method"),
+        ({}, "has to name a method"),
+        ({"name": "dppf", "method": "lsgd"}, "method is given twice"),
+        (quantized_gradients, "function quantized_gradients.*has to name a method"),
     ],
 )
 def test_a_wrong_spelling_is_told_what_to_write(method: Any, said: str) -> None:

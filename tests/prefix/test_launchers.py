@@ -71,7 +71,7 @@ def test_spawned_ranks_log_once_and_pickle_a_plain_wrapper(tmp_path: Path) -> No
     output = output_of(*RUN, "--bits=8", "--", *PYTHON, "spawn", tmp_path)
     start, summary = re.findall("consensus_opt: (.+)", output)
     assert start == (
-        f"{START} (backend gloo) with quantized_gradients [gradient_bits=8]. "
+        f"{START} (backend gloo) with quantized_gradients(bits=8). "
         "The workers send their gradients in 8 bits."
     )
     assert "ended at step 3. This process sent 102 kB (25.8% of DDP's 397 kB) in 3 steps" in summary

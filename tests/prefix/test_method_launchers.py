@@ -55,7 +55,7 @@ def test_horovodrun_takes_a_call_to_another_node(
     launcher = BIN / "horovodrun", *options.split(), "--hostfile", tmp_path / "hosts"
     flags = "--method", "dppf(period=2, state='local')", "--total-steps=7"
     output = on_first_node(*RUN, *flags, *launcher, *PYTHON, "horovod", tmp_path)
-    assert output.count("with dppf [timing.period=2]") == 2
+    assert output.count("with dppf(period=2)") == 2
     assert_no_warning(output)
 
 

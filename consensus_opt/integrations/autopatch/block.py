@@ -1,6 +1,6 @@
 """Finds and reads the ``"consensus"`` block of a DeepSpeed configuration.
 
-The block is a method in JSON (:mod:`consensus_opt.integrations.from_json`), with the options of
+The block describes a method (:mod:`consensus_opt.methods.description`), with the options of
 ConsensusOptimizer as further keys.
 """
 
@@ -15,26 +15,37 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from consensus_opt._log import warn
 from consensus_opt.errors import integer, seconds
-from consensus_opt.integrations import from_json
-from consensus_opt.integrations.from_json import BLOCK as BLOCK
-from consensus_opt.integrations.from_json import RECIPES as RECIPES
-from consensus_opt.integrations.from_json import Recipe, Settings, is_auto, spell
-from consensus_opt.integrations.from_json.values import SWITCHES, name_of, text_of, tidied
+from consensus_opt.integrations.from_json.sinks import unopened
 from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import RECIPES, keys_of
+from consensus_opt.methods.description.reading import read
+from consensus_opt.methods.description.refusal import refusing
+from consensus_opt.methods.description.syntax import (
+    Settings,
+    is_auto,
+    settings_of,
+    snake_case,
+)
+from consensus_opt.methods.description.writing import as_json
 from consensus_opt.patching import patched
 
-OPTIONS = {
-    "replica_size": "int | node | None",
-    "total_steps": "int | None",
-    "timeout": "float | None",
-    "broadcast": "bool",
-    "telemetry": "Path | Sink | None",
+BLOCK = "consensus"
+OFF = ("false", "no", "off", "0", "f", "n")
+"""The words that pydantic, and so DeepSpeed, reads as False."""
+_SOURCE = f'the "{BLOCK}" block'
+OPTIONS: dict[str, Any] = {
+    "replica_size": int | Literal["node"] | None,
+    "total_steps": int | None,
+    "timeout": float | None,
+    "broadcast": bool,
+    "telemetry": Any | None,
 }
 """The keys beside the arguments of the recipe, with their types."""
 _IS_ADAPTERS_CALL = ContextVar("is_adapters_call", default=False)
@@ -96,7 +107,7 @@ def _parse(given: str) -> Any:
         )
         text = data.decode(json.detect_encoding(data))  # editors may add a byte-order mark
         return dict(hjson.loads(_quote_non_finite(text), object_pairs_hook=pairs))
-    except (OSError, TypeError, ValueError) as error:
+    except (OSError, RecursionError, TypeError, ValueError) as error:
         reason = error if os.path.exists(given) else "there is no such file"
         raise ValueError(f"the configuration {given!r} cannot be read: {reason}") from error
 
@@ -122,12 +133,16 @@ def is_given(arguments: Mapping[str, Any]) -> bool:
 
 def is_disabled(config: Mapping[str, Any]) -> bool:
     """Return whether the block says ``"enabled": false``, as DeepSpeed's own blocks can."""
-    enabled = at(tidied(config.get(BLOCK)), "enabled")
-    if enabled is not None and not is_auto(enabled) and text_of(enabled) not in SWITCHES:
-        raise ValueError(
-            f'{spell("enabled", enabled)} is no switch; write "enabled": true or false'
-        )
-    return not SWITCHES.get(text_of(enabled), True)
+    block = config.get(BLOCK)
+    keys = block if isinstance(block, Mapping) else {"enabled": block}
+    switches = [value for key, value in keys.items() if snake_case(key) == "enabled"]
+    return any(isinstance(each, str | int) and snake_case(each) in OFF for each in switches)
+
+
+def settings(block: Any) -> Settings:
+    """Return any spelling of the block as one flat object."""
+    with refusing(_SOURCE, as_json):
+        return settings_of(block)
 
 
 def similar_keys(config: Any, path: str = "") -> list[str]:
@@ -138,8 +153,8 @@ def similar_keys(config: Any, path: str = "") -> list[str]:
     entries = enumerate(config) if isinstance(config, list) else ()
     found = []
     for key, value in config.items() if isinstance(config, Mapping) else entries:
-        resembles = difflib.get_close_matches(text_of(key), [BLOCK], cutoff=0.8)
-        if (resembles and value is not None) or (key == "method" and name_of(value) in RECIPES):
+        resembles = difflib.get_close_matches(str(key).lower(), [BLOCK], cutoff=0.8)
+        if (resembles and value is not None) or (key == "method" and snake_case(value) in RECIPES):
             found.append(f"{path}{key}")
         else:
             found += similar_keys(value, f"{path}{key}.")
@@ -162,46 +177,37 @@ def consensus(config: Mapping[str, Any], workers: int | None = None) -> tuple[Me
         ValueError: If there is no block, a key is unknown or missing, a value is not allowed, or
             the method does not fit the number of ``workers``.
     """
-    block = tidied(config.get(BLOCK))
-    if not isinstance(block, Mapping):
+    if config.get(BLOCK) is None:
         hint = "".join(f", but {path!r} looks like it" for path in similar_keys(config)[:1])
         raise ValueError(
             f"the DeepSpeed configuration has no {BLOCK!r} object at its top level{hint}; write "
             '"consensus": {"method": "local_sgd", "period": 4}, or {"enabled": false} for '
             "deepspeed.initialize() without consensus"
         )
-    if "method" not in block and (nested := similar_keys(block)):
-        raise ValueError(
-            f'the {BLOCK!r} block has no "method"; move {nested[0]!r} up into the block'
-        )
-    keys = OPTIONS | {"enabled": "bool | None"}
-    method, options = from_json.read(block, keys, partial(_build, workers))
+    block = settings(config[BLOCK])
+    if isinstance(block.get("timeout"), timedelta):
+        block["timeout"] = seconds(block["timeout"])
+    with refusing(_SOURCE, as_json):
+        method, options = read(block, partial(_check, workers), **OPTIONS, enabled=bool)
+    options.pop("enabled", None)
     scheduled = at(config, "scheduler.params.total_num_steps")
     if is_auto(block.get("total_steps")) and isinstance(scheduled, int):
         options["total_steps"] = scheduled
-    for key in {*OPTIONS, *from_json.keys_of(block)} & config.keys() - block.keys():
+    for key in {*OPTIONS, *keys_of(RECIPES[method.name])} & config.keys() - block.keys():
         warn(f'"{key}" has no effect beside the "{BLOCK}" block; move it in', stacklevel=1)
     return method, options
 
 
-def _build(workers: int | None, recipe: Recipe, values: Settings) -> tuple[Method, Settings]:
-    """Return the method and the options; every check of a value runs in here."""
-    values.pop("enabled", None)
-    options = {key: values.pop(key) for key in OPTIONS if key in values}
+def _check(workers: int | None, method: Method, options: Settings) -> None:
+    """Raise for what the annotations let pass, and DeepSpeed or the wrapper would not."""
     for key in ("replica_size", "total_steps", "timeout"):
         if (value := options.get(key)) not in (None, "node"):
             seconds(value) if key == "timeout" else integer(value, key)
-    _check_state(values.get("state", "local"))
-    method = from_json.make(recipe, values)
-    _check_state(method.state)
+    unopened(options.get("telemetry"))
+    if method.state not in ("local", "average"):
+        raise ValueError(
+            'the optimizer state can be "local" or "average": DeepSpeed keeps momentum and '
+            "gradients where other policies cannot change them"
+        )
     if workers is not None:
         method.validate(workers)
-    return method, options
-
-
-def _check_state(state: object) -> None:
-    if state not in ("local", "average"):
-        raise ValueError(
-            f'the optimizer state can be "local" or "average", and not {state!r}: DeepSpeed keeps '
-            "momentum and gradients where other policies cannot change them"
-        )

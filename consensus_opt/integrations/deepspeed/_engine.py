@@ -13,8 +13,8 @@ from torch import Tensor
 
 from consensus_opt.integrations.deepspeed._route import DeepSpeedRoute
 from consensus_opt.integrations.deepspeed._weight_changes import WrittenWeights
-from consensus_opt.integrations.from_json import spell
 from consensus_opt.methods import Method
+from consensus_opt.methods.description.writing import as_json
 from consensus_opt.patching import patched
 from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.rounds.engine import Counters, Engine
@@ -244,7 +244,7 @@ class DeepSpeedEngine(ReducingEngine):
         self.optimizer.is_stale = True
 
     def spell(self, name: str, value: object) -> str:
-        return spell(name, value)
+        return as_json(name, value)
 
 
 def _copy(masters: list[Tensor], weights: list[Tensor]) -> None:

@@ -13,7 +13,7 @@ from consensus_opt._advice import advice
 from consensus_opt.integrations.deepspeed._engine import DeepSpeedEngine, Masters
 from consensus_opt.integrations.deepspeed._matrices import mark_masters
 from consensus_opt.integrations.deepspeed._weight_changes import LoadedWeights
-from consensus_opt.integrations.from_json.values import open_sinks
+from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports import Transport

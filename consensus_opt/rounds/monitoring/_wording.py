@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
 from statistics import median
 from typing import NamedTuple
 
 from quantiphy import Quantity
 
-from consensus_opt.methods import Method, recipes
+from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import as_call
 from consensus_opt.rounds.monitoring._job import JobDescription
 from consensus_opt.rounds.monitoring._link_log import REMEDY, is_link
 from consensus_opt.rounds.monitoring._rescaled import Rescaled, listed
@@ -131,9 +132,10 @@ class Summary(NamedTuple):
 def start_line(job: JobDescription) -> str:
     """Return the sentences that announce a method."""
     ranks = _counted(job.ranks_per_worker, "rank")
+    chosen = ", chosen by auto()" if _is_chosen(job.method) else ""
     text = (
         f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "
-        f"(backend {job.backend}) with {named(job.method)}."
+        f"(backend {job.backend}) with {named(job.method)}{chosen}."
     )
     if job.method.gradient_bits and job.workers > 1:
         text += f" The workers send their gradients in {job.method.gradient_bits} bits."
@@ -149,24 +151,9 @@ def _size(number: float) -> str:
 
 
 def named(method: Method) -> str:
-    """Return the name of a method, with the settings that differ from its recipe's defaults."""
-    if method.auto is not None:
-        chosen = named(replace(method, auto=None))
-        return "auto" if method.auto.decision is None else f"{chosen}, chosen by auto()"
-    graph = {} if method.topology is None else {"topology": method.topology}
-    try:
-        default = getattr(recipes, method.name)(**graph)
-    except (TypeError, ValueError):  # the recipe needs another argument, or refuses this graph
-        return str(method)
-    given = (f"{name}={value!r}" for name, value in graph.items())
-    changed = ", ".join([*given, *_differences(method, default)])
-    return f"{method.name} [{changed}]" if changed else method.name
+    """Return a method as ``--method`` takes it; what ``auto()`` has chosen stands by itself."""
+    return as_call(replace(method, auto=None) if _is_chosen(method) else method)
 
 
-def _differences(given: object, default: object, name: str = "") -> Iterator[str]:
-    if is_dataclass(given) and type(given) is type(default):
-        for each in (field.name for field in fields(given)):
-            path = f"{name}.{each}".lstrip(".")
-            yield from _differences(getattr(given, each), getattr(default, each), path)
-    elif given != default:
-        yield f"{name}={given!r}"
+def _is_chosen(method: Method) -> bool:
+    return method.auto is not None and method.auto.decision is not None

@@ -16,8 +16,9 @@ import numpy as np
 import torch
 
 from consensus_opt._log import warn
-from consensus_opt.methods import Method, _description
+from consensus_opt.methods import Method
 from consensus_opt.methods._link import Link
+from consensus_opt.methods.description.writing import describe
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.migrations.state_dicts import VERSION, Saved, upgrade
@@ -47,7 +48,7 @@ def to_dict(context: Context, state: State) -> Saved:
     drift = state.drift
     writes = {"writes": json.dumps(found)} if (found := state.writes.saved()) else {}
     measured = {} if state.normalizes is None else {"normalizes": state.normalizes}
-    named = {METHOD: _description.describe(context.method)} if context.saves_method else {}
+    named = {METHOD: describe(context.method)} if context.saves_method else {}
     buffers = {n: v for n, v in state.buffers.values().items() if launched or n != "snapshot"}
     return {
         "version": VERSION,

@@ -21,6 +21,13 @@ from tests.support.problems import batch, loss_of, mlp
 TIMEOUT = 240
 
 
+def assert_names_no_module(folder: Path) -> None:
+    """Search the bytes of a checkpoint for the package's name; torch does not compress them."""
+    files = [each for each in folder.rglob("*") if each.is_file() and each.suffix != ".py"]
+    assert files
+    assert [each for each in files if b"consensus_opt" in each.read_bytes()] == []
+
+
 class Training:
     """One run of a plan. The first saves at ``plan.resume``, and a ``resumed`` one begins there.
 
@@ -52,6 +59,8 @@ class Training:
     def before_step(self, step: int, save: Callable[[], None] = lambda: None) -> None:
         plan = self.plan
         saves = step == plan.resume and not self.is_resumed
+        if step == plan.resume and self.is_resumed:
+            assert_names_no_module(self.folder)
         self.weights[step] = [self.values()]
         if saves and plan.saves_first:
             save()

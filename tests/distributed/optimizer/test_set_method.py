@@ -308,7 +308,7 @@ def the_log_the_summary_and_the_records_go_on(rank: int) -> None:
 
     assert [each.round for each in records] == list(range(1, len(records) + 1))
     assert [each.step for each in records] == [1, 2, 3, 4, 6, 8, *range(9, 17)]
-    marks = {each.step: each.new_method.split()[0] for each in records if each.new_method}
+    marks = {each.step: each.new_method.split("(")[0] for each in records if each.new_method}
     assert marks == {6: "local_sgd", 9: "quantized_gradients", 13: "controlled_streaming"}
     assert len({each.started for each in records}) == 1
     assert optimizer.summary()["rounds"] == len(records)

@@ -6,6 +6,7 @@ import base64
 import inspect
 import json
 import re
+from datetime import timedelta
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -106,15 +107,23 @@ def test_a_file_may_have_infinity_and_nan_is_named(tmp_path: Path, indent: int |
         "timeout": -torch.inf,
         "during": [0, torch.nan],
     }.items():
-        with pytest.raises(ValueError, match=f'"{key}": .*(NaN|-Infinity).*; write "{key}"'):
+        with pytest.raises(ValueError, match=f'"{key}": .*(NaN|-Infinity).*; write .*{key}='):
             read(**{key: value})
 
 
 @pytest.mark.parametrize("key", ["replica_size", "total_steps", "timeout", "telemetry", "compress"])
-def test_an_empty_string_counts_as_null_with_a_warning(key: str) -> None:
-    with pytest.warns(UserWarning, match=f'"{key}": "", which is empty'):
-        found = deepspeed_block.consensus({"consensus": {"method": "dppf", key: ""}})
-    assert found == deepspeed_block.consensus({"consensus": {"method": "dppf", key: None}})
+def test_the_empty_string_of_a_variable_that_is_not_set_is_refused(key: str) -> None:
+    with pytest.raises(ValueError, match=f'block has "{key}": "": '):
+        deepspeed_block.consensus({"consensus": {"method": "dppf", key: ""}})
+
+
+def test_the_block_may_be_a_name_a_call_or_false() -> None:
+    assert deepspeed_block.consensus({"consensus": "auto"}) == (recipes.auto(), {})
+    nested = {"type": "dppf", "params": {"period": 2, "timeout": timedelta(minutes=1)}}
+    for block in "dppf(2, timeout=60)", nested:
+        assert deepspeed_block.consensus({"consensus": block}) == (dppf(2), {"timeout": 60})
+        assert not deepspeed_block.is_disabled({"consensus": block})
+    assert deepspeed_block.is_disabled({"consensus": False})
 
 
 @pytest.mark.deepspeed
@@ -125,7 +134,7 @@ def test_deepspeed_reads_the_block_also_when_it_is_imported_after_the_package() 
         "from deepspeed import initialize\n"
         "initialize(config={'optimizer': {'type': 'SGD'}, 'consensus': {'method': 'local_sgd'}})"
     )
-    assert "lacks 'period'" in error
+    assert "local_sgd needs period" in error
 
 
 @pytest.mark.parametrize(
@@ -134,33 +143,34 @@ def test_deepspeed_reads_the_block_also_when_it_is_imported_after_the_package() 
         (None, "deepspeed.initialize()"),
         ({}, "local_sgd"),
         ({"method": "adam"}, "gossip_sgd"),
-        ({"method": "local_sgd"}, """lacks 'period', which has no default: add "period": 4"""),
-        ({"method": "local_sgd", "period": 4, "alpha": 1}, "unknown key 'alpha'; it takes method"),
+        ({"method": "local_sgd"}, 'needs period, which has no default; write "period": 4'),
+        ({"method": "local_sgd", "period": 4, "alpha": 1}, "no such argument; it takes period"),
         (
             {"method": "gossip_sgd", "topology": "ring", "state": "quasi_global"},
-            'write "state": "local"',
+            'has "state": "quasi_global": ',
         ),
         ({"method": "local_sgd", "period": 4, "state": "control_variates"}, '"local" or "average"'),
         ({"method": "local_sgd", "period": 0}, "period"),
         ({"method": ["dppf"]}, "gossip_sgd"),
-        ({"method": "local_sgd", "period": "auto"}, "'period', which has no default"),
-        ({"method": "dppf", "period": "1.000"}, '"period": "1.000": it must be a whole number'),
-        ({"method": "dppf", "period": True}, "a whole number"),
-        ({"method": "dppf", "pull": "0,5"}, 'write "pull": 0.1'),
-        ({"method": "dppf", "timeout": "10m"}, "without unit"),
-        ({"method": "dppf", "overlap": "maybe"}, "true or false"),
+        ({"method": "local_sgd", "period": "auto"}, "period, which has no default"),
+        ({"method": "dppf", "period": "1.000"}, '"period": "1.000": the point may separate'),
+        ({"method": "dppf", "period": True}, "a valid integer"),
+        ({"method": "dppf", "pull": "0,5"}, 'write "pull": 0.5'),
+        ({"method": "dppf", "timeout": "10m"}, "in seconds"),
+        ({"method": "dppf", "overlap": "maybe"}, "a valid boolean"),
         ({"method": "dppf", "telemetry": "true"}, "the path of a file"),
         ({"method": "dppf", "lambda": 0.5}, 'did you mean "lam"?'),
         ({"method": "dppf", "tau": 4}, 'did you mean "period"?'),
         ({"method": "dppf", "Raduis": 4}, 'did you mean "radius"?'),
         ({"method": "streaming", "compression": "int8"}, 'did you mean "compress"?'),
-        ({"method": "localsgd"}, 'did you mean "local_sgd"?'),
-        ({"params": {"method": "dppf"}}, "move 'params.method' up into the block"),
-        ({"method": "dppf", "params": {"period": 2}}, "all directly in the block"),
-        ({"method": "dppf", "radius": None}, '"radius": null: it must be a number'),
-        ({"method": "dppf", "period": 0, "radius": -1}, 'write "radius": 5.0'),
-        ({"method": "dppf", "period": 2, "delay": 3}, 'write "period": 4 or "delay": 0'),
-        ({"method": local_sgd(4), "period": 2}, "unknown key 'period'"),
+        ({"method": "locl_sgd"}, 'did you mean "local_sgd"?'),
+        ({"method": "dppf", "total_step": 2}, 'did you mean "total_steps"?'),
+        ({"method": "dppf", "enabled": "maybe"}, '"enabled": "maybe": '),
+        (True, "it has to name a method"),
+        ({"method": "dppf", "radius": None}, '"radius": null: radius is None; it must be a number'),
+        ({"method": "dppf", "period": 0, "radius": -1}, '"radius": -1: the radius must be'),
+        ({"method": "dppf", "period": 2, "delay": 3}, 'has "period": 2 and "delay": 3: '),
+        ({"method": local_sgd(4), "period": 2}, '"period": 2: method has no such argument'),
     ],
 )
 def test_a_wrong_block_is_told_what_is_known(block: Any, said: str) -> None:
@@ -195,9 +205,9 @@ ANY_VALUES = [
 CONFLICTING = {"overlap": True, "accelerated": True, "topology": "exponential", "compress": "int8"}
 
 
-@pytest.mark.filterwarnings("ignore:dppf.. ignores", "ignore:.*which is empty")
+@pytest.mark.filterwarnings("ignore:dppf.. ignores")
 @pytest.mark.parametrize("name", deepspeed_block.RECIPES)
-def test_any_wrong_value_is_named_and_the_advice_is_json_that_works(name: str) -> None:
+def test_any_wrong_value_is_named_and_advice_in_json_works(name: str) -> None:
     parameters = inspect.signature(deepspeed_block.RECIPES[name]).parameters
     keys = [*parameters, *deepspeed_block.OPTIONS, "replace"]
     if "options" in keys:
@@ -216,11 +226,13 @@ def test_any_wrong_value_is_named_and_the_advice_is_json_that_works(name: str) -
             deepspeed_block.consensus({"consensus": block}, workers=4)
         except ValueError as error:
             refused.add(key)
-            text, _, advice = str(error).rpartition("; write ")
-            assert f'"{key}": {json.dumps(value)}' in text
-            assert not re.search(r"\w\(|\w=|\b(None|True|False|write|networkx)\b", text), text
-            for setting in advice.split(" or "):
-                cured = block | json.loads(f"{{{setting}}}")
+            said = str(error)
+            is_default = value is None and key in parameters and parameters[key].default is None
+            at_fault = other if is_default else {key: value}
+            named = [f'"{name}": {json.dumps(each)}' for name, each in at_fault.items()]
+            assert any(each in said for each in (*named, f"needs {key},"))
+            if not other and (advice := re.search(r'; write ("\w+": .*)$', said)):
+                cured = block | json.loads(f"{{{advice[1]}}}")
                 deepspeed_block.consensus({"consensus": cured}, workers=4)
     assert refused == set(keys)
 

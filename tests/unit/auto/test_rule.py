@@ -15,7 +15,7 @@ from torch import optim
 from consensus_opt._auto import optimizers, rule
 from consensus_opt._auto.estimates import Cluster
 from consensus_opt.cli.advice import advise
-from consensus_opt.integrations.from_json._spellings import as_method
+from consensus_opt.integrations.from_json import as_method
 from consensus_opt.methods._auto import MAX_GAP
 
 PARAMS = 100_000_000

@@ -22,8 +22,7 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.cli.main import main
-from consensus_opt.integrations.from_json import method_from_json
-from consensus_opt.integrations.from_json._spellings import as_method
+from consensus_opt.integrations.from_json import as_method, method_from_json
 from consensus_opt.rounds.monitoring._data_skew import DataSkew, GradientSketch
 
 WORKERS = 4

@@ -68,17 +68,17 @@ METHODS: dict[str, Case] = {
     "period negative": (
         lambda: local_sgd(-4),
         ValueError,
-        "period is -4 | at least 1 | local_sgd(period=4)",
+        "period is -4 | at least 1 | write period=4",
     ),
     "period zero": (
         lambda: gossip_sgd("ring", 0),
         ValueError,
-        "period is 0 | at least 1 | local_sgd(",
+        "period is 0 | at least 1 | write period=4",
     ),
     "period of a half": (
         lambda: local_sgd(1.5),
         TypeError,
-        "period is 1.5 | an integer | local_sgd(",
+        "period is 1.5 | an integer | write period=4",
     ),
     "pull zero": (
         lambda: dppf(pull=0.0),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import inspect
 import json
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, fields, is_dataclass
 from functools import partial
+from typing import Any
 
 import numpy as np
 import pytest
@@ -14,7 +16,9 @@ from torch import nn
 
 import consensus_opt as co
 from consensus_opt.integrations.from_json import RECIPES
-from consensus_opt.methods._description import are_same, describe, rebuild
+from consensus_opt.methods.description.calls import as_call
+from consensus_opt.methods.description.reading import read_method, rebuild
+from consensus_opt.methods.description.writing import are_same, describe
 from consensus_opt.methods.timing import Timing
 from consensus_opt.simulation import Simulation
 from consensus_opt.topology import FromGraph, FromMatrix
@@ -29,6 +33,22 @@ class Tripling(Timing):
 
     def next_round(self, step: int, lr: float, total: int | None) -> int:
         return step + min(2 * step + 1, self.longest)
+
+
+@dataclass(frozen=True)
+class Odd:
+    """It derives from nothing, and its names and values mean something else in a configuration."""
+
+    type: str = "auto"
+    H: tuple[Any, ...] = ("1/2", "none", (math.inf,), co.Every(3), Tripling(2))
+    note: str = ""
+
+    def next_round(self, step: int, lr: float, total: int | None) -> int:
+        return step + 1
+
+
+class OwnSGD(torch.optim.SGD):
+    pass
 
 
 def with_needed_arguments(name: str) -> co.Method:
@@ -47,6 +67,8 @@ METHODS = [
     co.gossip_sgd(FromGraph([(0, 1), (1, 2)])),
     co.gossip_sgd(FromMatrix([[0.75, 0.25], [0.25, 0.75]])),
     co.Method(timing=Tripling(5)),
+    co.Method(timing=Odd()),
+    co.diloco(outer=partial(OwnSGD, lr=0.5)),
 ]
 
 
@@ -57,15 +79,48 @@ def test_a_method_is_rebuilt_from_its_description(method: co.Method) -> None:
     assert rebuilt == method or repr(rebuilt) == repr(method)  # a partial equals only itself
 
 
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_a_description_names_no_module_of_the_package(method: co.Method) -> None:
+    for text in describe(method), as_call(method):
+        assert "consensus_opt" not in text
+        assert are_same(read_method(text, "it"), method)
+
+
+def in_format_16(value: Any) -> Any:
+    if isinstance(value, tuple):
+        return list(map(in_format_16, value))
+    if isinstance(value, partial):
+        key, kind, given = "optimizer", value.func, value.keywords
+    elif is_dataclass(value):
+        key, kind = "class", type(value)
+        given = {each.name: getattr(value, each.name) for each in fields(value)}
+        given |= {"column_scales": None} if kind is co.Method else {}
+    else:
+        return {"object": f"<function {value.__qualname__}>"} if callable(value) else value
+    arguments = {name: in_format_16(each) for name, each in given.items()}
+    return {key: f"{kind.__module__}:{kind.__qualname__}", "arguments": arguments}
+
+
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_a_description_of_format_16_is_migrated(method: co.Method) -> None:
+    assert are_same(rebuild(json.dumps(in_format_16(method))), method)
+
+
+def test_format_16_also_finds_the_function_that_the_script_supplies() -> None:
+    method = co.diloco(outer=lambda values: torch.optim.SGD(values, lr=0.5))
+    assert rebuild(json.dumps(in_format_16(method)), method) is method
+
+
 def test_different_methods_have_different_descriptions() -> None:
     assert len(set(map(describe, METHODS))) == len(METHODS)
 
 
 @pytest.mark.parametrize("name", ["os:system", "subprocess:Popen", "not_imported:Timing"])
-@pytest.mark.parametrize("kind", ["class", "optimizer"])
-def test_a_description_calls_nothing_but_frozen_dataclasses(kind: str, name: str) -> None:
-    with pytest.raises(ValueError, match="cannot be made from the checkpoint"):
-        rebuild(json.dumps({kind: name, "arguments": {}}))
+def test_a_description_calls_nothing_but_frozen_dataclasses(name: str) -> None:
+    kind = {"type": name, "params": {}}
+    for saved in kind, {"type": "Method", "timing": kind}, {"class": name, "arguments": {}}:
+        with pytest.raises(ValueError, match=r"cannot be made from the .* frozen dataclass"):
+            rebuild(json.dumps(saved))
 
 
 def test_the_script_supplies_a_method_that_has_a_function() -> None:

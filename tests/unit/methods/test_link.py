@@ -204,7 +204,7 @@ def test_another_word_is_refused_with_both_choices() -> None:
         TypeError, match=r"max_bytes is 'auto'.*10_000_000\), or max_bytes=\"link\""
     ):
         controlled_streaming(max_bytes="auto")
-    with pytest.raises(ValueError, match=r'"max_bytes": "lnk".*whole number .*, or "link"'):
+    with pytest.raises(ValueError, match=r'"max_bytes": "lnk".*valid integer.*; or .*link'):
         method_from_json({"method": "controlled_streaming", "max_bytes": "lnk"})
 
 

@@ -23,8 +23,8 @@ def test_the_text_and_the_picture_mark_each_change(tmp_path: Path) -> None:
     path = write(tmp_path / "rounds.jsonl", records)
 
     assert (
-        "The job began with quantized_gradients, and changed to local_sgd [timing=Every(period=2)] "
-        "by step 6 and to local_sgd [timing=Every(period=4)] by step 12."
+        "The job began with quantized_gradients, and changed to local_sgd(period=2) "
+        "by step 6 and to local_sgd(period=4) by step 12."
     ) in said(path)
     axes = picture.draw(run.join(files.read_all([str(path)])[0])).axes[0]
     assert [line.get_xdata()[0] for line in axes.lines if line.get_linestyle() == "-."] == [6, 12]

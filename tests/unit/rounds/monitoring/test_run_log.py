@@ -45,7 +45,7 @@ def test_the_start_line_names_method_workers_ranks_and_backend(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     optimizer = trained(local_sgd(4), 8)
-    method = "local_sgd [timing=Every(period=4)]"
+    method = "local_sgd(period=4)"
     assert caplog.messages == [
         f"consensus_opt: Training starts on 4 workers of 1 rank (backend simulation) with {method}."
     ]
@@ -56,13 +56,13 @@ def test_the_start_line_names_method_workers_ranks_and_backend(
     ("method", "expected"),
     [
         (dppf(), "dppf"),
-        (dppf(8), "dppf [timing.period=8]"),
-        (gossip_sgd("ring"), "gossip_sgd [topology=Ring()]"),
+        (dppf(8), "dppf(period=8)"),
+        (gossip_sgd("ring"), "gossip_sgd(topology=Ring())"),
         (
             consensus_control("ring", during=(0.0, 1.0)),
-            "consensus_control [topology=Ring(), control.during=(0.0, 1.0)]",
+            "consensus_control(topology=Ring(), during=[0.0, 1.0])",
         ),
-        (controlled_streaming(max_exchanges=2), "controlled_streaming [control.max_exchanges=2]"),
+        (controlled_streaming(max_exchanges=2), "controlled_streaming(max_exchanges=2)"),
     ],
 )
 def test_the_start_line_leaves_out_the_defaults_of_a_recipe(

@@ -1,0 +1,26 @@
+"""The descriptions of methods in format 16, which name each class with its module."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+
+def upgrade_description(text: str) -> str:
+    """Return a saved description in today's form, which it may have already."""
+    saved = json.loads(text)
+    return json.dumps(_upgraded(saved)) if "class" in saved else text
+
+
+def _upgraded(value: Any) -> Any:
+    if isinstance(value, list):
+        return list(map(_upgraded, value))
+    if not isinstance(value, dict) or "object" in value:
+        return value
+    path = value.get("class") or value["optimizer"]
+    arguments = {name: _upgraded(each) for name, each in value["arguments"].items()}
+    if "gradient_bits" in arguments:
+        arguments.pop("column_scales", None)
+    if path.startswith(("consensus_opt.", "torch.optim.")):
+        return {"type": path.partition(":")[2], **arguments}
+    return {"type": path, "params": arguments}
