@@ -16,7 +16,7 @@ from typing import Any
 from consensus_opt._log import warn
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations import worker_checkpoints
-from consensus_opt.integrations.from_json._spellings import MethodLike, as_method
+from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.integrations.replicas import (
     Replicas,
     averaged,

@@ -83,7 +83,6 @@ class Method:
     parts: Parts | None = None
     translate: bool = False
     gradient_bits: int | None = None
-    column_scales = None  # until the exchange no longer reads it
     check_identical: bool = field(default=True, repr=False)  # it changes no result
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
     auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method

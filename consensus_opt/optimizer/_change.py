@@ -17,7 +17,9 @@ from weakref import ref
 import torch
 
 from consensus_opt._auto.tuner import Tuner
-from consensus_opt.methods import Method, _description, recipes
+from consensus_opt.methods import Method, recipes
+from consensus_opt.methods.description.reading import rebuild
+from consensus_opt.methods.description.writing import are_same, describe
 from consensus_opt.optimizer.arguments import check_method, warn_of_sync_batch_norm
 from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import scalers_of
@@ -88,7 +90,7 @@ class MethodChanges(Collectives):
     def _set_method(self, method: Method) -> None:
         self._check_between_steps()
         self.connect()
-        text = _description.describe(method)
+        text = describe(method)
         try:
             new = self._checked_keeper(method)
             method.control.validate(self.workers.total_steps)
@@ -98,7 +100,7 @@ class MethodChanges(Collectives):
         joins_workers = self._keeper.has_local_steps and not new.has_local_steps
         layout = self._keeper.route.layout() if joins_workers else {}
         agreed = self.workers.handshake(Call.SET_METHOD, {"new method": text, **layout})
-        if _description.are_same(method, self.workers.method):
+        if are_same(method, self.workers.method):
             return
         self._keeper.finish_round()
         self._keeper.reset_inner_optimizer()
@@ -208,18 +210,13 @@ class MethodChanges(Collectives):
         text = saved["history"].get(METHOD)
         active = self._keeper.context.method
         first = self._first_method or active
-        if text is None:
-            method = first
-        elif text == _description.describe(active):
-            method = active
-        else:
-            method = _description.rebuild(text)
+        method = first if text is None else rebuild(text, active)
         decision = None if method.auto is None else method.auto.decision
         if decision is not None and first.auto is not None:  # its arguments may have changed
             method = replace(method, auto=replace(first.auto, decision=decision))
         elif decision is not None and decision.is_initial:
             method, text = first, None
-        if not _description.are_same(method, active):
+        if not are_same(method, active):
             self._keeper.workers.check(Call.SET_METHOD)
             self._install(self._checked_keeper(method), is_named=text is not None)
         elif self._keeper.context.saves_method != (text is not None):

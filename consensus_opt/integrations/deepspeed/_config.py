@@ -18,8 +18,7 @@ from torch import nn
 from consensus_opt._advice import advice
 from consensus_opt._log import warn
 from consensus_opt.backends.replica_size import ranks_per_worker
-from consensus_opt.integrations.autopatch.block import BLOCK, at
-from consensus_opt.integrations.from_json.values import SWITCHES
+from consensus_opt.integrations.autopatch.block import BLOCK, OFF, at
 from consensus_opt.optimizer import ConsensusOptimizer
 
 LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "LOCAL_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE")
@@ -288,5 +287,4 @@ def _refuse(config: Mapping[str, Any]) -> None:
 def _is_on(value: Any) -> bool:
     if isinstance(value, Mapping):
         value = value.get("enabled", value.get("device", bool(value)))
-    text = str(value).lower()
-    return text != "none" and SWITCHES.get(text, True)
+    return str(value).lower() not in ("none", *OFF)
