@@ -39,6 +39,12 @@ from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
+_LEFT_APART = (
+    "an earlier ConsensusOptimizer has left the workers apart, and a new one would keep only "
+    "worker 0's weights. To go on from their mean, write optimizer.set_method(method) instead, or "
+    "call optimizer.synchronize() first; for worker 0's weights, pass broadcast=True"
+)
+
 
 class ConsensusOptimizer(MethodChanges):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
@@ -139,16 +145,9 @@ class ConsensusOptimizer(MethodChanges):
         """Compare the ranks, and give them rank 0's values; collective."""
         keeper = self._keeper
         untrained = self._untrained(self.models)
-        have_differed = keeper.checks.start(
-            keeper.start_values(untrained) if keeper.broadcast else []
-        )
-        if have_differed and follows_rounds:
-            warn(
-                "an earlier ConsensusOptimizer has left the workers apart, and the new one gives "
-                "them worker 0's weights; to keep their mean and the clock, write "
-                "optimizer.set_method(method) instead",
-                stacklevel=3,
-            )
+        is_ambiguous = follows_rounds and keeper.broadcast is Broadcast.DEFAULT
+        values = keeper.start_values(untrained) if keeper.broadcast else []
+        keeper.checks.start(values, refusal=_LEFT_APART if is_ambiguous else "")
         keeper.start_local([*keeper.context.engine.start_values(), *untrained])
         keeper.expect_ddp()
 

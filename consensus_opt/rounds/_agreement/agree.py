@@ -91,18 +91,17 @@ class Checks:
         self._knows_replicated = False  # whether shards were compared after some training
 
     @torch.no_grad()
-    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True) -> bool:
+    def start(self, tensors: Iterable[Tensor], if_resumed: bool = True, refusal: str = "") -> None:
         """Compare the ranks, and give them rank 0's values of the tensors in which they differ.
 
-        Returns:
-            Whether there were such tensors.
+        Raises:
+            ValueError: With the text of ``refusal``, if there is one and parameters differ.
         """
         owner = self._owner
         context = owner.context
         named = context.inventory.named(tensors)
         if context.transport.size == 1 and (context.ranks_per_node == 1 or context.is_elastic):
-            return False
-        unequal = []
+            return
         with context.guard.hold():
             agreed = self.before_call(Call.START, alignment.layouts(context, "start value", named))
             if not agreed.clocks_match and owner.state.launched is not None:
@@ -115,11 +114,12 @@ class Checks:
             if if_resumed or agreed.clock == 0:
                 ordered = [named[name] for name in sorted(named)]
                 unequal = alignment.differing(ordered, context.transport.levels())
+                if refusal and any(each.requires_grad for each in unequal):
+                    raise ValueError(refusal)
                 self._broadcast(unequal)
             if not context.transport.batch and context.has_rounds:
                 context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
             context.refresh()
-        return bool(unequal)
 
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Agree on a call other than a round; ``extra`` describes what else must be identical."""

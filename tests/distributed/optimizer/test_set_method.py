@@ -274,11 +274,13 @@ def the_method_survives_a_pickle_and_a_load_before_the_wrapper(rank: int) -> Non
 
 
 @CHECKS.add
-def a_new_wrapper_says_that_it_drops_the_other_workers_weights(rank: int) -> None:
+def a_new_wrapper_drops_the_other_workers_weights_only_if_asked(rank: int) -> None:
     optimizer = wrap(local_sgd(100), model := DDP(mlp()))
     train(model, optimizer, 2)
-    with pytest.warns(UserWarning, match=r"worker 0's weights; .*optimizer.set_method"):
-        optimizer = ConsensusOptimizer(optimizer.inner, QUANTIZED, model=model)
+    with pytest.raises(ValueError, match=r"worker 0's weights.*set_method.*broadcast=True"):
+        ConsensusOptimizer(optimizer.inner, local_sgd(4), model=model)
+    assert not are_identical(model)
+    optimizer = ConsensusOptimizer(optimizer.inner, QUANTIZED, model=model, broadcast=True)
     train(model, optimizer, 2)
     assert are_identical(model)
 
