@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import secrets
 import shutil
 import sys
 from collections.abc import Iterator
@@ -46,6 +47,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     thoroughness.seed_property_tests()
+    os.environ.setdefault("CONSENSUS_OPT_SECRET", secrets.token_hex(16))  # not a file in the home
     missing = missing_engines()
     if missing and os.environ.get("CI"):
         raise pytest.UsageError(

@@ -60,14 +60,21 @@ def command() -> None:
 def serve_store(address: str, nodes: int, silence: str) -> None:
     """Serve the rendezvous store for the nodes of one elastic job.
 
-    It listens on ADDRESS alone, 127.0.0.1:29511 if none is given, and has no password.
+    It listens on ADDRESS alone, 127.0.0.1:29511 if none is given. It admits only nodes with the
+    secret in CONSENSUS_OPT_SECRET, or else in ~/.config/consensus-opt/secret, which it creates.
     """
-    from consensus_opt.elastic import store
+    from consensus_opt.elastic import secret, store
+
+    def announce(bound: store.Address) -> None:
+        click.echo(
+            f"start each node with CONSENSUS_OPT_STORE={bound}\n"
+            f"each node needs the same secret as this store, which has it in {secret.source()}"
+        )
 
     store.serve(
         store.Address.parse(address),
         store.Settings(nodes, positive(units.duration(silence), "--silence", "--silence 5s")),
-        lambda bound: click.echo(f"start each node with CONSENSUS_OPT_STORE={bound}"),
+        announce,
     )
 
 

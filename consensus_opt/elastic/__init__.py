@@ -4,6 +4,7 @@ Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the to
 
 - ``workers``: undoes a call that a failure interrupted, repeats it, and admits newcomers.
 - ``node``: what an elastic job requires of each node.
+- ``description``: what must be identical on all nodes.
 - ``transfer``: sends the state to newcomers, a shard from each rank, and checks what arrives.
 - ``handover``: what that state is, and how it is loaded.
 - ``chain``: passes buckets from worker 0 through the newcomers.
@@ -11,12 +12,13 @@ Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the to
 - ``transport``: process groups over the members, which another thread can close.
 - ``membership``: the thread that sends heartbeats and reads those of the others.
 - ``roster``: the rules that decide who is a member, as pure functions.
-- ``store``: the keys in torch's ``TCPStore``.
+- ``store``: the job's keys in the store.
+- ``key_values``: the store's server and its connections, on which both sides prove the secret.
+- ``secret``: where that secret comes from.
 - ``schema``: checks JSON from the store or a peer against a type.
 - ``waiter``: makes torch's blocking calls interruptible.
 
-The nodes never unpickle what they receive, and they reject malformed data. These checks only catch
-accidents, so the network has to be trusted.
+The nodes never unpickle what they receive, and they reject malformed data. Nothing is encrypted.
 """
 
 from __future__ import annotations

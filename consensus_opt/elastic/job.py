@@ -27,7 +27,7 @@ import torch
 
 from consensus_opt.elastic import schema
 from consensus_opt.elastic.membership import LOG, Membership, Watched
-from consensus_opt.elastic.roster import Progress, Record, Roster, Wish
+from consensus_opt.elastic.roster import Progress, Record, Roster, View, Wish
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
@@ -197,7 +197,7 @@ class Job:
             self._log_changes(before, roster)
             self._connect(roster)
         elif kind == "left out":
-            self.log("the others have gone on without this node")
+            self.log(content)
         elif kind == "left":
             self.log("this node has left the job, and the others go on")
             self.membership.leave()
@@ -217,6 +217,8 @@ class Job:
             return "left", None
         membership.changed.wait(0.5)
         membership.changed.clear()
+        if (refusal := membership.refusal) and not self._run:
+            return "error", refusal
         if obstacle := membership.obstacle:
             return "error", f"in the store at {self.address}, {obstacle}. {_RESTART}"
         if view := membership.view:
@@ -227,7 +229,7 @@ class Job:
                 return "mismatch", _mismatch(where, membership)
             is_listed = roster.members.get(self.name) == membership.record.ticket
             if is_listed or (self.roster and self.roster.key != roster.key):
-                answer = ("roster", json.dumps(roster)) if is_listed else ("left out", None)
+                answer = ("roster", json.dumps(roster)) if is_listed else self._left_out(view)
                 return self._count_failure(view.records.keys() - view.silent) or answer
             if self.roster and view.has_committed_after_loop(membership.record):
                 return "committed", None
@@ -238,6 +240,12 @@ class Job:
         if time.monotonic() > self._deadline:
             return "error", f"{self._stalled()}, or set a longer timeout=. {_SAVE}"
         return None
+
+    def _left_out(self, view: View) -> tuple[str, str]:
+        loaded = max((view.records[name].clock for name in view.present()), default=0)
+        if loaded > self.membership.record.position[0]:
+            return "left out", f"a node has loaded step {loaded}, and the job goes on from there"
+        return "left out", "the others have gone on without this node"
 
     def _count_failure(self, living: set[str]) -> tuple[str, str] | None:
         """Give up where calls fail again and again, although all members reach the store."""
@@ -253,6 +261,8 @@ class Job:
 
     def _stalled(self) -> str:
         store = f"the store at {self.address} within {self._timeout:g} s"
+        if refusal := self.membership.refusal:
+            return refusal
         if not self.membership.has_store:
             return f"there was no answer from {store}; start consensus-opt store {self.address}"
         faults = self.membership.faults

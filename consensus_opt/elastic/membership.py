@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from consensus_opt._log import get_logger
 from consensus_opt.elastic import roster as rules
 from consensus_opt.elastic.roster import Record, Roster, View, Wish
+from consensus_opt.elastic.secret import SecretError
 from consensus_opt.elastic.store import Address, Client, Settings
 from consensus_opt.elastic.waiter import Interrupted, Waiter
 
@@ -53,6 +54,7 @@ class Membership:
         expected: The description of the job in the store; None if it cannot be read.
         faults: What is wrong with each key that was malformed or missing at the last heartbeat.
         obstacle: One of these that keeps this node from joining, and that no node will repair.
+        refusal: Why the secret has kept this node from the store at the last attempt, if it has.
         changed: Set after each heartbeat.
     """
 
@@ -68,7 +70,7 @@ class Membership:
         self.description = description
         self.expected: dict[str, str] | None = description
         self.faults: dict[str, str] = {}
-        self.obstacle, self._has_settings = "", False
+        self.obstacle, self.refusal, self._has_settings = "", "", False
         self.settings, self.has_store = Settings(), True
         self.view: View | None = None
         self._backup: Roster | None = None
@@ -133,7 +135,7 @@ class Membership:
             try:
                 self._stay_connected(waiter)
             except Interrupted as error:
-                if self.has_store and self.name and not self.record.has_left:
+                if self.has_store and self.name and not self.refusal and not self.record.has_left:
                     LOG.warning(
                         "consensus_opt: waiting for the store at %s (%s)", self.address, error
                     )
@@ -149,13 +151,24 @@ class Membership:
         if self._watched:
             self._watched.alarm()
 
+    def _connect(self) -> Client:
+        """Note a refusal. A member waits on, because its store may yet return to that address."""
+        refusal = ""
+        try:
+            return Client(self.address, self.settings.silence)
+        except SecretError as error:
+            refusal = f"the store at {self.address} does not admit this node: {error}"
+            if self.name and self._backup and not self.refusal:
+                LOG.warning("consensus_opt: %s", refusal)
+            raise
+        finally:
+            self.refusal = refusal
+
     def _stay_connected(self, waiter: Waiter) -> None:
         def run(call: Callable[..., Any], *arguments: Any) -> Any:
             return waiter.run(partial(call, *arguments), self.settings.silence)
 
-        # torch looks up the name of the store's address, which takes long without a name server.
-        connect = partial(Client, self.address, self.settings.silence)
-        client = waiter.run(connect, self.settings.silence + 30)
+        client = waiter.run(self._connect, self.settings.silence + 30)  # a name server may be slow
         run(client.write, f"description/{self.record.fingerprint}", self.description)
         self._ages, self.has_store = {}, True
         while True:
@@ -178,7 +191,7 @@ class Membership:
             if self.name and record.has_stopped and view and view.has_passed(record.position):
                 self.report(has_left=True)
                 continue
-            if self.name and not client.is_empty:
+            if self.name:
                 run(client.update_names, self.name, silent - {*(roster.members if roster else ())})
                 if proposal := self._propose(living):
                     run(client.replace, "roster", proposal)
@@ -209,13 +222,11 @@ class Membership:
     def _note_faults(self, client: Client, living: dict[str, Record]) -> None:
         """Warn of new faults. Members keep their settings, and restore a roster from a backup."""
         faults = {**client.faults}
-        if self.name and not client.is_empty:
+        if self.name:
             for key in faults.keys() - self.faults.keys():
                 LOG.warning("consensus_opt: in the store at %s, %s", self.address, faults[key])
         self.faults = faults
-        if client.is_empty:
-            self.obstacle = ""
-        elif not self._has_settings:
+        if not self._has_settings:
             self.obstacle = faults["settings"]
         else:
             has_backup = self._backup or any(record.key for record in living.values())

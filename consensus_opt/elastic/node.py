@@ -1,12 +1,8 @@
-"""What an elastic job requires of each node, and what must be identical on all of them."""
+"""What an elastic job requires of each node."""
 
 from __future__ import annotations
 
-import json
-import sys
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import torch
 import torch.distributed as dist
@@ -16,12 +12,9 @@ from consensus_opt.backends.launcher import place
 from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.elastic import transfer
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import STORE
 from consensus_opt.errors import TIMEOUT
-from consensus_opt.rounds._agreement.alignment import layouts
-from consensus_opt.rounds._agreement.handshake import describe
 from consensus_opt.rounds.context import Context
 from consensus_opt.transports.transport import SoloTransport, Transport
 
@@ -88,24 +81,3 @@ def device_of_state(context: Context) -> torch.device:
     """Return where a newcomer assembles tensors: on the parameters' device, if they have one."""
     devices = {p.device for p in context.engine.parameters()}
     return devices.pop() if len(devices) == 1 else torch.device("cpu")
-
-
-def description(context: Context, job: Job, stop: int, stateful: Sequence[Any]) -> dict[str, str]:
-    """Return what must be identical on all nodes; a newcomer that differs is rejected."""
-    inventory, optimizer = context.inventory, context.engine.optimizer
-    defaults = getattr(optimizer, "defaults", {})
-    same = {
-        "job": job.address.job or Path(sys.argv[0]).name,
-        "ranks": job.local.size,
-        "devices": sorted({p.device.type for p in context.engine.parameters()}),
-        **{f"method's {part}": value for part, value in vars(context.method).items()},
-        **layouts(context, "parameter", inventory.shared() | inventory.untrained()),
-        "optimizer": type(optimizer).__name__,
-        **{name: value for name, value in defaults.items() if type(value) in (float, tuple)},
-        "sizes of parameter groups": [len(group["params"]) for group in optimizer.param_groups],
-        "total_steps": context.total_steps,
-        "arguments of steps()": [stop, *(type(each).__name__ for each in stateful)],
-        "by_time": context.timer.given is not None,
-        "format of the handover, which depends on the release": transfer.FORMAT,
-    }
-    return dict(json.loads(describe(same)))

@@ -203,13 +203,21 @@ def restored(living: dict[str, Record], has_waited: bool) -> Roster | None:
 
 
 def following(view: View, has_waited: bool) -> Roster | None:
-    """Return the next roster, once all living members ask for it or were waited for long enough."""
+    """Return the next roster, once all living members ask for it or were waited for long enough.
+
+    A newcomer that has loaded a later step than theirs takes the job over, as it would have at the
+    start. The members find themselves left out, and join it.
+    """
     holders = view.holders()
     asking = view.asking("admit", "repair")
     staying = [name for name in holders if name in asking]
     if not staying or not (has_waited or set(view.present()) <= set(asking)):
         return None
     joining = None if view.asking("repair") else view.asking("join")
+    step = max(view.records[name].position[0] for name in staying)
+    if later := [name for name in joining or () if view.records[name].clock > step]:
+        latest = max(later, key=lambda name: view.records[name].clock)
+        return _successor(view, [latest], None, Progress(view.progress().commits))
     return _successor(view, staying, joining, view.progress())
 
 

@@ -1,4 +1,4 @@
-"""The job's ``TCPStore``, which holds JSON and the addresses of process groups, and no weights.
+"""The job's store, which holds JSON and the addresses of process groups, and no weights.
 
 Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are read),
 ``record/NAME`` and ``description/FINGERPRINT``. Nodes fill a restarted store again.
@@ -13,25 +13,19 @@ import json
 import os
 import socket
 import threading
-import time
-import weakref
 from collections.abc import Callable, Collection
-from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-import torch.distributed as dist
-
-from consensus_opt.backends.stores import LOOPBACK, serve_store
+from consensus_opt.backends.process_groups import LOOPBACK
 from consensus_opt.elastic import schema
+from consensus_opt.elastic.key_values import Server, Store
 from consensus_opt.elastic.roster import Record, Roster, check_names
 
 STORE = "CONSENSUS_OPT_STORE"
 """The environment variable that makes a job elastic: the address of its store."""
 PORT = 29511
-_DIST: Any = dist
 
 
 def configured_address() -> str | None:
@@ -87,30 +81,22 @@ class Settings(NamedTuple):
 
 def serve(address: Address, settings: Settings, announce: Callable[[Address], object]) -> None:
     """Hold a store that listens on this address alone, until the process is ended."""
+    values = {"roster": "null", "names": "[]", "settings": json.dumps(settings)}
     try:
         # A name stands for its IPv4 address, also if it has one of IPv6, as "localhost" may.
         host = address.host if ":" in address.host else socket.gethostbyname(address.host)
-        store = serve_store(host, address.port, timedelta(seconds=300))
+        server = Server(host, address.port, values)
     except OSError as error:
         raise ValueError(
             f"the store cannot listen on {address} ({error.strerror}); give an address of this "
             "node and a free port, or end the store that runs there"
         ) from error
-    store.multi_set(["roster", "names", "settings"], ["null", "[]", json.dumps(settings)])
-    announce(address._replace(port=store.port))
-    time.sleep(2 * settings.silence)
-    store.set("settings", json.dumps(settings._replace(is_settled=True)))
-    threading.Event().wait()
-
-
-def connect(address: Address, seconds: float) -> tuple[Any, str]:
-    """Return a client of the store, and this node's address on the route to it.
-
-    A plain connection is tried first: torch would retry ever more rarely, and log each attempt.
-    """
-    with socket.create_connection(address[:2], seconds) as probe:
-        here, there = probe.getsockname()[0], probe.getpeername()[0]
-    return _DIST.TCPStore(there, address.port, timeout=timedelta(seconds=seconds)), here
+    announce(address._replace(port=server.server_address[1]))
+    settled = "settings", json.dumps(settings._replace(is_settled=True))
+    timer = threading.Timer(2 * settings.silence, server.set, settled)
+    timer.daemon = True
+    timer.start()
+    server.serve_forever()
 
 
 class Client:
@@ -120,38 +106,22 @@ class Client:
     """
 
     def __init__(self, address: Address, seconds: float) -> None:
-        self._probe = socket.create_connection(address[:2], seconds)
-        self._probe.setblocking(False)
-        weakref.finalize(self, self._probe.close)
-        self._client, _ = connect(address, seconds)
+        self._store = Store(address.host, address.port, seconds)
         self.faults: dict[str, str] = {}
         self._names: list[str] = []
         self._records: dict[str, Record] = {}
         self._values: dict[str, bytes] = {}  # as they were last read
-
-    @property
-    def _store(self) -> Any:
-        """The client, unless the store has exited: torch would print a C++ stack trace."""
-        with suppress(BlockingIOError):
-            if not self._probe.recv(1):
-                raise ConnectionError("it has closed the connection")
-        return self._client
 
     def write(self, key: str, value: object) -> None:
         self._store.set(key, json.dumps(value))
 
     def replace(self, key: str, new: object) -> None:
         """Set a key, unless another node has changed it since it was read."""
-        self._store.compare_set(key, self._values[key], json.dumps(new))
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether the last read found a store that its command has not filled yet."""
-        return not (self._values["settings"] or self._values["roster"])
+        self._store.compare_set(key, self._values.get(key, b""), json.dumps(new))
 
     def read_description(self, fingerprint: int) -> dict[str, str] | None:
         """Return the description of a job; None if it is malformed or missing."""
-        self._values |= self._get([key := f"description/{fingerprint}"])
+        self._values |= self._store.read([key := f"description/{fingerprint}"])
         description: dict[str, str] | None = self._parse(key, dict[str, str])
         return description
 
@@ -163,7 +133,7 @@ class Client:
         """
         while True:
             keys = {name: f"record/{name}" for name in self._names}
-            self._values = self._get(["settings", "roster", "names", *keys.values()])
+            self._values = self._store.read(["settings", "roster", "names", *keys.values()])
             self.faults = {}
             roster = self._parse("roster", Roster | None)
             names = self._parse("names", list[str], partial(check_names, "the value"))
@@ -187,7 +157,7 @@ class Client:
         key = f"{roster.key}/failed"
         if has_failed:
             self.write(key, True)
-        return bool(self._store.check([key]))
+        return self._store.check([key])
 
     def update_names(self, own: str, dead: Collection[str]) -> None:
         """List this node, whose record is written, and remove dead nodes from the list."""
@@ -195,16 +165,9 @@ class Client:
         if names != self._names or "names" in self.faults:
             self.replace("names", names)
 
-    def _get(self, keys: list[str]) -> dict[str, bytes]:
-        """Return the values that these keys have at one moment; a missing one is made empty."""
-        if not self._store.check(keys):  # torch would wait for it
-            for key in keys:
-                self._store.append(key, "")  # it changes no value, and awaits no answer
-        return dict(zip(keys, self._store.multi_get(keys), strict=True))
-
     def _parse(self, key: str, kind: Any, check: Callable[[Any], None] = lambda _: None) -> Any:
         """Return a value that was read; or note its fault, and return None."""
-        if not self._values[key]:
+        if not self._values.get(key):
             self.faults[key] = f"the key {key!r} is missing or empty"
             return None
         try:

@@ -7,6 +7,7 @@ wait. The code for NCCL has not run on a GPU yet; ``make gpu`` checks it.
 
 from __future__ import annotations
 
+import hmac
 import os
 import threading
 import time
@@ -22,7 +23,8 @@ from torch import Tensor
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
-from consensus_opt.elastic import store
+from consensus_opt.elastic import secret, store
+from consensus_opt.elastic.key_values import Store
 from consensus_opt.elastic.waiter import Interrupted, Waiter
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Done, Pending, Then
@@ -49,6 +51,7 @@ class MemberTransport(BackendTransport):
         # No other variable holds these: whoever frees a group waits for its operations.
         self._groups: dict[str, Any] = {}
         self._works: dict[object, list[Any]] = {}
+        self._store: Store | None = None
         self._using, self._closing = threading.Lock(), threading.Lock()
         self._is_disconnected = threading.Event()
         self._closer = threading.Thread(target=self._close, name="consensus-opt close", daemon=True)
@@ -65,13 +68,34 @@ class MemberTransport(BackendTransport):
             self._waiter.run(connect, min(self.timeout, _CONNECTING))
 
     def _connect(self, address: store.Address, prefix: str, device: torch.device) -> None:
-        client, host = store.connect(address, min(self.timeout, _CONNECTING))
-        place = _DIST.PrefixStore(prefix, client), self.rank, self.size
-        self._groups["cpu"] = process_groups.gloo(place, self.timeout, host)
+        self._store = Store(address.host, address.port, min(self.timeout, _CONNECTING))
+        place = _DIST.PrefixStore(prefix, self._store), self.rank, self.size
+        self._groups["cpu"] = process_groups.gloo(place, self.timeout, self._store.host)
+        if not self.failure:
+            self._authenticate(prefix)
         if device.type == "cuda" and not self.failure:
             torch.cuda.set_device(device)
             self._groups["cuda"], self._groups["nccl"] = _nccl(place, 2 * self.timeout, device)
             _wait(self._groups["cuda"].allreduce([torch.zeros(1, device=device)]), on_gpu=True)
+
+    def _authenticate(self, prefix: str) -> None:
+        """Let each pair of ranks prove the secret, because gloo accepts whoever connects first.
+
+        A proof is valid for one sender and one receiver, and the prefix is new in each roster.
+        NCCL needs none: its ranks present a random number that they get through the store.
+        """
+        key, peers = secret.key(f"group {prefix}"), range(self.size)
+
+        def proof(sender: int, receiver: int) -> bytes:
+            return hmac.digest(key, f"{sender} to {receiver}".encode(), "sha256")
+
+        own = bytearray(b"".join(proof(self.rank, peer) for peer in peers))
+        sent = torch.frombuffer(own, dtype=torch.uint8)
+        received = torch.zeros_like(sent)
+        self._groups["cpu"].alltoall_base(received, sent, [], []).wait()
+        expected = b"".join(proof(peer, self.rank) for peer in peers)
+        if not hmac.compare_digest(received.numpy().tobytes(), expected):
+            raise secret.SecretError("a process without the job's secret has connected as a member")
 
     def _needs_host(self, tensor: Tensor) -> bool:
         return self.size > 1 and not tensor.is_cpu and tensor.device.type not in self._groups
@@ -167,6 +191,8 @@ class MemberTransport(BackendTransport):
         try:
             with suppress(KeyError, RuntimeError):
                 self._groups["nccl"].abort()  # in torch 2.6 only the backend has abort()
+            if self._store is not None:
+                self._store.close()
             with self._using:
                 if "cpu" in self._groups:
                     process_groups.disconnect(self._groups["cpu"])
@@ -175,6 +201,7 @@ class MemberTransport(BackendTransport):
         self._waiter.thread.join()
         self._groups.clear()
         self._works.clear()
+        self._store = None
 
 
 def _wait(work: Any, on_gpu: bool) -> None:

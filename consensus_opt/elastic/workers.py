@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from consensus_opt.elastic import handover, node, transfer
+from consensus_opt.elastic import description, handover, node, transfer
 from consensus_opt.elastic.chain import Chain
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.store import Address
@@ -27,12 +27,6 @@ from consensus_opt.rounds.state import Period
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.transport import Transport
 
-_DROPPED = (
-    "this node drops its later state of step {own}, and joins the job at step {job}. To resume "
-    "from the later one, stop all nodes before they overwrite its checkpoint, and restart "
-    "consensus-opt store with --nodes set to their number"
-)
-
 
 class _NotCommitted(Exception):
     """The members have decided that the round in the foreground does not count."""
@@ -46,6 +40,7 @@ class ElasticWorkers(FixedWorkers):
         node.check(rounds.context)
         self._rounds = rounds
         self._address = Address.parse(address)
+        self._settings = description.initial_settings(rounds.context)
         self._has_entered = self._is_nested = self._has_raised = False
 
     def find_transport(self, timeout: float | None, replica_size: Any) -> Transport:
@@ -110,9 +105,9 @@ class ElasticWorkers(FixedWorkers):
         # A state that cannot be sent raises now, and not when a node joins.
         self._most_bytes = transfer.most_bytes(handover.state_of(optimizer, stateful))
         context = self._rounds.context
-        description = node.description(context, self._job, stop, stateful)
+        described = description.of_node(context, self._job, stop, stateful, self._settings)
         device = node.device_of_messages(context, self._job)
-        self._job.open(description, self._rounds.state.clock, device)
+        self._job.open(described, self._rounds.state.clock, device)
         self._has_entered = True
 
     def _join(self, optimizer: handover.Optimizer, stateful: Sequence[Any]) -> None:
@@ -157,10 +152,7 @@ class ElasticWorkers(FixedWorkers):
         job.note(has_newcomers=False)
         if counts and is_new:
             received = receiver.state(node.device_of_state(rounds.context))
-            own_step = rounds.state.clock
             handover.load(received, optimizer, stateful)
-            if own_step > rounds.state.clock:
-                job.log(_DROPPED.format(own=own_step, job=rounds.state.clock))
             rounds.configure(order=received["order"])
             rounds.assign(exchanges=received["optimizer"]["consensus"]["exchanges"])
         if counts:  # all have worker 0's values

@@ -208,6 +208,8 @@ def test_nodes_of_other_jobs_are_rejected_and_nobody_notices(site: Site) -> None
     wait_for(site, 1, site.start(until_told, co.local_sgd(4)))
     assert "Every(period=8)' instead of" in error_of(site, 8, 10**6, {})
     assert "parameter #0.weight: shape (9, 4)" in error_of(site, 4, 10**6, {"width": 9})
+    said = "'lr of parameter group 0: 0.03' instead of 'lr of parameter group 0: 0.01'"
+    assert said in error_of(site, 4, 10**6, {"lr": 0.03})
     site.address = f"{site.address}/other"
     assert "'job: other' instead of" in error_of(site, 4, 10**6, {})
     check_states(site)

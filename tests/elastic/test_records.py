@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +14,9 @@ import torch
 
 import consensus_opt as co
 from benchmarks.elastic.nodes import Site
-from consensus_opt.backends.stores import LOOPBACK, serve_store
 from consensus_opt.elastic import store
 from consensus_opt.elastic.job import Job
+from consensus_opt.elastic.key_values import Server, Store
 from consensus_opt.elastic.roster import Record, Roster
 from consensus_opt.transports.transport import SoloTransport
 from tests.elastic.test_broken_calls import new_store
@@ -28,6 +28,7 @@ RECORD = Record(7, 3, beat=5, key="key", backup=ROSTER, position=(3, 4))
 SETTINGS = store.Settings(1, SILENCE, True)
 GOOD = {"settings": SETTINGS, "roster": ROSTER, "names": ["a"], "record/a": RECORD}
 MISSING = object()
+SERVERS: dict[store.Address, Server] = {}
 MALFORMED = [
     ("record/a", MISSING, "is missing"),
     ("record/a", b"", "is missing or empty"),
@@ -66,21 +67,22 @@ MALFORMED = [
 
 def put(address: store.Address, values: dict[str, Any]) -> None:
     """Write JSON or plain bytes to the test's store, or delete keys."""
-    client, _ = store.connect(address, SILENCE)
+    client = Store(address.host, address.port, SILENCE)
     for key, value in values.items():
         if value is MISSING:
-            client.delete_key(key)
+            SERVERS[address]._values.pop(key, None)
         else:
             client.set(key, value if isinstance(value, bytes) else json.dumps(value))
-    client.num_keys()  # its answer shows that the store has applied the writes
 
 
 @pytest.fixture
 def address() -> Iterator[store.Address]:
     """Of an empty store."""
-    server = serve_store(LOOPBACK, 0, timedelta(seconds=SILENCE))
-    yield store.Address(LOOPBACK, server.port)
-    del server  # it listens until here
+    with Server(store.LOOPBACK, 0, {}) as server:
+        SERVERS[found := store.Address(*server.server_address)] = server
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        yield found
+        server.shutdown()
 
 
 @pytest.mark.parametrize(
@@ -111,11 +113,13 @@ def test_json_that_is_written_in_another_way_can_be_replaced(address: store.Addr
     assert [*client.read_all()[2]] == ["a", "b"]
 
 
-def error_at_join(address: store.Address, timeout: float = SILENCE) -> Exception | None:
+def error_at_join(
+    address: store.Address, timeout: float = SILENCE, has_store: bool = True
+) -> Exception | None:
     job = Job(address, SoloTransport(), timeout, lambda error: error)
     job.open({"job": "test"}, 0, torch.device("cpu"))
     assert job.rendezvous("join") is None
-    assert job.membership.has_store
+    assert job.membership.has_store == has_store
     return job.error
 
 
@@ -127,8 +131,8 @@ def test_R173_a_node_raises_where_no_member_can_repair_a_key(key: str) -> None:
     assert f"the key {key!r} is malformed: the value is b'oops', and must be JSON" in str(error)
 
 
-def test_the_store_of_another_program_is_not_called_silent(address: store.Address) -> None:
-    assert "where the key 'settings' is missing" in str(error_at_join(address, timeout=2))
+def test_a_store_without_settings_is_not_called_silent(address: store.Address) -> None:
+    assert "the key 'settings' is missing" in str(error_at_join(address))
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,13 @@ def test_a_job_starts_from_the_latest_checkpoint_of_the_majority() -> None:
     assert [*roster.first(living, nodes=3).members] == ["b", "a"]
 
 
+@pytest.mark.parametrize(("loaded", "members"), [(8, ["a", "b", "c", "new"]), (9, ["new"])])
+def test_a_newcomer_with_a_later_step_takes_the_job_over(loaded: int, members: list[str]) -> None:
+    records = dict.fromkeys("abc", ASKS._replace(wish="admit", position=(8, 20)))
+    view = View(THREE, records | {"new": NEW._replace(clock=loaded)}, set())
+    assert [*roster.following(view, has_waited=False).members] == members
+
+
 def test_a_state_comes_back_from_json_and_tensors() -> None:
     state = {0: (torch.ones(2), np.arange(3)), "x": [Counter({30: 2}), {1}, b"a", float("inf")]}
     tensors: list[torch.Tensor] = []

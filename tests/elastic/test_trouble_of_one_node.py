@@ -262,7 +262,7 @@ def resume(node: Node, disk: str, dies_at: int = -1) -> None:
         time.sleep(0.1 * (dies_at < 0))
 
 
-def test_a_dead_job_resumes_from_a_checkpoint_and_a_later_one_is_not_dropped_silently() -> None:
+def test_a_dead_job_resumes_from_a_checkpoint_and_from_a_later_one_that_comes_late() -> None:
     def steps_of(number: int) -> list[Any]:
         return site.wait(lambda: [e for e in site.events("step") if e["node"] == number])
 
@@ -292,10 +292,13 @@ def test_a_dead_job_resumes_from_a_checkpoint_and_a_later_one_is_not_dropped_sil
         fresh = site.start(resume, "empty")
         steps_of(fresh)
         later = site.start(resume, "disk")
-        assert steps_of(later)[0]["step"] == 2
-        assert "drops its later state of step 40, and joins the job at step 2" in site.log(later)
-        assert "rounds, sent" not in site.log(fresh)  # an admission is no evaluation
-        assert "Warning" not in site.log(later)
+        first = steps_of(later)[0]
+        assert (first["step"], first["own"]) == (40, steps_of(0)[-1]["own"])
+        site.wait(lambda: steps_of(fresh)[-1]["size"] == 2)
+        assert all(each["step"] < 2 or each["step"] >= 40 for each in steps_of(fresh))
+        assert "a node has loaded step 40, and the job goes on from there" in site.log(fresh)
+        assert "rounds, sent" not in site.log(later)  # an admission is no evaluation
+        assert "Warning" not in site.log(later) + site.log(fresh)
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, 600), (timedelta(hours=3), 10800)])

@@ -44,7 +44,9 @@ def join_group(node: Node, ranks: int) -> None:
 class Training:
     """A small regression with BatchNorm, Adam and a schedule."""
 
-    def __init__(self, method: Method, seed: int = 0, width: int = 8, **options: Any) -> None:
+    def __init__(
+        self, method: Method, seed: int = 0, width: int = 8, lr: float = 0.01, **options: Any
+    ) -> None:
         membership._LONGEST_PAUSE = 0.1
         torch.manual_seed(seed)
         layers: tuple[nn.Module, ...]
@@ -54,7 +56,7 @@ class Training:
         self.model: nn.Module = nn.Sequential(*layers)
         if options.get("replica_size"):
             self.model = DistributedDataParallel(self.model)
-        inner = torch.optim.Adam(self.model.parameters(), lr=0.01)
+        inner = torch.optim.Adam([{"params": self.model.parameters(), "lr": lr}])
         self.optimizer = ConsensusOptimizer(inner, method, model=self.model, **options)
         self.scheduler = self._decay = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.999)
 
