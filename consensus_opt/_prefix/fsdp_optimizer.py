@@ -19,7 +19,6 @@ from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends.gradients.autograd import is_in_backward
-from consensus_opt.elastic.store import configured_address
 from consensus_opt.integrations.fsdp import FullyShardedEngine, transport_along
 from consensus_opt.integrations.fsdp_gradients import (
     divide_factor,
@@ -92,8 +91,6 @@ def _as_one_module(roots: list[nn.Module]) -> nn.Module:
 
 def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> str:
     """Return why the job has to train as it does without the prefix; empty if it need not."""
-    if configured_address():
-        return "under FSDP in an elastic job"
     if is_in_backward():
         return "under FSDP with an optimizer that steps in the backward pass"
     groups = list(parameter_groups(model))

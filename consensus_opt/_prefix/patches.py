@@ -10,7 +10,10 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt._prefix import (
@@ -27,6 +30,8 @@ from consensus_opt._prefix import (
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import place
 from consensus_opt._prefix.options import Options
+from consensus_opt.elastic.node import refuse
+from consensus_opt.elastic.store import configured_address
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.rounds.engine import Engine
 
@@ -77,8 +82,19 @@ def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
     horovod.install(job)
     deepspeed.install(job)
     deepspeed_env_file.install()
+    if configured_address():
+        register_optimizer_step_pre_hook(_refuse_elastic_job)
     register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
     return [partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt_local]
+
+
+def _refuse_elastic_job(*_: Any) -> None:
+    """Raise before an optimizer's step, unless the script is one for an elastic job."""
+    if not Connection.is_in_use:
+        refuse(
+            "an unedited script under consensus-opt run, where each node would train alone",
+            "give the script a ConsensusOptimizer, and a loop over optimizer.steps()",
+        )
 
 
 def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
