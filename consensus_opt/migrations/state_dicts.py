@@ -7,8 +7,11 @@ have: ``torch.distributed.checkpoint`` refuses a checkpoint that lacks a key of 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any, TypeAlias
+
+from consensus_opt.methods import Method
 
 Saved: TypeAlias = dict[str, Any]
 
@@ -25,6 +28,17 @@ def _from_8(saved: Saved) -> Saved:
         "travelling": launched and saved["travelling"] | launched,
         "history": history | {"compressed by": json.dumps(by)},
     }
+
+
+def fits_version_8(by: Saved, method: Method) -> bool:
+    """Tell whether error feedback of version 8, which has the average's repr, suits a method."""
+    if "text" not in by or by["compress"] != method.compress or method.adds_differences:
+        return False
+    if method.topology is None:
+        return "topology=" not in by["text"]
+    before, now = (re.findall(r"\w+=[\w.']+|[\d.]+", t) for t in (by["text"], repr(method.average)))
+    remaining = iter(now)  # the fields that the text names have to come in the same order
+    return "topology=" in by["text"] and all(field in remaining for field in before)
 
 
 def _from_9(saved: Saved) -> Saved:
@@ -58,6 +72,13 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1
+
+
+def completed(saved: Saved, carried: Saved | None) -> Saved:
+    """Add what an earlier folder of ``torch.distributed.checkpoint`` lacks: it omits ``{}``."""
+    empty: Saved = {"kept": {}, "outer": None, "compressed": []}
+    rest = carried or {"travelling": None, "memory": {}}
+    return rest | saved | {"history": empty | saved["history"]}
 
 
 def upgrade(saved: Saved) -> Saved:

@@ -12,6 +12,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils._pytree import register_pytree_node, tree_map_only
 
+from consensus_opt.migrations.state_dicts import completed
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.state_dict.format import warn_of_loss, without_checksums, without_tensors
 
@@ -71,9 +72,7 @@ def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, keeper: Keeper
         if keeper.state.compressors and not own.tensors:
             warn_of_loss("the error-feedback state", "convert this folder with dcp_to_torch_save")
         own = own.shown()
-    empty: dict[str, Any] = {"kept": {}, "outer": None, "compressed": []}  # a folder omits {}
-    rest = carried or {"travelling": None, "memory": {}}
-    return rest | own | {"history": empty | own["history"]}
+    return completed(own, carried)
 
 
 def _shard(keeper: Keeper) -> str:

@@ -42,14 +42,14 @@ class Masters:
         wants_norm: Whether the method needs the gradient norm.
     """
 
-    def __init__(self, engine: Any, wants_norm: bool = False, shards: Any = None) -> None:
+    def __init__(self, engine: Any, shards: Any) -> None:
         self.engine = engine
         self.shards = shards
         self.gradient_norm: float | None = None
         self.optimizer_step: Callable[..., Any] | None = None
         self.applied = False
         self.is_stale = False
-        self.wants_norm = wants_norm
+        self.wants_norm = False
         self._step = engine.step
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
         self.lr = self.current_lr()

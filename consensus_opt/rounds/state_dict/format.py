@@ -9,7 +9,6 @@ import ast
 import json
 import re
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,7 +20,7 @@ from consensus_opt.methods._link import Link
 from consensus_opt.methods.description.writing import describe
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
-from consensus_opt.migrations.state_dicts import VERSION, Saved, upgrade
+from consensus_opt.migrations.state_dicts import VERSION, Saved, fits_version_8, upgrade
 from consensus_opt.rounds._agreement.handshake import fingerprint
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
@@ -234,15 +233,7 @@ def _compressors(method: Method, saved: Saved) -> list[AnyCompressor]:
     by = json.loads(saved["history"]["compressed by"])
     if not any(buffers):
         return []
-    if "text" in by:  # version 8 has the average's repr: compare the fields that it names
-        fields = partial(re.findall, r"\w+=[\w.']+|[\d.]+")
-        now = iter(fields(repr(method.average)))
-        is_gossip = method.topology is not None
-        fits = by["compress"] == method.compress and is_gossip == ("topology=" in by["text"])
-        fits = fits and not method.adds_differences
-        fits = fits and (not is_gossip or all(field in now for field in fields(by["text"])))
-    else:
-        fits = by == _compressed_by(method, saved["workers"])
+    fits = by == _compressed_by(method, saved["workers"]) or fits_version_8(by, method)
     if not fits:
         warn_of_loss("the error-feedback state", "compress= or the topology has changed")
     return [restored(by["compress"], each) for each in buffers if fits]
