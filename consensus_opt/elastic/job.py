@@ -243,7 +243,8 @@ class Job:
 
     def _left_out(self, view: View) -> tuple[str, str]:
         loaded = max((view.records[name].clock for name in view.present()), default=0)
-        if loaded > self.membership.record.position[0]:
+        own = self.membership.record
+        if own.wish == "admit" and loaded > own.position[0]:
             return "left out", f"a node has loaded step {loaded}, and the job goes on from there"
         return "left out", "the others have gone on without this node"
 
