@@ -9,6 +9,7 @@ have loaded.
 from __future__ import annotations
 
 import inspect
+import shutil
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -19,12 +20,13 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from consensus_opt._prefix.notices import say_on_rank_0
-from consensus_opt.checkpoint._drafts import discarding
+from consensus_opt.checkpoint import copies
+from consensus_opt.checkpoint.folders import saving
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.integrations.deepspeed import start
 from consensus_opt.integrations.deepspeed._checkpoints import checksums, layout, saves, universal
-from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks, writing
+from consensus_opt.integrations.deepspeed._checkpoints.failures import ALL_RANKS, writing
 from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.optimizer import KEY
 
@@ -76,7 +78,7 @@ class _Rewriter:
         tag = options.pop("tag", None)
         tag = layout.latest(root) if tag is None else tag
         if tag is not None and engine.use_node_local_storage():
-            saves.compare_disks(layout.worker_folders(root, str(tag)))
+            saves.compare_disks(root, str(tag))
         saved = universal.find_other_sharding(engine, root, tag, options)
         if saved is None:
             path, client_state = plain_load(*args, **kwargs)
@@ -97,14 +99,9 @@ class _Rewriter:
 
 def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: universal.Loaded) -> None:
     """Save the engine in place of the checkpoint that it has loaded, and keep that; collective."""
-    leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
-    draft = layout.draft(folder)
-    with universal.refusing(saved):
-        if leads_node:
-            layout.clean(folder)
-    with discarding(folder):
-        with universal.refusing(saved):
-            draft.mkdir(exist_ok=True)
+    original = folder.with_name(f".{folder.name}.original")
+    with saving(folder, layout.SAVED, ALL_RANKS) as save:
+        draft = save.target
         with universal.refusing(saved):
             _save(engine, draft, saved, loaded.client_state)
         with universal.refusing(saved):
@@ -112,10 +109,11 @@ def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: universa
         with universal.refusing(saved):
             of_ranks = all_gather(own, checksums.Entry, checksums.Checksum)
             checksums.compare(loaded.contents, checksums.joined(of_ranks))
-    original = layout.draft(folder, "original")
-    with on_all_ranks(f"replace {folder}"):
-        if leads_node:
-            layout.replace_by_draft(folder, keep_as=original)
+        with universal.refusing(saved):
+            if save.leads_disk:
+                shutil.rmtree(original, ignore_errors=True)
+                copies.make_private_folder(original, like=folder)
+                copies.link_files(folder, original, layout.SAVED)
     say_on_rank_0(
         f"{folder} is now a checkpoint of plain DeepSpeed on {dist.get_world_size()} ranks. Its "
         f"earlier files are in {original}, which you can delete."

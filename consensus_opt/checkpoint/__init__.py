@@ -9,7 +9,7 @@
 ``save``, ``load`` and ``save_mean`` are collective. If one rank fails in them, all ranks raise.
 
 Note:
-    Each file is renamed into place, so that a crash leaves no partial file. An earlier checkpoint
+    Each file is written as a draft, so that a crash leaves no partial file. An earlier checkpoint
     of the same step is replaced only when the new one is complete. Frozen tensors that are
     identical on all workers are stored only in ``mean.pt``, or in a ``frozen.pt`` on a node that
     cannot see that file. So are the weights under ``quantized_gradients()``, where each rank has a
@@ -21,8 +21,7 @@ from __future__ import annotations
 import copy
 import os
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,8 +29,8 @@ from typing import Any
 from torch import nn
 
 from consensus_opt._log import warn
-from consensus_opt.checkpoint import _drafts, model_state
-from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks, shared_mark
+from consensus_opt.checkpoint import drafts, folders, model_state
+from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks
 from consensus_opt.checkpoint.files import check_readable, read, write
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
@@ -44,7 +43,7 @@ _FROZEN = "frozen.pt"
 _COMPLETE = "complete.pt"
 _MEAN = "mean.pt"
 _OPTIMIZER = "optimizer.pt"
-_DRAFTS = _drafts.Drafts(re.compile(r"(worker-\d+-of-\d+|complete|mean|frozen|optimizer)\.pt"))
+_SAVED = re.compile(r"(worker-\d+-of-\d+|complete|mean|frozen|optimizer)\.pt")
 
 
 def save(
@@ -86,41 +85,26 @@ def _save(
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
-    with _replacing(state, transport) as target:
-        _write(model, optimizer, extra, evaluate, target)
-
-
-@contextmanager
-def _replacing(state: Path, transport: Transport) -> Iterator[Path]:
-    """Yield the folder to write: a draft if ``state`` holds a checkpoint already; collective."""
-    with raise_on_all_ranks(transport, f"write {state}"):
-        _DRAFTS.clean(state)
-        is_used = (state / _COMPLETE).exists()
-    if not any(of_all_ranks(transport, is_used)):
-        yield state
-        return
-    with _drafts.discarding(state):
-        yield _drafts.draft(state)
-    with raise_on_all_ranks(transport, f"replace {state}"):
-        _DRAFTS.replace(state)
+    with folders.saving(state, _SAVED, folders.ranks_of(transport)) as saving:
+        _write(model, optimizer, extra, evaluate, saving)
 
 
 def _write(
-    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, state: Path
+    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, saving: folders.Save
 ) -> None:
     transport = optimizer.transport
+    state, mark = saving.target, saving.mark
     others = _extra_parameters(model, optimizer)
     number, files = _file_index(model, optimizer)
-    mark = shared_mark(transport)
     with optimizer.averaged():
         mean_model = marked(optimizer.mean_model.state_dict_of(model), mark)
-        frozen = _write_shared(state, mean_model, optimizer)
+        frozen = _write_shared(saving, mean_model, optimizer)
         mean = copy.deepcopy(others.state_dict())
         if evaluate is not None:
             evaluate()
     identical = {}
     if optimizer.method.keeps_workers_identical:
-        identical = _write_optimizer(state, optimizer)
+        identical = _write_optimizer(saving, optimizer)
     with raise_on_all_ranks(transport, f"write {state}"):
         own = optimizer.state_dict()
         if identical:  # these have just been hashed, which takes as long as writing them
@@ -135,7 +119,8 @@ def _write(
         }
         write(state / worker_name(number, files), marked(worker, mark))
     with raise_on_all_ranks(transport, f"complete {state}"):
-        write(state / _COMPLETE, files)
+        if saving.leads_disk:
+            write(state / _COMPLETE, files)
 
 
 def load(
@@ -157,7 +142,7 @@ def load(
 
     Raises:
         FileNotFoundError: On every rank, if one of them sees no complete checkpoint.
-        RuntimeError: On every rank, if one could not read, or the files are of different saves.
+        RuntimeError: On every rank, if a file is damaged or missing, or is of another save.
 
     Note:
         With a different number of workers the clock continues; the cycle of a time-varying topology
@@ -266,38 +251,34 @@ def _handshake(optimizer: ConsensusOptimizer, call: Call) -> Transport:
 
 
 def _write_shared(
-    state: Path, mean: dict[str, Any], optimizer: ConsensusOptimizer
+    saving: folders.Save, mean: dict[str, Any], optimizer: ConsensusOptimizer
 ) -> dict[str, int]:
     """Write the mean model; return the fingerprints of the tensors that workers may omit."""
     transport = optimizer.transport
     trained = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
     may_differ = () if optimizer.method.keeps_workers_identical else trained
     frozen = model_state.common(mean, transport, may_differ)
-    with raise_on_all_ranks(transport, f"write {state}"):
-        state.mkdir(parents=True, exist_ok=True)
-        for name in (_COMPLETE, _MEAN, _FROZEN, _OPTIMIZER):
-            (state / name).unlink(missing_ok=True)
+    state = saving.target
     with raise_on_all_ranks(transport, f"write {state}"):
         if transport.rank == 0:
             write(state / _MEAN, mean)
-    with raise_on_all_ranks(transport, f"write {state}"), suppress(FileExistsError):
-        lacks_mean = _MEAN not in os.listdir(state)  # NFS would answer exists() from its cache
+    with raise_on_all_ranks(transport, f"write {state}"):
+        # NFS would answer exists() from its cache.
+        lacks_mean = saving.leads_disk and _MEAN not in os.listdir(state)
         if lacks_mean and optimizer.workers.is_elastic:  # any node may start the next job
             write(state / _MEAN, mean)
         elif lacks_mean and frozen:
-            (state / _FROZEN).touch(exist_ok=False)  # the first rank of a node writes it
             write(state / _FROZEN, {name: mean[name] for name in frozen})
     return frozen
 
 
-def _write_optimizer(state: Path, optimizer: ConsensusOptimizer) -> dict[str, int]:
+def _write_optimizer(saving: folders.Save, optimizer: ConsensusOptimizer) -> dict[str, int]:
     """Write the optimizer's tensors that match on all ranks, and return their fingerprints."""
     held = model_state.of_optimizer(optimizer.state_dict())
     identical = model_state.common(held, optimizer.transport)
-    with raise_on_all_ranks(optimizer.transport, f"write {state}"), suppress(FileExistsError):
-        if identical:
-            (state / _OPTIMIZER).touch(exist_ok=False)  # the first rank on a disk writes it
-            write(state / _OPTIMIZER, {name: held[name] for name in identical})
+    with raise_on_all_ranks(optimizer.transport, f"write {saving.target}"):
+        if identical and saving.leads_disk:
+            write(saving.target / _OPTIMIZER, {name: held[name] for name in identical})
     return identical
 
 
@@ -360,11 +341,11 @@ def _step_folder(folder: str | Path, step: int) -> Path:
 
 def _states(folder: str | Path) -> dict[int, Path]:
     """Return the complete states in a folder by their steps; the folder itself may be one."""
-    folder = _drafts.current(Path(folder))
+    folder = drafts.current(Path(folder))
     states: dict[int, Path] = {}
     for entry in sorted(folder.glob("*step-*")):
         if name := re.fullmatch(r"\.?(step-(\d+))(\.old)?", entry.name):
-            path = _drafts.current(folder / name[1])
+            path = drafts.current(folder / name[1])
             if os.path.exists(path / _COMPLETE):
                 states.setdefault(int(name[2]), path)
     if (folder / _COMPLETE).exists():

@@ -1,20 +1,26 @@
-"""Files of tensors, NumPy values and plain types. Reading one runs no code from it."""
+"""Writes single files as a whole, and reads them: that runs no code, and names a damaged one."""
 
 from __future__ import annotations
 
 import io
 import os
-import secrets
+import zipfile
 from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
 import torch
 
+from consensus_opt.checkpoint import copies, drafts
+from consensus_opt.checkpoint._marks import new_mark
+
 _PLAIN = (type(None), bool, int, float, str, np.float32, np.float64, np.int64, torch.Tensor)
+_UNZIPPED_START = b"\x80\x02\x8a\x0a"
+"""How torch's format without checksums begins, which DeepSpeed's fast writer can use."""
+_CHUNK_BYTES = 2**24
 
 
 def allowing_numpy() -> AbstractContextManager[None]:
@@ -28,34 +34,93 @@ def allowing_numpy() -> AbstractContextManager[None]:
     return torch.serialization.safe_globals([each for each in needed if each not in allowed])
 
 
-def read(path: Path | IO[bytes], mmap: bool | None = None) -> Any:
+def read(path: str | Path | IO[bytes], mmap: bool | None = None) -> Any:
     """Read a file of tensors, NumPy values and plain types; ``mmap`` leaves tensors on the disk."""
+    if isinstance(path, str | Path):
+        path = intact(Path(path), with_tensors=not mmap)
     with allowing_numpy():
         return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
 
 
-def write(path: Path, data: Any) -> None:
-    """Save tensors and plain types atomically."""
-    with replacing(path) as file:
-        torch.save(data, file)
+def intact(path: Path, with_tensors: bool = True) -> Path:
+    """Return where to read a file of ``torch.save``, and raise if it is cut or garbled."""
+    path = drafts.current(path)
+    with path.open("rb") as file, naming(path):
+        check_archive(file, with_tensors)
+    return path
+
+
+def check_archive(file: IO[bytes], with_tensors: bool = True) -> None:
+    """Compare what ``torch.save`` has written with its checksums, which ``torch.load`` ignores."""
+    if file.read(len(_UNZIPPED_START)) == _UNZIPPED_START:
+        return
+    with zipfile.ZipFile(file) as archive:
+        for record in archive.infolist():
+            is_tensor = record.filename.partition("/")[2].startswith("data/")
+            if record.CRC and (with_tensors or not is_tensor):  # a script may turn checksums off
+                with archive.open(record) as content:
+                    while content.read(_CHUNK_BYTES):
+                        pass
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a file that replaces ``path`` when the block ends: completely, or not at all."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+def naming(path: Path) -> Iterator[None]:
+    """Report an error of the block, which parses a file, as damage to that file."""
     try:
-        with temporary.open("wb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
+        yield
+    except (FileNotFoundError, PermissionError, MemoryError):
+        raise
+    except Exception as error:
+        raise RuntimeError(
+            f"{path.resolve()} is damaged ({type(error).__name__}: {error}), as after a copy that "
+            "was cut off; restore this file, or load an earlier checkpoint"
+        ) from error
+
+
+def read_number(path: Path) -> int:
+    """Return the number in a text file, or 0 if there is no such file."""
+    with naming(path):
+        return int(drafts.current(path).read_bytes()) if path.is_file() else 0
+
+
+def write(path: str | Path, data: Any) -> None:
+    """Save tensors and plain types as ``torch.save`` does, but completely or not at all."""
+    try:
+        with replacing(Path(path)) as file:
+            torch.save(data, file)
     except RuntimeError as error:
         if isinstance(error.__context__, OSError):  # torch's own error names only a file offset
             raise error.__context__ from None
         raise
-    finally:
-        temporary.unlink(missing_ok=True)
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yield a draft that replaces ``path`` when the block ends, with its mode, group and link."""
+    real = path.resolve()
+    is_new = not path.exists()
+    is_writable_file = is_new or (path.is_file() and os.access(path, os.W_OK))
+    if not (is_writable_file and os.access(real.parent, os.W_OK)):
+        with path.open("wb") as file:  # a device or a folder without drafts; or torch.save's error
+            yield file
+        return
+    draft = drafts.Draft(real.parent, real.name, new_mark())
+    drafts.clear_killed_saves(draft)
+    with draft.locked():
+        try:
+            with copies.create(draft.path, 0o666 if is_new else 0o600) as file:
+                has_access = is_new or copies.take_access(draft.path, real)
+                yield file
+                copies.flush(file)
+            if has_access:
+                with suppress(OSError):  # the mount renames nothing, or the file is a mount itself
+                    draft.path.replace(real)
+                    return
+            draft.make_current()
+            draft.copy_to_target()
+        finally:
+            if not draft.is_current():
+                draft.remove()
 
 
 def check_readable(data: Any, name: str) -> None:

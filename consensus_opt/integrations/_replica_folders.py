@@ -1,121 +1,125 @@
-"""The folders in which the replicas of a sharded model save, and their replacement by a new save.
-
-``torch.distributed.checkpoint`` writes in place. So a save over an earlier one goes to drafts, and
-counts once replica 0 has replaced its folder. If a kill stops the others from following, their
-drafts are found by the mark that each folder of a save holds.
-"""
+"""The folders in which the replicas of a sharded model save, each with the mark of its save."""
 
 from __future__ import annotations
 
+import io
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+
+from torch.distributed.checkpoint.filesystem import FileSystem, FileSystemReader, FileSystemWriter
+from torch.distributed.checkpoint.metadata import Metadata
 
 from consensus_opt._log import warn
-from consensus_opt.checkpoint import _drafts
-from consensus_opt.checkpoint._marks import shared_mark
-from consensus_opt.checkpoint.files import replacing
-from consensus_opt.integrations.worker_checkpoints import folder
+from consensus_opt.checkpoint import copies, drafts, files, folders
+from consensus_opt.migrations import interrupted_saves
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports import Transport
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 
 _MARK = "mark"
 _COUNT = "workers"
-_METADATA = ".metadata"
-"""What ``torch.distributed.checkpoint`` writes last."""
-_DRAFTS = _drafts.Drafts(re.compile(r"__\d+_\d+\.distcp|\.metadata(\.tmp)?|mark|workers"))
+_OF_ONE = re.compile(r"__\d+_\d+\.distcp|\.metadata(\.tmp)?|mark|workers")
+_OF_ALL = re.compile(rf"(replica_\d+|{interrupted_saves.REPLICA_FOLDERS})(/({_OF_ONE.pattern}))?")
+
+
+class _Mount(FileSystem):
+    """A disk that may refuse to rename the metadata, which ``torch`` writes last."""
+
+    def rename(self, path: str | os.PathLike[str], new_path: str | os.PathLike[str]) -> None:
+        try:
+            super().rename(path, new_path)
+        except OSError:
+            copies.copy(Path(path), Path(new_path))
+            os.unlink(path)
+
+
+def folder(parent: str | Path, replica: int) -> Path:
+    """Return the folder of a replica."""
+    return Path(parent, f"replica_{replica}")
 
 
 @contextmanager
-def saving(parent: Path, optimizer: ConsensusOptimizer, others: Transport) -> Iterator[Path]:
-    """Yield the folder that this replica writes; collective.
+def saving(
+    parent: Path, optimizer: ConsensusOptimizer, others: Transport
+) -> Iterator[FileSystemWriter]:
+    """Yield the writer of this replica's folder; collective.
 
     ``others`` connects the replicas that save together. The block may use only the shards' group.
     """
     replica = optimizer.transport.rank
     shards = optimizer.workers.shards
-    own = folder(parent, replica)
-    leads = shards.rank == 0
-    mark = shared_mark(others)
+    ranks = folders.ranks_of(shards, others)
     is_alone = others.size < optimizer.transport.size
-    with _together(shards, others, parent):
-        if leads:
-            _finish_earlier_save(parent, replica)
-    is_used = gather_numbers(shards, [leads and (own / _METADATA).exists()]).any()
-    is_used = gather_numbers(others, [bool(is_used)]).any()
-    target = _drafts.draft(own) if is_used else own
-    with _drafts.discarding(own):
-        with _together(shards, others, parent):
-            if leads:
-                _write(target / _MARK, f"step {optimizer.clock}" if is_alone else mark)
-            if leads and replica == 0:
-                _write(target / _COUNT, optimizer.transport.size)
-        with _together(shards, others, parent):
-            yield target
-    for is_turn in replica == 0, replica > 0:
-        with _together(shards, others, parent):
-            if leads and is_turn:
-                _DRAFTS.replace(own)
+    place, saved = (folder(parent, replica), _OF_ONE) if is_alone else (parent, _OF_ALL)
+    with folders.saving(place, saved, ranks, drafts_inside=not is_alone) as save:
+        own = save.target if is_alone else folder(save.target, replica)
+        mark = f"step {optimizer.clock}" if is_alone else save.mark
+        with ranks.together(f"write {parent}"):
+            if shards.rank == 0:
+                own.mkdir(exist_ok=True)
+                (own / _MARK).write_text(f"{mark}\n")
+            if shards.rank == 0 and replica == 0:
+                (own / _COUNT).write_text(f"{optimizer.transport.size}\n")
+        with ranks.together(f"write {parent}"):
+            writer = FileSystemWriter(own)
+            writer.fs = _Mount()
+            yield writer
 
 
-def to_load(parent: Path, replica: int) -> tuple[Path, Path]:
-    """Return the folders of the saved replica that this one loads, and of the saved replica 0."""
-    first = _drafts.current(folder(parent, 0))
-    count = _read(first / _COUNT)
-    saved = int(count) if count else len(list(parent.glob("replica_*")))
+def count(parent: Path) -> int:
+    """Return the number of saved replicas."""
+    parent = drafts.current(parent)
+    saved = files.read_number(drafts.current(folder(parent, 0)) / _COUNT)
+    saved = saved or len(list(parent.glob("replica_*")))
     if not saved:
         raise FileNotFoundError(
             f"{parent} holds no {folder('', 0)}; pass the folder that was "
             "passed to consensus_opt.integrations.fsdp.save, on a disk that every rank sees"
         )
-    found = _of_latest_save(parent, replica % saved)
-    own = folder(parent, replica % saved)
-    if found is None and own.exists():
-        warn(
-            f"{own} is of another save than {first}, so this replica loads the second; to continue "
-            "exactly, save on all replicas together, and copy the folder as a whole",
-            stacklevel=4,
-        )
-        found = first
-    return found or own, first
+    return saved
 
 
-def _of_latest_save(parent: Path, replica: int) -> Path | None:
-    """Return the folder or draft of a replica that has replica 0's mark."""
-    mark = _read(_drafts.current(folder(parent, 0)) / _MARK)
-    own = folder(parent, replica)
-    drafts = (_drafts.draft(own, kind) for kind in ("ready", "draft"))
-    places = _drafts.current(own), *(each for each in drafts if (each / _METADATA).exists())
-    return next((each for each in places if each.exists() and _read(each / _MARK) == mark), None)
+def to_load(parent: Path, replica: int) -> tuple[Path, Path]:
+    """Return the folder to load for a saved replica, and that of the saved replica 0."""
+    own, first = (drafts.current(folder(drafts.current(parent), m)) for m in (replica, 0))
+    for each in own, *interrupted_saves.complete_drafts(folder(parent, replica)):
+        if each.exists() and _mark_in(each) == _mark_in(first):
+            return each, first
+    if not own.exists():
+        return own, first
+    warn(
+        f"{own} is of another save than {first}, so this replica loads the second; to continue "
+        "exactly, save on all replicas together, and copy the folder as a whole",
+        stacklevel=4,
+    )
+    return first, first
 
 
-def _finish_earlier_save(parent: Path, replica: int) -> None:
-    """Give this replica's part of the latest save its name, and remove what else a kill left."""
-    own = folder(parent, replica)
-    _drafts.recover(own)
-    found = _of_latest_save(parent, replica)
-    if found is not None and found != own:
-        found.rename(_drafts.draft(own))
-        _DRAFTS.replace(own)
-    _DRAFTS.clean(own)
+def read_metadata(replica: Path) -> Metadata:
+    """Return what a replica's folder holds."""
+    with files.naming(replica / ".metadata"):
+        return FileSystemReader(replica).read_metadata()
 
 
-@contextmanager
-def _together(shards: Transport, others: Transport, parent: Path) -> Iterator[None]:
-    with (
-        raise_on_all_ranks(shards, f"write {parent}"),
-        raise_on_all_ranks(others, f"write {parent}"),
-    ):
-        yield
+def check_values(replica: Path, shards: Transport) -> None:
+    """Raise if a file of a replica is damaged. Each shard checks a part of the saved values."""
+    stored: list[Any] = list(read_metadata(replica).storage_data.values())
+    for value in stored[shards.rank :: shards.size]:
+        path = replica / value.relative_path
+        with path.open("rb") as file, files.naming(path):
+            file.seek(value.offset)
+            files.check_archive(io.BytesIO(file.read(value.length)))
 
 
-def _write(file: Path, value: object) -> None:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(file) as stream:
-        stream.write(f"{value}\n".encode())
-
-
-def _read(file: Path) -> str | None:
-    return file.read_text().strip() if file.is_file() else None
+def _mark_in(replica: Path) -> str | None:
+    file = replica / _MARK
+    if not file.is_file():
+        return None
+    with files.naming(file):
+        text = file.read_text()
+        if not re.fullmatch(r"(step )?\d+\n", text):
+            raise ValueError(f"{text[:40]!r} is no mark")
+    return text

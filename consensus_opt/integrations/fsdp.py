@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
-from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict import (
     get_model_state_dict,
@@ -36,8 +35,8 @@ from torch.distributed.tensor import DTensor, Shard
 
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.checkpoint import files, model_state
-from consensus_opt.integrations import _replica_folders, worker_checkpoints
+from consensus_opt.checkpoint import files, folders, model_state
+from consensus_opt.integrations import _replica_folders
 from consensus_opt.integrations.fsdp_gradients import FSDPRoute
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
@@ -45,7 +44,7 @@ from consensus_opt.patching import patched
 from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 
 class FullyShardedEngine(ReducingEngine):
@@ -157,12 +156,12 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     blob = io.BytesIO()
     torch.save(optimizer.state_dict()[KEY], blob)
     state = {"model": states, "optimizer": optimizer_state, f"{KEY}_{shards.rank}": blob.getvalue()}
-    with _replica_folders.saving(Path(folder), optimizer, others) as target:
+    with _replica_folders.saving(Path(folder), optimizer, others) as writer:
         try:
-            save_state(state, checkpoint_id=target, process_group=shards.group)
+            save_state(state, storage_writer=writer, process_group=shards.group)
         except CheckpointException as error:  # it derives from BaseException only
             raise RuntimeError(str(error)) from error
-    return worker_checkpoints.folder(folder, optimizer.transport.rank)
+    return _replica_folders.folder(folder, optimizer.transport.rank)
 
 
 @_in_subgroups()
@@ -174,12 +173,15 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
 
     Raises:
         FileNotFoundError: If the folder holds no checkpoint.
+        RuntimeError: On every rank, if a file is damaged.
     """
     optimizer.mean_model.check_absent("fsdp.load()")
     shards, others = optimizer.workers.shards, _begin(Call.LOAD, optimizer)
-    path, first = _replica_folders.to_load(Path(folder), optimizer.transport.rank)
-    with raise_on_all_ranks(shards, f"read {path}"), raise_on_all_ranks(others, f"read {folder}"):
-        metadata = FileSystemReader(path).read_metadata()
+    replica = optimizer.transport.rank % _replica_folders.count(Path(folder))
+    with folders.ranks_of(shards, others).together(f"read {folder}"):
+        path, first = _replica_folders.to_load(Path(folder), replica)
+        metadata = _replica_folders.read_metadata(path)
+        _replica_folders.check_values(path, shards)
     _load_model(model, path, first, shards.group)
     saved_shards = sum(key.startswith(f"{KEY}_") for key in metadata.state_dict_metadata)
     own = f"{KEY}_{shards.rank % saved_shards}"
@@ -199,7 +201,7 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
 
 def _load_model(model: nn.Module, path: Path, first: Path, group: Any) -> None:
     """Load a replica's model, with the shared frozen tensors from the first replica's folder."""
-    own, shared = (FileSystemReader(p).read_metadata().state_dict_metadata for p in (path, first))
+    own, shared = (_replica_folders.read_metadata(p).state_dict_metadata for p in (path, first))
     shapes = {
         key.removeprefix("model."): torch.zeros((), dtype=entry.properties.dtype).expand(entry.size)
         for key, entry in (shared | own).items()

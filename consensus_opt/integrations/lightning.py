@@ -11,10 +11,11 @@ import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from consensus_opt._log import warn
-from consensus_opt.checkpoint.files import allowing_numpy
+from consensus_opt.checkpoint.files import allowing_numpy, intact, write
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.integrations.replicas import (
@@ -32,7 +33,7 @@ from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 
 with importing("lightning", "pip install 'consensus-opt[lightning]'"):
-    from lightning.pytorch.plugins import MixedPrecision, Precision
+    from lightning.pytorch.plugins import MixedPrecision, Precision, TorchCheckpointIO
     from lightning.pytorch.strategies import DDPStrategy
 
 _AVERAGING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
@@ -175,14 +176,27 @@ class ConsensusStrategy(DDPStrategy):
             file = self._worker_file(path)
             with raise_on_all_ranks(transport, f"write {path}.workers"):  # before the checkpoint
                 if worker_checkpoints.own_file(transport, optimizers).is_writer:
-                    self.checkpoint_io.save_checkpoint(own, file, storage_options)
+                    self._write_worker_file(own, file, storage_options)
         super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def _write_worker_file(self, own: dict[str, Any], file: str, storage_options: Any) -> None:
+        if self._is_plain_file(file):
+            os.makedirs(os.path.dirname(file), exist_ok=True)
+            write(file, own)
+        else:
+            self.checkpoint_io.save_checkpoint(own, file, storage_options)
+
+    def _is_plain_file(self, file: str) -> bool:
+        """Tell whether neither a plugin nor a remote file system stores this file."""
+        return type(self.checkpoint_io) is TorchCheckpointIO and "://" not in file
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
         """Load a checkpoint, and remember its path."""
         self._loaded_from = checkpoint_path
         # Lightning 2.5 does not have the argument.
         self._load_options = {} if weights_only is None else {"weights_only": weights_only}
+        if self._is_plain_file(str(checkpoint_path)):
+            intact(Path(checkpoint_path), with_tensors=False)
         with allowing_numpy():
             return super().load_checkpoint(checkpoint_path, **self._load_options)
 
@@ -211,11 +225,13 @@ class ConsensusStrategy(DDPStrategy):
         paths = [os.path.realpath(given), given] if os.path.islink(given) else [given]
         if saved_as is not None:
             paths += [os.path.join(os.path.dirname(path), saved_as[0]) for path in paths]
-        for file in map(self._worker_file, dict.fromkeys(paths)):
-            with suppress(FileNotFoundError), allowing_numpy():
-                own = self.checkpoint_io.load_checkpoint(file, **self._load_options)
-                if own.get(_WORKERS) == saved_as:
-                    return own
+        with raise_on_all_ranks(self._wrapped()[0].connect(), f"load {given}"):
+            for file in map(self._worker_file, dict.fromkeys(paths)):
+                with suppress(FileNotFoundError), allowing_numpy():
+                    found = str(intact(Path(file))) if self._is_plain_file(file) else file
+                    own = self.checkpoint_io.load_checkpoint(found, **self._load_options)
+                    if own.get(_WORKERS) == saved_as:
+                        return own
         if not worker_checkpoints.are_identical(self.optimizers):
             worker_checkpoints.warn(f"{self._worker_file(paths[0])} saved with this checkpoint")
         return None

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from consensus_opt import _log
 from consensus_opt.checkpoint import model_state, read, worker_name, write
+from consensus_opt.checkpoint.files import intact
 from consensus_opt.integrations import _worker_marks
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
@@ -146,18 +147,25 @@ def load(
 ) -> bool:
     """Read this worker's file; without one, warn that it starts from the mean, and return False.
 
+    This is collective if the workers differ. A damaged file raises on all ranks.
+
     The framework has already loaded its checkpoint. ``load_mean`` loads the weights that it may
     have skipped, and is called only if the worker's file does not restore them.
     """
     own = own_file(transport, parts.values())
     file = Path(folder, own.name)
     is_mean = are_identical(parts.values())
-    if not file.exists():
+    # Identical workers send no message, because a script may load on rank 0 alone.
+    with raise_on_all_ranks(SoloTransport() if is_mean else transport, f"load {folder}"):
+        for other in sorted(Path(folder).glob(f"worker-*-of-{own.total}.pt")) if is_mean else ():
+            intact(other, with_tensors=False)
+        found = intact(file) if file.exists() else None
+    if found is None:
         if not is_mean:
             warn(file)
         load_mean()
         return False
-    state = reader(file)
+    state = reader(found)
     optimizers = {key: part for key, part in parts.items() if isinstance(part, ConsensusOptimizer)}
     is_addition = has_only_residuals([state[key] for key in optimizers])
     if is_addition:  # the framework's checkpoint has the weights and the optimizer's state
@@ -245,8 +253,3 @@ def warn(place: object) -> None:
         "worker 0; resume with as many workers as saved the checkpoint to continue exactly",
         stacklevel=3,
     )
-
-
-def folder(parent: str | Path, worker: int) -> Path:
-    """Return the folder of a sharded worker."""
-    return Path(parent, f"replica_{worker}")

@@ -24,7 +24,7 @@ from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from consensus_opt.integrations.lightning import ConsensusStrategy
 from tests.frameworks.loops import BATCH, Module, Net, arguments, data, sgd
-from tests.support.disks import full_disk
+from tests.support.disks import DAMAGES, damaged, full_disk
 from tests.support.launchers import Checks, attempt
 from tests.support.problems import flat, loss_of, mlp
 from tests.support.vit import PERIOD, Images, vit
@@ -205,14 +205,37 @@ def other_saves(folder: Path) -> dict[str, Any]:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         found["mixed"] = Job(apart).load(folder)
+    dist.barrier()
+    with damaged(own, DAMAGES["garbled"], dist.get_rank() == 1):
+        found["damaged"] = [str(attempt(partial(Job(apart).load, folder))[1])]
+    quantized, place = Job("quantized_gradients"), folder / "cut"
+    quantized.save_after(1, place)
+    with damaged(place / own.name, DAMAGES["cut"], dist.get_rank() == 1):
+        dist.barrier()
+        found["damaged"] += [str(attempt(partial(quantized.load, place))[1])]
+        dist.barrier()
     return found | {"warned": any("another save" in str(each.message) for each in caught)}
 
 
 @CHECKS.add
-def lightning_on_a_full_disk(folder: Path) -> str:
+def lightning_files(folder: Path) -> dict[str, Any]:
+    """A worker's private file is saved over, then on a full disk, and is loaded when it is cut."""
     quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
-    given = {"strategy": ConsensusStrategy(**OURS), "enable_checkpointing": False, **quiet}
-    trainer = pl.Trainer(accelerator="cpu", devices=2, max_steps=1, **given)
-    trainer.fit(Module(Net(), float), DataLoader(data(), BATCH))
+    file = folder / "last.ckpt"
+    own = folder / f"last.ckpt.workers/worker-{dist.get_rank()}-of-2.pt"
+
+    def fit(resume: Path | None = None) -> pl.Trainer:
+        given = {"strategy": ConsensusStrategy(**OURS), "enable_checkpointing": False, **quiet}
+        trainer = pl.Trainer(accelerator="cpu", devices=2, max_steps=1, **given)
+        trainer.fit(Module(Net(), float), DataLoader(data(), BATCH), ckpt_path=resume)
+        return trainer
+
+    save = partial(fit().save_checkpoint, file)
+    save()
+    own.chmod(0o600)
+    save()
+    found: dict[str, Any] = {"mode": own.stat().st_mode & 0o777}
+    with damaged(own, DAMAGES["cut"], dist.get_rank() == 1):
+        found["damaged"] = str(attempt(partial(fit, file))[1])
     with full_disk(100) if dist.get_rank() else nullcontext():
-        return str(attempt(partial(trainer.save_checkpoint, folder / "last.ckpt"))[1])
+        return found | {"full": str(attempt(save)[1])}

@@ -46,7 +46,7 @@ CHECKS = (
     "sharded_experts",
     "saving_alone",
     "other_saves",
-    "lightning_on_a_full_disk",
+    "lightning_files",
     "layers_reset_after_ddp",
     "own_tensors_stay",
     "released_residuals",
@@ -445,9 +445,18 @@ def test_no_worker_resumes_from_its_file_of_an_earlier_save(two: Results) -> Non
         assert same(*rank["quantized"])
     assert same([first["mixed"], second["mixed"]], [first["saved"], second["mean"]])
     assert [first["warned"], second["warned"]] == [False, True]
+    for error in first["damaged"] + second["damaged"]:
+        assert "worker-1-of-2.pt is damaged" in error
 
 
-@needs("lightning_on_a_full_disk")
+@needs("lightning_files")
 def test_a_worker_that_cannot_write_its_file_fails_all_ranks_of_lightning(two: Results) -> None:
-    for error in results(two, "lightning_on_a_full_disk"):
-        assert re.search(r"ranks \[1\] could not write .*last.ckpt.workers", error)
+    for rank in results(two, "lightning_files"):
+        assert re.search(r"ranks \[1\] could not write .*last.ckpt.workers", rank["full"])
+
+
+@needs("lightning_files")
+def test_lightning_keeps_the_mode_of_a_workers_file_and_names_a_cut_one(two: Results) -> None:
+    for rank in results(two, "lightning_files"):
+        assert rank["mode"] == 0o600
+        assert "worker-1-of-2.pt is damaged" in rank["damaged"]

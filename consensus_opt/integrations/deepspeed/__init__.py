@@ -58,7 +58,7 @@ def initialize(
     """Create an engine as ``deepspeed.initialize`` does, with the same arguments; collective.
 
     After ``import consensus_opt``, DeepSpeed's own ``initialize`` reads the block too. This one
-    also requires the block, and links each worker's checkpoints from ``save_dir/replica_M``.
+    also requires the block.
 
     Raises:
         ImportError: If DeepSpeed is not installed, older than 0.19, or lacks a name that is used.
@@ -70,12 +70,10 @@ def initialize(
         ``"broadcast"`` and ``"telemetry"`` as for ConsensusOptimizer. The last may also be the path
         of a file.
     """
-    return start(dict(locals()), replica_links=True)
+    return start(dict(locals()))
 
 
-def start(
-    arguments: dict[str, Any], replica_links: bool = False, *, _is_scripts_own: bool = True
-) -> tuple[Any, Any, Any, Any]:
+def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[Any, Any, Any, Any]:
     """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here.
 
     ``_is_scripts_own`` is False if ``consensus-opt run`` has added the block.
@@ -107,7 +105,7 @@ def start(
     if steps := scheduled_steps(engine.lr_scheduler, steps_every_batch=True):
         consensus.expect_steps(steps)
     setattr(engine, _ATTRIBUTE, consensus)
-    keep_checkpoints(engine, consensus, replica_links)
+    keep_checkpoints(engine, consensus)
     patches.share_writes(engine, consensus)
     patches.count_steps(engine, consensus)
     patches.count_whole_job(engine, transport.size)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import shutil
 from contextlib import nullcontext
-from itertools import count, product
+from itertools import product
 from pathlib import Path
-from typing import Any
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -18,7 +16,17 @@ from torch.distributed.fsdp import fully_shard
 
 from consensus_opt import ConsensusOptimizer, checkpoint, local_sgd
 from consensus_opt.integrations import fsdp
-from tests.support.disks import before_each_change, contents_of, full_disk
+from tests.support.disks import (
+    DAMAGES,
+    MOUNTS,
+    before_each_change,
+    contents_of,
+    damaged,
+    full_disk,
+    hidden_in,
+    killed_copies,
+    mount,
+)
 from tests.support.harness import run_ranks
 
 
@@ -36,21 +44,6 @@ def loaded(folder: Path) -> float:
     return model.weight[0, 0].item()
 
 
-def test_a_kill_at_any_point_leaves_the_earlier_or_the_new_checkpoint(tmp_path: Path) -> None:
-    state = checkpoint.save(tmp_path / "run", *holding(1))
-    (state / "notes.txt").write_text("the user's")
-    with before_each_change(tmp_path / "run", tmp_path / "killed"):
-        checkpoint.save(tmp_path / "run", *holding(2))
-    killed = sorted((tmp_path / "killed").iterdir(), key=lambda each: int(each.name))
-    values = list(map(loaded, killed))
-    assert values == sorted(values)
-    assert set(values) == {1, 2}
-    for folder in killed:
-        state = checkpoint.save(folder, *holding(3))
-        assert list(folder.iterdir()) == [state]
-        assert (state / "notes.txt").read_text() == "the user's"
-
-
 def save_over(rank: int, folder: Path) -> None:
     shared, local = folder / "shared", folder / f"disk {rank}"
     state = checkpoint.save(shared, *holding(rank))
@@ -65,6 +58,16 @@ def save_over(rank: int, folder: Path) -> None:
     checkpoint.save(shared, model, optimizer)
     on_disk = checkpoint.save(local, model, optimizer)
     assert loaded(shared) == loaded(local) == 10 + rank
+    with mount(MOUNTS["a bucket"]):
+        for place in shared, local:
+            checkpoint.save(place, *holding(20 + rank))
+            assert (loaded(place), hidden_in(place)) == (20 + rank, [])
+    for damage in DAMAGES.values():
+        with (
+            damaged(own, damage, rank == 1),
+            pytest.raises(RuntimeError, match=r"1-of-2\.pt is damaged"),
+        ):
+            loaded(shared)
     for place in state, on_disk:
         if rank:
             (place / own.name).write_bytes(before[own] or b"")
@@ -86,43 +89,53 @@ def test_a_full_disk_keeps_the_earlier_checkpoint_and_mixed_files_are_refused(
     assert [each.name for each in state.glob("worker-*")] == ["worker-0-of-1.pt"]
 
 
-def save_replicas_over(rank: int, folder: Path) -> None:
+def save_replicas_over(rank: int, root: Path) -> None:
+    folder = root / "run"
     mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("replica", "shard"))
     model = nn.Linear(50, 50)
     fully_shard(model, mesh=mesh["shard"])
     optimizer = fsdp.consensus(model, torch.optim.SGD(model.parameters()), local_sgd(9), mesh)
     optimizer.connect()
 
-    def save(value: int) -> None:
+    def save(value: int, place: Path = folder) -> None:
         nn.init.constant_(model.weight, value + rank / 2)
-        fsdp.save(folder, model, optimizer)
+        fsdp.save(place, model, optimizer)
 
-    def load() -> float:
-        fsdp.load(folder, model, optimizer)
+    def load(place: Path = folder) -> float:
+        fsdp.load(place, model, optimizer)
         return model.weight.to_local()[0, 0].item() - rank / 2
 
-    def save_until(renames: int) -> None:
-        calls, rename = count(), Path.rename
+    for kind in "ordinary", "a bucket":
+        with mount(MOUNTS[kind]):
+            save(1)
+            with before_each_change(folder, root / f"{kind} {rank}"):
+                save(2)
+        dist.barrier()
+        # Only the rank that replaces the files has seen the folder change.
+        copies = max((killed_copies(root / f"{kind} {each}") for each in range(2)), key=len)
+        values = list(map(load, copies))
+        assert values == sorted(values)
+        for place, value in zip(copies[1::4], values[1::4], strict=True):
+            with full_disk(5000) if rank else nullcontext(), pytest.raises(RuntimeError):
+                save(3, place)
+            assert (load(place), hidden_in(place)) == (value, [])
+        assert values[-1] == 2
 
-        def interrupted(source: Path, target: Any) -> Path:
-            if next(calls) == renames:
-                raise OSError("killed")
-            return rename(source, target)
+    for name, damage in product(["__0_0.distcp", ".metadata", "mark"], DAMAGES.values()):
+        naming = pytest.raises(RuntimeError, match=f"replica_1/{name} is damaged")
+        with damaged(folder / "replica_1" / name, damage, rank == 1), naming:
+            load()
 
-        with patch.object(Path, "rename", interrupted):
-            save(2)
-
-    for dying, renames in product(range(2), range(4)):  # the first rename is torch's
-        save(1)
-        with pytest.raises(RuntimeError, match="killed"):
-            save_until(renames if rank == dying else -1)
-        expected = 2 if dying and renames else 1
-        assert load() == expected
-        with full_disk(5000) if rank else nullcontext(), pytest.raises(RuntimeError):
-            save(3)
-        assert load() == expected
-        assert sorted(each.name for each in folder.iterdir()) == ["replica_0", "replica_1"]
-        dist.barrier()  # no rank may begin the next save while the other one lists the folder
+    if rank == 1:  # release 0.7.0 was killed after replica 0 had replaced its folder
+        (folder / "replica_1").rename(folder / ".replica_1.draft")
+        (folder / "replica_0" / "notes.txt").touch(0o600)
+        (folder / "replica_0" / "__0_0.distcp").chmod(0o600)
+    assert load() == 2
+    save(3)
+    assert (folder / "replica_0" / "__0_0.distcp").stat().st_mode & 0o777 == 0o600
+    assert (folder / "replica_0" / "notes.txt").exists()
+    assert (load(), hidden_in(folder)) == (3, [])
+    dist.barrier()  # no rank may begin the next save while the other one lists the folder
 
     with optimizer.join():
         if rank == 0:

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -20,7 +21,7 @@ from consensus_opt.integrations.deepspeed import consensus_of, initialize, mean_
 from consensus_opt.integrations.deepspeed._checkpoints import conversion
 from tests.engines.deepspeed.rank import config, loss_of, make, rank, train, weights
 from tests.engines.deepspeed.scripts import flat
-from tests.support.disks import contents_of, full_disk
+from tests.support.disks import DAMAGES, MOUNTS, contents_of, damaged, full_disk, hidden_in, mount
 from tests.support.engines import freeing
 from tests.support.launchers import Checks
 
@@ -187,3 +188,46 @@ def other_saves(folder: Path) -> None:
         make(2, consensus=PAIRS | {"replica_size": 1}).load_checkpoint,
     ):
         refused(place, partial(load, place), f"{shard} is of another save")
+
+
+@CHECKS.add
+def mounts_and_damaged_files(folder: Path) -> None:
+    """A private tag is saved over and converted on a bucket; then single files are damaged."""
+    place, engine = folder / "bucket", engine_of(2, EXACT_PAIRS)
+    tag, shard = place / "last", "zero_pp_rank_1_mp_rank_00_optim_states.pt"
+    modes = {tag: 0o700, tag / shard: 0o600, place / "latest": 0o640}
+    for step, kind in enumerate(["a bucket", "a bucket", "ordinary"]):
+        with mount(MOUNTS[kind], place):
+            alike(engine, range(step, step + 1)).save_checkpoint(place, "last")
+        for path, mode in modes.items() if step == 0 else ():
+            path.chmod(mode)
+        assert {path: path.stat().st_mode & 0o777 for path in modes} == modes
+        assert not hidden_in(place)
+        dist.barrier()
+
+    model = "replica.mp_rank_00_model_states.pt"
+    names = shard, f"replica_1/{model}", "replica_1/consensus_rank_1.pt"
+    for name, damage in product(names, DAMAGES.values()):
+        with damaged(tag / name, damage, rank() == 0):
+            dist.barrier()
+            refused(place, partial(engine.load_checkpoint, place), f"{name} is damaged")
+    with damaged(tag / shard, DAMAGES["garbled"], rank() == 0):
+        dist.barrier()
+        for load in partial(mean_state_dict, place), partial(to_plain, place, 2):
+            refused(place, load, f"{shard} is damaged")
+    dist.barrier()
+
+    with mount(MOUNTS["a bucket"], place):
+        to_plain(place, 2)
+    plain = engine_of(2, PLAIN)
+    plain.load_checkpoint(place)
+    assert torch.equal(weights(plain), weights(engine))
+    assert [each.name for each in hidden_in(place)] == [".last.original"]
+    original = mean_state_dict(place, ".last.original")
+    assert torch.equal(original["2.weight"], engine.module[2].weight)
+
+    place, engine = folder / "damaged stage 0", make(0, consensus=PAIRS)
+    engine.save_checkpoint(place, "last")
+    with damaged(place / "last/replica_1/mp_rank_00_model_states.pt", DAMAGES["cut"], rank() == 0):
+        dist.barrier()
+        refused(place, partial(engine.load_checkpoint, place), "model_states.pt is damaged")

@@ -48,12 +48,10 @@ def exports(folder: Path) -> dict[int, Any]:
         own = [weights(engine)]
         first = [flat(torch.load(place / "first.bin"))]
         if stage:
-            view = place / f"replica_{rank() // 2}"
-            own += [flat(export(view)), flat(export(view, "global_step2"))]
             first += [flat(export(place))]
-        train(engine, [2]).load_checkpoint(place / "replica_0")
+        train(engine, [2]).load_checkpoint(place)
         mean = [flat(mean_state_dict(place)), flat(torch.load(place / "mean.bin"))]
-        found[stage] = {"own": own, "first": [*first, weights(engine)], "mean": mean}
+        found[stage] = {"own": [*own, weights(engine)], "first": first, "mean": mean}
     return found
 
 
@@ -76,14 +74,14 @@ def moved_tag(folder: Path) -> dict[str, Any]:
     engine.load_checkpoint(folder / "broken")
     return {
         "same": same,
-        "left": [name for each in place.glob("replica_*") for name in os.listdir(each)],
+        "left": sorted(each.name for each in place.iterdir() if each.suffix != ".py"),
         "step after a failed save": engine.global_steps,
     }
 
 
 @CHECKS.add
 def keeps_last_two(folder: Path) -> dict[str, Any]:
-    """Rank 0 deletes old tags after each save; then the older one is loaded by a worker's path."""
+    """Rank 0 deletes old tags after each save; then the older one is loaded."""
     place, engine, sizes, saved = folder / "last two", make(2, consensus=LOCAL), [], []
     for step in range(5):
         train(engine, [step]).save_checkpoint(place)
@@ -93,7 +91,7 @@ def keeps_last_two(folder: Path) -> dict[str, Any]:
         files = [each.lstat() for each in place.rglob("*.pt") if not each.is_symlink()]
         sizes.append(len({each.st_ino for each in files}))
         saved.append(weights(engine))
-    engine.load_checkpoint(place / f"replica_{rank()}", "global_step4")
+    engine.load_checkpoint(place, "global_step4")
     return {"files": sizes, "loads": torch.equal(weights(engine), saved[3])}
 
 
@@ -133,12 +131,10 @@ def first_release(folder: Path) -> dict[str, Any]:
             "warned": any("method's state" in str(each.message) for each in caught),
             "outputs": [released.train(engine, steps) for steps in (0, 3)],
             "expected": torch.load(folder / f"{name}_outputs_{rank()}.pt"),
-            "steps": [],
         }
         engine.save_checkpoint(folder / name, "global_step3")
-        for place in (folder / name, folder / name / "replica_1"):
-            engine.load_checkpoint(place)
-            found[name]["steps"].append(engine.global_steps)
+        engine.load_checkpoint(folder / name)
+        found[name]["step"] = engine.global_steps
     return found
 
 

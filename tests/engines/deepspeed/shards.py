@@ -172,7 +172,7 @@ def shards_saved(folder: Path) -> dict[str, Any]:
             "agree": agree,
             "went on": whole(resumed) == whole(engine),
             "saved": saved,
-            "folders": sorted(path.name for path in Path(place).glob("replica_*")),
+            "folders": sorted(path.name for path in Path(place).rglob("replica_*")),
         }
     return results
 

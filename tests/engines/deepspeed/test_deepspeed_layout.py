@@ -3,92 +3,80 @@
 from __future__ import annotations
 
 import os
-import shutil
-from collections.abc import Callable
-from functools import partial
-from itertools import count, product
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from consensus_opt.checkpoint import folders
 from consensus_opt.integrations.deepspeed._checkpoints import layout
-from consensus_opt.integrations.deepspeed._checkpoints.legacy_links import link_worker, prune
+from consensus_opt.migrations import deepspeed_folders
+from consensus_opt.transports import SoloTransport
+from tests.support.disks import MOUNTS, before_each_change, hidden_in, killed_copies, mount
 
 MODEL = "mp_rank_00_model_states.pt"
 
 
-def save(folder: Path, workers: int, text: str) -> None:
-    layout.write_text(folder / layout.COUNT, str(workers))
-    for worker in range(workers):
-        layout.write_text(layout.worker_folder(folder, worker) / MODEL, text)
+def write(file: Path, text: str) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
 
 
-@pytest.mark.parametrize("renames", range(4))
+def save(root: Path, tag: str, workers: int, text: str) -> None:
+    ranks = folders.ranks_of(SoloTransport())
+    with folders.saving(root / tag, layout.SAVED, ranks, drafts_inside=not tag) as saving:
+        write(saving.target / layout.COUNT, str(workers))
+        for worker in range(workers):
+            write(layout.worker_folder(saving.target, worker) / MODEL, text)
+
+
+def models(root: Path, tag: str) -> list[str]:
+    return [(each / MODEL).read_text() for each in layout.worker_folders(root, tag)]
+
+
+@pytest.mark.parametrize("kind", ["ordinary", "a bucket"])
+@pytest.mark.parametrize("tag", ["last", ""])
 def test_a_tag_is_replaced_as_a_whole_wherever_the_job_ends(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int
+    tmp_path: Path, tag: str, kind: str
 ) -> None:
-    folder, rename, calls = tmp_path / "last", Path.rename, count()
-    save(folder, 3, "old")
+    root = tmp_path / "run"
+    save(root, tag, 3, "old")
     for name in (own := ("notes.txt", "ema_model_states.pt", "replica_1/rng.pt")):
-        (folder / name).write_text("the user's")
-    save(layout.draft(folder), 2, "new")
-
-    def interrupted(source: Path, target: Path) -> Path:
-        if next(calls) == renames:
-            raise KeyboardInterrupt
-        return rename(source, target)
-
-    monkeypatch.setattr(Path, "rename", interrupted)
-    with pytest.raises(KeyboardInterrupt):
-        layout.replace_by_draft(folder)
-    found = [(each / MODEL).read_text() for each in layout.worker_folders(tmp_path, "last")]
-    assert found == (["old"] * 3 if renames < 3 else ["new"] * 2)
-    layout.clean(folder)
-    assert list(tmp_path.iterdir()) == [folder]
-    assert [(folder / name).read_text() for name in own] == ["the user's"] * 3
+        (root / tag / name).write_text("the user's")
+    with mount(MOUNTS[kind]), before_each_change(root, tmp_path / "killed"):
+        save(root, tag, 2, "new")
+    assert not (root / tag / "replica_2").exists()
+    for killed in killed_copies(tmp_path / "killed"):
+        found = models(killed, tag)
+        assert found in (["old"] * 3, ["new"] * 2)
+        visible = {each.read_text() for each in (killed / tag).glob(f"[!.]*/{MODEL}")}
+        assert not {"old", "new"} <= visible
+        save(killed, "next", 1, "")
+        assert (models(killed, tag), hidden_in(killed)) == (found, [])
+        assert [(killed / tag / name).read_text() for name in own] == ["the user's"] * 3
 
 
-@pytest.mark.parametrize("listings", range(2))
-@pytest.mark.parametrize("is_left_over", [False, True], ids=["a draft", "an interrupted save"])
-def test_another_node_on_the_same_disk_may_finish_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listings: int, is_left_over: bool
-) -> None:
-    folder, calls = tmp_path / "last", count()
-    new, old = (
-        (folder, layout.draft(folder, "old")) if is_left_over else (layout.draft(folder), folder)
-    )
-    save(old, 2, "old")
-    save(new, 2, "new")
-    (old / ".notes").write_text("the user's")
-
-    def finish() -> None:
-        layout.add_prefixes(new)
-        layout.clean(folder) if is_left_over else layout.replace_by_draft(folder)
-
-    def overtaken(function: Callable[..., Any], *arguments: Any) -> Any:
-        if next(calls) == listings + 2 * is_left_over:
-            finish()
-        return function(*arguments)
-
-    for name in "listdir", "scandir":
-        monkeypatch.setattr(os, name, partial(overtaken, getattr(os, name)))
-    finish()
-    assert list(tmp_path.iterdir()) == [folder]
-    files = folder / ".notes", folder / MODEL, folder / "replica_1" / f"{layout.PREFIX}{MODEL}"
-    assert [each.read_text() for each in files] == ["the user's", "new", "new"]
+@pytest.mark.parametrize("content", [b"", b"\xff\xfe", b"\0\0", b"la"])
+def test_a_damaged_tag_or_count_is_named(tmp_path: Path, content: bytes) -> None:
+    for name in "latest", f"last/{layout.COUNT}":
+        save(tmp_path, "last", 2, "")
+        write(tmp_path / "latest", "last")
+        (tmp_path / name).write_bytes(content)
+        with pytest.raises(RuntimeError, match=f"{name} is damaged"):
+            layout.worker_folders(tmp_path, str(layout.latest(tmp_path)))
 
 
 def test_the_latest_tag_is_found_through_all_layouts_that_a_run_has_had(tmp_path: Path) -> None:
-    layout.write_text(tmp_path / "latest", "plain")
+    for folder in "plain", "replica_0/first release":
+        (tmp_path / folder).mkdir(parents=True)
+    write(tmp_path / "latest", "plain")
     assert layout.latest(tmp_path) == "plain"
-    layout.write_text(tmp_path / "replica_0" / "latest", "first release")
+    write(tmp_path / "replica_0" / "latest", "first release")
     for seconds, expected in ((0, "first release"), (2**32, "plain")):
         os.utime(tmp_path / "latest", (seconds, seconds))
         with pytest.warns(match="modified last"):
             assert layout.latest(tmp_path) == expected
-    save(tmp_path / "now", 2, "")
-    layout.write_text(tmp_path / "latest", "now")
+    save(tmp_path, "now", 2, "")
+    write(tmp_path / "latest", "now")
     assert layout.latest(tmp_path) == "now"
 
 
@@ -96,89 +84,29 @@ def test_of_one_tag_in_two_layouts_the_later_is_loaded(tmp_path: Path) -> None:
     folders = [tmp_path / "last", tmp_path / "replica_0" / "last"]
     for earlier, later in (folders, folders[::-1]):
         for folder in folders:
-            layout.write_text(folder / MODEL, "")
+            write(folder / MODEL, "")
         os.utime(earlier / MODEL, (0, 0))
         with pytest.warns(match="modified last"):
             assert layout.worker_folders(tmp_path, "last") == [later]
 
 
-def save_linked(root: Path, tag: str) -> None:
-    for worker in range(2):
-        prune(root, worker, tag)
-    save(root / tag, 2, tag)
-    layout.add_prefixes(root / tag)
-    for worker in range(2):
-        link_worker(root, tag, worker, 2)
-
-
-@pytest.mark.parametrize("removed", ["replica_*/old", "old"])
-def test_a_tag_that_is_removed_by_either_path_frees_its_space(tmp_path: Path, removed: str) -> None:
-    save_linked(tmp_path, "old")
-    for folder in list(tmp_path.glob(removed)):
-        shutil.rmtree(folder)
-    save_linked(tmp_path, "new")
-    assert not list(tmp_path.rglob("old"))
-    assert (tmp_path / "replica_1" / "new" / MODEL).read_text() == "new"
-
-
-def test_renamed_folders_and_files_of_others_outlive_their_tag(tmp_path: Path) -> None:
-    save_linked(tmp_path, "old")
-    for folder in list(tmp_path.glob("replica_*/old")):
-        folder.rename(folder.with_name("best"))
-    for name in (others := (MODEL, "replica_1/notes.txt")):
-        layout.write_text(tmp_path / "old" / name, "not ours")
-    save_linked(tmp_path, "new")
-    assert all((tmp_path / "old" / name).exists() for name in others)
-    assert [(f / MODEL).read_text() for f in layout.worker_folders(tmp_path, "best")] == ["old"] * 2
-
-
-def test_tags_outlive_the_removal_of_all_links(tmp_path: Path) -> None:
-    save_linked(tmp_path, "old")
-    shutil.rmtree(tmp_path / "replica_0")
-    save_linked(tmp_path, "new")
-    assert (tmp_path / "old" / MODEL).exists()
-
-
-def stored(root: Path) -> list[str]:
-    """The tag of each model that takes space on the disk."""
-    files = (each for each in root.rglob(f"*{MODEL}") if not each.is_symlink())
-    return sorted({each.stat().st_ino: each.read_text() for each in files}.values())
-
-
-@pytest.mark.parametrize("kept", [1, 2])
-def test_a_script_that_deletes_old_tags_frees_their_space_at_once(
-    tmp_path: Path, kept: int
+@pytest.mark.parametrize("kind", ["ordinary", "no renames", "no links"])
+def test_a_tag_with_the_links_of_release_0_7_is_replaced_and_other_links_stay(
+    tmp_path: Path, kind: str
 ) -> None:
-    root, tags = tmp_path / "run", "abcdef"
-    for number, tag in enumerate(tags):
-        save_linked(root, tag)
-        if number >= kept:
-            shutil.rmtree(root / tags[number - kept])
-        if number > kept:  # the first deletion is finished by the next save
-            assert stored(root) == sorted(2 * tags[number - kept + 1 : number + 1])
-    root = root.rename(tmp_path / "moved")
-    for tag, worker in product(tags[-kept:], range(2)):
-        assert (root / f"replica_{worker}" / tag / MODEL).read_text() == tag
-
-
-def test_old_folders_of_workers_can_be_archived(tmp_path: Path) -> None:
-    root = tmp_path / "run"
-    for number in range(5):
-        save_linked(root, str(number))
-        for worker in range(2) if number >= 2 else ():
-            shutil.move(
-                root / f"replica_{worker}/{number - 2}", tmp_path / f"{number - 2}.{worker}"
-            )
-    assert stored(root) == [*"223344"]
-    assert [each.read_text() for each in sorted(tmp_path.glob(f"*/{MODEL}"))] == [*"001122"]
-
-
-def test_removing_symbolic_links_keeps_the_files(tmp_path: Path) -> None:
-    for tag in "ab":
-        save_linked(tmp_path, tag)
-    shutil.rmtree(tmp_path / "a")
-    save_linked(tmp_path, "c")
-    for folder in list(tmp_path.glob("replica_*/b")):
-        folder.rename(folder.with_name("best"))
-    save_linked(tmp_path, "d")
-    assert [(f / MODEL).read_text() for f in layout.worker_folders(tmp_path, "best")] == ["b"] * 2
+    for tag in "best", "last":
+        save(tmp_path, tag, 2, "old")
+        for worker, source in enumerate(layout.worker_folders(tmp_path, tag)):
+            write(tmp_path / f".replica_{worker}.json", "{}")
+            write(tmp_path / f"replica_{worker}" / "latest", tag)
+            (tmp_path / f"replica_{worker}" / tag).mkdir()
+            os.link(source / MODEL, tmp_path / f"replica_{worker}" / tag / MODEL)
+    assert layout.latest(tmp_path) == "last"
+    with mount(MOUNTS[kind]):
+        save(tmp_path, "last", 2, "new")
+    for tag in "last", "", "../last", str(tmp_path / "last"):
+        deepspeed_folders.remove_links(tmp_path, tag, True, layout.saved_files)
+    assert models(tmp_path, "last") == ["new"] * 2
+    assert [each.name for each in tmp_path.glob("replica_*/*")] == ["best"] * 2
+    (tmp_path / "best").rename(tmp_path / "gone")
+    assert models(tmp_path, "best") == ["old"] * 2

@@ -24,7 +24,7 @@ CHECKS = [
     *("hook", "refusals", "local_steps", "exports", "moved_tag", "local_disks", "first_release"),
     *("weights_alone", "loaded_apart", "swapped", "written_apart", "universal", "streams"),
     *("replaced", "one_bit", "dropped_names", "both_ways"),
-    *("tiny_groups", "refused_conversions", "other_saves"),
+    *("tiny_groups", "refused_conversions", "other_saves", "mounts_and_damaged_files"),
 ]
 RUNS = [(script, *case) for script, cases in SCRIPTS.items() for case in cases]
 
@@ -122,7 +122,7 @@ def test_weights_follow_a_round_also_where_the_update_is_skipped(four: Reports) 
 
 
 @needs("keeps_last_two")
-def test_deleting_old_tags_frees_their_space_and_keeps_the_paths_of_workers(four: Reports) -> None:
+def test_deleting_old_tags_frees_their_space(four: Reports) -> None:
     for report in four:
         files = report["keeps_last_two"]["files"]
         assert files[3:] == [files[1]] * 2
@@ -138,7 +138,7 @@ def test_what_cannot_work_says_what_to_write(four: Reports) -> None:
 
 @pytest.mark.parametrize("stage", [0, 2, 3])
 @needs("exports")
-def test_exports_give_worker_0_any_worker_or_the_mean(four: Reports, stage: int) -> None:
+def test_exports_give_worker_0_or_the_mean(four: Reports, stage: int) -> None:
     own = torch.stack([report["exports"][stage]["own"][0] for report in four])
     assert (own[0] - own[2]).abs().max() > 0.01
     for rank, report in enumerate(four):
@@ -152,7 +152,7 @@ def test_exports_give_worker_0_any_worker_or_the_mean(four: Reports, stage: int)
 def test_the_folder_of_a_tag_holds_all_of_its_step(four: Reports) -> None:
     for report in four:
         assert report["moved_tag"]["same"]
-        assert [n for n in report["moved_tag"]["left"] if "step" in n] == ["global_step6"] * 2
+        assert report["moved_tag"]["left"] == ["global_step6", "latest"]
 
 
 @needs("moved_tag")
@@ -179,7 +179,7 @@ def test_checkpoints_of_the_first_release_go_on_with_its_numbers(four: Reports, 
         assert found["warned"] == (name == "stage_2")
         known = 1 if found["warned"] else 2
         assert_close(found["outputs"][:known], found["expected"][:known])
-        assert found["steps"] == [6, 6]
+        assert found["step"] == 6
 
 
 @needs("weights_alone")
@@ -261,3 +261,10 @@ def test_no_worker_loads_a_file_of_another_save_and_a_full_disk_keeps_the_tag(
     four: Reports,
 ) -> None:
     assert all("other_saves" in report for report in four)
+
+
+@needs("mounts_and_damaged_files")
+def test_a_tag_keeps_its_modes_on_any_mount_and_all_ranks_name_a_damaged_file(
+    four: Reports,
+) -> None:
+    assert all("mounts_and_damaged_files" in report for report in four)

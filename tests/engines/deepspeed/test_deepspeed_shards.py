@@ -192,7 +192,7 @@ def test_every_rank_resumes_with_the_same_bits(four: Reports, kind: str) -> None
             True,
             True,
         )
-        assert rank["folders"] == ["replica_0", "replica_1"]
+        assert rank["folders"] == ["replica_1"]
     assert found[0]["saved"] == found[1]["saved"] != found[2]["saved"] == found[3]["saved"]
 
 

@@ -14,26 +14,31 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt._advice import advice
 from consensus_opt._log import warn
-from consensus_opt.checkpoint._drafts import discarding
-from consensus_opt.checkpoint._marks import marked, new_mark
-from consensus_opt.checkpoint.files import read, write
+from consensus_opt.checkpoint._marks import marked
+from consensus_opt.checkpoint.files import read, replacing
+from consensus_opt.checkpoint.folders import Save, saving
 from consensus_opt.integrations.deepspeed._checkpoints import (
     identical_files,
     layout,
     saves,
     universal,
 )
-from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks, writing
-from consensus_opt.integrations.deepspeed._checkpoints.legacy_links import link_worker, prune
+from consensus_opt.integrations.deepspeed._checkpoints.failures import (
+    ALL_RANKS,
+    on_all_ranks,
+    writing,
+)
 from consensus_opt.integrations.deepspeed._checkpoints.saved_mean import mean_of_workers
 from consensus_opt.integrations.deepspeed._checkpoints.saves import WorkerFiles
 from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
+from consensus_opt.migrations import deepspeed_folders
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import patched
 from consensus_opt.rounds.state_dict.format import METHOD
@@ -43,9 +48,9 @@ _FOR_THE_MEAN = (
 )
 
 
-def keep_checkpoints(engine: Any, consensus: EngineOptimizer, replica_links: bool = True) -> None:
+def keep_checkpoints(engine: Any, consensus: EngineOptimizer) -> None:
     """Make the engine save and load its own worker, with the state of consensus."""
-    checkpoints = _Checkpoints(engine, consensus, replica_links)
+    checkpoints = _Checkpoints(engine, consensus)
     engine.save_checkpoint, engine.load_checkpoint = checkpoints.save, checkpoints.load
     if engine.use_node_local_storage() and engine.mpu.get_data_parallel_rank() == 0:
         engine.save_non_zero_checkpoint = True  # DeepSpeed would save one model for each node
@@ -54,13 +59,12 @@ def keep_checkpoints(engine: Any, consensus: EngineOptimizer, replica_links: boo
 class _Checkpoints:
     """``save_checkpoint`` and ``load_checkpoint`` of one worker's engine."""
 
-    def __init__(self, engine: Any, consensus: EngineOptimizer, replica_links: bool) -> None:
+    def __init__(self, engine: Any, consensus: EngineOptimizer) -> None:
         self._engine = engine
         self._consensus = consensus
         self._save, self._load = engine.save_checkpoint, engine.load_checkpoint
         self._worker = consensus.transport.rank
         self._rank = engine.mpu.get_data_parallel_rank()
-        self._links = replica_links and self._rank == 0
         self._leads_other_worker = self._worker > 0 and self._rank == 0
         self._leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
 
@@ -78,44 +82,36 @@ class _Checkpoints:
         root = Path(save_dir)
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         engine._checkpoint_tag_validation(tag)
-        tag, mark = all_gather((tag, new_mark()))[0]
-        in_background = engine.checkpoint_engine.is_decoupled()  # it writes "latest" itself, later
+        tag = all_gather(tag)[0]
         folder = root / tag
-        with on_all_ranks(f"write {folder}"):
-            if self._links:  # before the new files need the space
-                prune(root, self._worker, tag)
-        target = folder if in_background or folder == root else self._unused(folder)
-        own = layout.worker_folder(target, self._worker)
-        own_tag = os.path.relpath(own, root if target == folder else root.resolve())
-        options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
-        with discarding(folder):
+        with saving(folder, layout.SAVED, ALL_RANKS, drafts_inside=folder == root) as save:
+            # The decoupled writer writes "latest" itself, later. A draft has to be complete now.
+            is_decoupled = engine.checkpoint_engine.is_decoupled()
+            in_background = is_decoupled and save.target == folder
             with on_all_ranks(f"write {folder}"):
-                self._write_own_files(target, mark)
+                self._write_own_files(save)
+            own = layout.worker_folder(save.target, self._worker)
+            own_tag = os.path.relpath(own, root if save.target == folder else root.resolve())
+            options = client_state or {}, save_latest and in_background, exclude_frozen_parameters
+            has_prefix = self._worker > 0 and engine.zero_optimization_stage() in (1, 2)
             unchecked = patched(engine, _checkpoint_tag_validation=lambda tag: None)
-            with writing(engine, folder, mark), unchecked:
+            with writing(engine, folder, save.mark, layout.PREFIX if has_prefix else ""), unchecked:
                 self._save(str(root), own_tag, *options)
-        with on_all_ranks(f"complete {folder}"):
-            if self._leads_node and not in_background:
-                self._complete(folder, target)
+                if is_decoupled and not in_background:
+                    engine._commit_decoupled_checkpoint()
         with on_all_ranks(f"link {folder}, or name it in 'latest'"):
-            self._publish(root, tag, save_latest and not in_background, not in_background)
+            if not in_background:
+                self._publish(root, tag, save_latest, save.leads_disk)
         return True
 
-    def _complete(self, folder: Path, target: Path) -> None:
-        if self._engine.zero_optimization_stage() in (1, 2):
-            layout.add_prefixes(target)
-        if target != folder:
-            layout.replace_by_draft(folder)
-
-    def _write_own_files(self, target: Path, mark: int) -> None:
+    def _write_own_files(self, save: Save) -> None:
         """Write the state of consensus and the number of workers."""
-        own = layout.worker_folder(target, self._worker)
-        own.mkdir(parents=True, exist_ok=True)
-        if self._leads_other_worker:
-            identical_files.unlink_from_worker_0(target, self._worker)
-        write(layout.state_file(own, self._rank), marked(self._consensus.state_dict(), mark))
-        if self._leads_node:
-            layout.write_text(target / layout.COUNT, f"{self._consensus.transport.size}\n")
+        own = layout.worker_folder(save.target, self._worker)
+        own.mkdir(exist_ok=True)
+        state = marked(self._consensus.state_dict(), save.mark)
+        torch.save(state, layout.state_file(own, self._rank))
+        if save.leads_disk:
+            (save.target / layout.COUNT).write_text(f"{self._consensus.transport.size}\n")
 
     def _check(self, save_dir: str | Path, client_state: dict[str, Any]) -> None:
         self._consensus.mean_model.check_absent("engine.save_checkpoint()")
@@ -127,24 +123,14 @@ class _Checkpoints:
                 "name it otherwise, for example 'my_consensus'"
             )
 
-    def _unused(self, folder: Path) -> Path:
-        """Return the folder, or its draft if it holds a checkpoint that a kill must not destroy."""
-        with on_all_ranks(f"write {folder}"):
-            if self._leads_node:
-                layout.clean(folder)
-        used = any(all_gather(self._leads_node and layout.holds_checkpoint(folder)))
-        return layout.draft(folder) if used else folder
-
-    def _publish(self, root: Path, tag: str, is_latest: bool, is_complete: bool) -> None:
-        if is_latest and self._leads_node:
-            layout.write_text(root / "latest", tag)
-        are_identical = self._consensus.method.keeps_workers_identical
-        if are_identical and is_complete and self._leads_other_worker:
-            identical_files.link_to_worker_0(root / tag, self._worker)
-        if self._links and root / tag != root and not Path(tag).is_absolute():
-            link_worker(root, tag, self._worker, self._consensus.transport.size, is_complete)
+    def _publish(self, root: Path, tag: str, is_latest: bool, leads_disk: bool) -> None:
+        if leads_disk:
             if is_latest:
-                layout.write_text(root / f"replica_{self._worker}" / "latest", tag)
+                with replacing(root / "latest") as file:
+                    file.write(tag.encode())
+            deepspeed_folders.remove_links(root, tag, is_latest, layout.saved_files)
+        if self._consensus.method.keeps_workers_identical and self._leads_other_worker:
+            identical_files.link_to_worker_0(root / tag, self._worker)
 
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Load this worker; where fewer workers saved, worker m loads number m modulo them.
@@ -172,7 +158,7 @@ class _Checkpoints:
         root = Path(load_dir)
         tag = self._latest(worker, root) if tag is None else tag
         if tag is not None and self._engine.use_node_local_storage():
-            saves.compare_disks(layout.worker_folders(root, str(tag)))
+            saves.compare_disks(root, str(tag))
         to_convert = universal.find_other_sharding(self._engine, root, tag, given)
         files = None
         if to_convert is None:
@@ -192,7 +178,7 @@ class _Checkpoints:
             elif embedded is None:
                 self._load_state(Path(path).parent, files.unused if files else ())
             else:
-                self._load_first_release(embedded)
+                deepspeed_folders.load_client_state(self._engine, self._consensus, embedded)
         if given.get("load_module_only") or not given.get("load_optimizer_states", True):
             if not self._engine.zero_optimization():  # with ZeRO, DeepSpeed has set the masters
                 getattr(self._engine.optimizer, "refresh_fp32_params", lambda: None)()
@@ -223,11 +209,12 @@ class _Checkpoints:
         """Return the tag of the last checkpoint; None leaves the search to DeepSpeed."""
         if self._engine.load_universal_checkpoint():
             return None
-        tag = layout.latest(root, worker)
-        if self._engine.use_node_local_storage():  # a kill may have left the disks different
-            tags = all_gather(tag)
-            return next((each for each in tags if each is not None), None)
-        return tag
+        if not self._engine.use_node_local_storage():
+            return layout.latest(root, worker)
+        with on_all_ranks(f"load {root}"):
+            tag = layout.latest(root, worker)
+        tags = all_gather(tag)  # a kill may have left the disks different
+        return next((each for each in tags if each is not None), None)
 
     def _files_of(
         self, worker: int, root: Path, tag: Any, options: dict[str, Any]
@@ -237,11 +224,19 @@ class _Checkpoints:
         if tag is None or engine.load_universal_checkpoint():
             return None
         folders = layout.worker_folders(root, str(tag))
-        reads_shards = universal.loads_optimizer(options) or engine.zero_optimization_stage() == 3
-        # On a shared disk the ranks see the same marks, and a single rank may load.
-        is_local = engine.use_node_local_storage()
-        with on_all_ranks(f"load {root / str(tag)}") if is_local else nullcontext():
-            return saves.of_worker(folders, worker, reads_shards)
+        loads_optimizer = universal.loads_optimizer(options)
+        reads_shards = loads_optimizer or engine.zero_optimization_stage() == 3
+        # Otherwise a single rank may load. The ranks see the same files then, and agree anyway.
+        is_collective = engine.use_node_local_storage() or (
+            engine.zero_optimization() and reads_shards
+        )
+        with on_all_ranks(f"load {root / str(tag)}") if is_collective else nullcontext():
+            files = saves.of_worker(folders, worker, reads_shards)
+            if files is not None:
+                saves.check_files(files, self._rank, reads_shards)
+        if not is_collective:
+            saves.check_other_workers(folders, reads_shards)
+        return files
 
     def _load_state(self, folder: Path, unused: Collection[Path]) -> None:
         """Load the state of consensus; without ZeRO a smaller replica may have saved it."""
@@ -258,7 +253,8 @@ class _Checkpoints:
     def _follow_saved_method(self, folder: Path) -> None:
         """Take the method to which a job of another sharding had changed; collective."""
         file = layout.state_file(folder, 0)
-        history = read(file)[KEY]["history"] if file.is_file() and self._leads_node else {}
+        with on_all_ranks(f"read {file}"):
+            history = read(file)[KEY]["history"] if file.is_file() and self._leads_node else {}
         texts = [each for each in all_gather(history.get(METHOD)) if each is not None]
         self._consensus.follow_saved_method({"history": {METHOD: texts[0]} if texts else {}})
 
@@ -283,21 +279,6 @@ class _Checkpoints:
             "consensus it is worker 0's" + advice(_FOR_THE_MEAN),
             stacklevel=4,
         )
-
-    def _load_first_release(self, state: dict[str, Any]) -> None:
-        """Release 0.1.0 kept the state in ``client_state``, and counted one worker's samples."""
-        engine = self._engine
-        consensus = self._consensus
-        consensus.load_state_dict({KEY: state})
-        engine.global_samples *= state["workers"]
-        has_state = any(state["history"][part] for part in ("kept", "outer", "compressed"))
-        if has_state and consensus.workers.shards.size > 1 and engine.zero_optimization_stage() < 3:
-            consensus.reset_memory()
-            warn(
-                "this checkpoint holds the method's state (outer optimizer, centre, compression) "
-                "only for the first shard of each worker; it starts again from the loaded weights",
-                stacklevel=4,
-            )
 
 
 def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:

@@ -8,6 +8,7 @@ checksums with which the result is compared.
 from __future__ import annotations
 
 import io
+import shutil
 import sys
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
@@ -159,7 +160,8 @@ def _adapt(link: Path, model: dict[str, Any]) -> None:
         states[number] = {"step": step, **dict.fromkeys(_MOMENTS, unused), **renamed}
     draft = link.with_name("draft")
     torch.save(saved, draft)
-    draft.replace(link)
+    link.unlink()
+    shutil.move(draft, link, shutil.copyfile)  # the mount may rename nothing
 
 
 def _frozen_weights(folder: Path, model: dict[str, Any]) -> dict[str, Tensor]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from consensus_opt.checkpoint._marks import NO_MARK, marked
+from consensus_opt.checkpoint.folders import Ranks
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.deepspeed._library import all_gather
 from consensus_opt.patching import patched
@@ -42,15 +43,19 @@ def on_all_ranks(what: str) -> Iterator[list[Exception]]:
             raise RuntimeError(f"rank {rank} could not {what}: {texts[0]}")
 
 
+ALL_RANKS = Ranks(on_all_ranks, lambda number: max(all_gather(number)))
+
+
 @contextmanager
-def writing(engine: Any, folder: Path, mark: int = NO_MARK) -> Iterator[None]:
-    """Mark the files that DeepSpeed saves in the block, and raise a failed write on all ranks."""
+def writing(engine: Any, folder: Path, mark: int = NO_MARK, prefix: str = "") -> Iterator[None]:
+    """Mark and prefix the files that DeepSpeed saves, and raise a failed write on all ranks."""
     writer = engine.checkpoint_engine
     plain_save = writer.save
 
     def save(state_dict: dict[str, Any], path: str) -> None:
+        file = Path(path).with_name(prefix + Path(path).name)
         with deferring(errors):
-            plain_save(marked(state_dict, mark) if mark else state_dict, path)
+            plain_save(marked(state_dict, mark) if mark else state_dict, str(file))
 
     with on_all_ranks(f"write {folder}") as errors:
         copy_script = deferring(errors)(engine._copy_recovery_script)

@@ -24,7 +24,7 @@ _DEVICE = re.compile(r"(cuda|xpu|npu|hpu):\d+")
 def link_to_worker_0(folder: Path, worker: int) -> None:
     """Replace each of a worker's files by a link to worker 0's, if their contents are equal.
 
-    A file stays if worker 0 has saved on another disk, or if the file system has no hard links.
+    A file stays if worker 0 has saved on another disk, or if the user has given it other rights.
     """
     if not torch.serialization.get_crc32_options():
         return
@@ -32,18 +32,17 @@ def link_to_worker_0(folder: Path, worker: int) -> None:
         original = folder / file.name.removeprefix(layout.PREFIX)
         link = file.with_name(".link")
         with suppress(OSError, BadZipFile):
-            if not file.samefile(original) and _contents(file) == _contents(original):
-                link.unlink(missing_ok=True)
+            is_alike = not file.is_symlink() and _access(file) == _access(original)
+            if is_alike and _contents(file) == _contents(original):
                 os.link(original, link)
                 link.replace(file)
+        link.unlink(missing_ok=True)  # the mount may rename nothing
 
 
-def unlink_from_worker_0(folder: Path, worker: int) -> None:
-    """Remove a worker's links before a save in place, in which two ranks would write one file."""
-    for file in layout.saved_files(layout.worker_folder(folder, worker)):
-        with suppress(FileNotFoundError):
-            if file.samefile(folder / file.name.removeprefix(layout.PREFIX)):
-                file.unlink()
+def _access(file: Path) -> tuple[int, int]:
+    """Return the mode and group, which hard links share."""
+    status = file.lstat()
+    return status.st_mode, status.st_gid
 
 
 def _contents(file: Path) -> list[object]:

@@ -17,11 +17,13 @@ import torch
 
 from consensus_opt._log import warn
 from consensus_opt.checkpoint._marks import NO_MARK, mark_of
+from consensus_opt.checkpoint.files import intact
 from consensus_opt.integrations.deepspeed._checkpoints import layout
 from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks
 from consensus_opt.integrations.deepspeed._library import all_gather
-from consensus_opt.optimizer import KEY
+from consensus_opt.migrations import deepspeed_folders
 
+_SHARD = re.compile(r"(?:zero_pp|consensus)_rank_(\d+)")
 _MODEL = re.compile(r"(replica\.)?(zero_pp_rank_\d+_)?mp_rank_\d+_model_states\.pt")
 
 
@@ -43,6 +45,7 @@ class WorkerFiles(NamedTuple):
 
 def read_lazily(file: Path) -> Any:
     """Unpickle a file as DeepSpeed does, but read its tensors only when they are used."""
+    file = intact(file, with_tensors=False)
     try:
         return torch.load(file, map_location="cpu", weights_only=False, mmap=is_zipfile(file))
     except RuntimeError:  # some network file systems cannot map files
@@ -51,7 +54,7 @@ def read_lazily(file: Path) -> Any:
 
 def shard_of(file: Path) -> int:
     """Return the rank inside its worker that has written a file."""
-    found = re.search(r"(?:zero_pp|consensus)_rank_(\d+)", file.name)
+    found = _SHARD.search(file.name)
     return int(found[1]) if found else 0
 
 
@@ -100,12 +103,35 @@ def of_all_workers(folders: list[Path]) -> list[WorkerFiles]:
     if len(kept) < len(folders):
         stale = sorted(set(folders).difference(each.folder for each in kept))
         _warn(stale, first, "they are left out")
+    for worker in kept:
+        for file in _loaded(worker.folder, reads_shards=True) - worker.unused:
+            intact(file)
     return kept
 
 
-def compare_disks(folders: list[Path]) -> None:
+def check_files(files: WorkerFiles, shard: int, reads_shards: bool) -> None:
+    """Raise if a file that a rank of this worker loads is damaged."""
+    for file in sorted(_loaded(files.folder, reads_shards) - files.unused):
+        if shard_of(file) == shard or not _SHARD.search(file.name):
+            intact(file)
+
+
+def check_other_workers(folders: list[Path], reads_shards: bool) -> None:
+    """Raise if any worker's file is damaged, as far as that shows without its tensors."""
+    for folder in folders[1:]:
+        for file in sorted(_loaded(folder, reads_shards)):
+            intact(file, with_tensors=False)
+
+
+def _loaded(folder: Path, reads_shards: bool) -> set[Path]:
+    files = layout.saved_files(folder)
+    return {each for each in files if reads_shards or not each.match("*_optim_states.pt")}
+
+
+def compare_disks(root: Path, tag: str) -> None:
     """Raise on all ranks if the disks of the nodes hold different saves; collective."""
-    with on_all_ranks(f"load {folders[0]}"):
+    with on_all_ranks(f"load {root / tag}"):
+        folders = layout.worker_folders(root, tag)
         model = first_model(folders)
     marks = all_gather(mark_of(model) if model else None)
     found = {mark: rank for rank, mark in enumerate(marks) if mark is not None}
@@ -133,22 +159,13 @@ def _survey(folder: Path, reads_shards: bool) -> WorkerFiles | None:
     mark = mark_of(model)
     files = set(layout.saved_files(folder))
     needed = {each for each in files if _is_needed(each, leading, model)}
-    compared = {each for each in needed if reads_shards or not each.match("*_optim_states.pt")}
-    others = {each for each in compared - {leading} if mark_of(_read(each)) != mark}
+    compared = needed & _loaded(folder, reads_shards)
+    others = {each for each in compared - {leading} if mark_of(read_lazily(each)) != mark}
     present = {_role(each) for each in needed - others}
     foreign = [each for each in sorted(others) if _role(each) not in present]
     if mark == NO_MARK:  # plain DeepSpeed has no state of consensus to put in their place
         foreign = [each for each in foreign if not each.match("consensus_rank_*")]
     return WorkerFiles(folder, mark, frozenset(files - needed | others), foreign)
-
-
-def _read(file: Path) -> Any:
-    try:
-        return read_lazily(file)
-    except (RuntimeError, OSError, EOFError) as error:  # torch's own errors name no file
-        raise RuntimeError(
-            f"{file} cannot be read ({error}); if its save was interrupted, pass an earlier tag"
-        ) from error
 
 
 def _is_needed(file: Path, leading: Path, model: dict[str, Any]) -> bool:
@@ -167,17 +184,15 @@ def _role(file: Path) -> str:
 
 
 def _is_overwritten(folders: list[Path]) -> bool:
-    """Return whether plain DeepSpeed has saved over worker 0, also of a release without marks."""
+    """Return whether plain DeepSpeed has saved over worker 0, which leaves no mark."""
     state_file = layout.state_file(folders[0], 0)
     model = first_model(folders[:1])
     if len(folders) == 1 or mark_of(model) != NO_MARK or not (model and state_file.is_file()):
         return False
     state = read_lazily(state_file)
     other = first_model(folders[1:])
-    if mark_of(state) != NO_MARK or (other and other["dp_world_size"] != model["dp_world_size"]):
-        return True
-    # After join(), the workers' steps differ too, but none is ahead of the clock.
-    return bool(other and model["global_steps"] > state[KEY]["clock"] >= other["global_steps"])
+    is_marked = mark_of(state) != NO_MARK
+    return is_marked or deepspeed_folders.is_overwritten_without_marks(model, state, other)
 
 
 def _whole(files: WorkerFiles) -> WorkerFiles:

@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from inspect import getmembers, isclass
 from pathlib import Path
@@ -27,6 +26,8 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt._advice import advice
+from consensus_opt.checkpoint import drafts
+from consensus_opt.checkpoint._marks import new_mark
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.deepspeed._checkpoints import (
@@ -40,7 +41,11 @@ from consensus_opt.integrations.deepspeed._checkpoints.conversion import (
     MODEL_FILES,
     OPTIMIZER_FILES,
 )
-from consensus_opt.integrations.deepspeed._checkpoints.failures import deferring, on_all_ranks
+from consensus_opt.integrations.deepspeed._checkpoints.failures import (
+    ALL_RANKS,
+    deferring,
+    on_all_ranks,
+)
 from consensus_opt.integrations.deepspeed._checkpoints.saved_mean import mean_of_workers
 from consensus_opt.integrations.deepspeed._library import all_gather, device_of_messages
 from consensus_opt.rounds.monitoring.run_log import LOG
@@ -116,12 +121,16 @@ def load(
 
 def _converted(saved: Saved, stack: ExitStack) -> Path:
     """Return a universal checkpoint that exists until the stack is closed; collective."""
-    tokens = all_gather(secrets.token_hex(4))
+    mark = ALL_RANKS.largest(new_mark())
     with refusing(saved):
-        scratch = _writable_folder(saved.folders[0].resolve().parent) / f".universal-{tokens[0]}"
+        home = _writable_folder(saved.folders[0].resolve().parent)
+        draft = drafts.Draft(home, f"universal-{mark:x}", mark)
+        stack.enter_context(draft.locked())
+        scratch = draft.path
         converts = _is_first_to_create(scratch)
         if converts:
-            stack.callback(shutil.rmtree, scratch, ignore_errors=True)
+            stack.callback(draft.remove)
+            drafts.clear_killed_saves(draft)
             (scratch / "zero").mkdir()
     with refusing(saved) as errors:
         _collect(saved, scratch / "zero" if converts else None, errors)
@@ -162,8 +171,10 @@ def _differing_workers(saved: Saved) -> list[saves.WorkerFiles]:
 
 def _writable_folder(preferred: Path) -> Path:
     """Prefer the checkpoint's disk, which is large and often shared, to the temporary folder."""
-    if os.access(preferred, os.W_OK) and not _PATTERN_CHARACTERS.search(str(preferred)):
-        return preferred
+    if not _PATTERN_CHARACTERS.search(str(preferred)):
+        with suppress(OSError), tempfile.TemporaryDirectory(prefix=".", dir=preferred) as trial:
+            os.chmod(trial, 0o700)  # ds_to_universal copies modes, which a bucket refuses
+            return preferred
     return Path(tempfile.gettempdir())
 
 

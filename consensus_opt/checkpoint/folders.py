@@ -1,0 +1,144 @@
+"""How all ranks save into one folder: in place if it is new, and otherwise through a draft.
+
+The ranks may share one disk or have several. On each disk, one of them does what has to be done
+once. It is the one whose lock has the first name there.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from consensus_opt.checkpoint import copies, drafts
+from consensus_opt.checkpoint._marks import new_mark, of_all_ranks
+from consensus_opt.errors import PeerError
+from consensus_opt.migrations import interrupted_saves
+from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
+from consensus_opt.transports.transport import Transport
+
+
+class Ranks(NamedTuple):
+    """The ranks that save or load together.
+
+    Attributes:
+        together: Given what a block does, waits for all after it, and raises its error on all.
+        largest: Returns the largest of the ranks' numbers.
+    """
+
+    together: Callable[[str], AbstractContextManager[object]]
+    largest: Callable[[int], int]
+
+
+class Save(NamedTuple):
+    """A save that is running.
+
+    Attributes:
+        target: The folder to write, which exists.
+        mark: The mark of its files.
+        leads_disk: Whether this is the one rank that acts for all with the same disk.
+    """
+
+    target: Path
+    mark: int
+    leads_disk: bool
+
+
+def ranks_of(*transports: Transport) -> Ranks:
+    """Return the ranks that these transports connect, each along one dimension of a mesh."""
+
+    @contextmanager
+    def together(what: str) -> Iterator[None]:
+        with ExitStack() as stack:
+            for transport in transports:
+                stack.enter_context(raise_on_all_ranks(transport, what))
+            yield
+
+    def largest(number: int) -> int:
+        for transport in transports:
+            number = max(of_all_ranks(transport, number))
+        return number
+
+    return Ranks(together, largest)
+
+
+@contextmanager
+def saving(
+    folder: Path, saved: re.Pattern[str], ranks: Ranks, *, drafts_inside: bool = False
+) -> Iterator[Save]:
+    """Let the block write a checkpoint, which then replaces the one in ``folder``; collective.
+
+    Args:
+        folder: The folder of the checkpoint.
+        saved: Matches the relative paths of its files and subfolders. All else is the user's.
+        ranks: The ranks that save. The block has to end with a wait for all of them.
+        drafts_inside: Whether hidden files go into the folder, because its parent is not ours.
+    """
+    what = f"write {folder}"
+    mark = ranks.largest(new_mark())
+    with ExitStack() as locks:
+        with ranks.together(what):
+            draft = _draft_of(folder.resolve(), mark, drafts_inside)
+            lock = locks.enter_context(draft.locked())
+        with ranks.together(what):
+            leads = draft.locks()[0] == lock
+            is_used = leads and _prepare(draft, saved)
+        replaces = ranks.largest(is_used)
+        if replaces:
+            with _discarding(draft):
+                with ranks.together(what):
+                    if leads:
+                        copies.make_private_folder(draft.path, like=folder)
+                yield Save(draft.path, mark, leads)
+                with ranks.together(what):
+                    if leads:
+                        draft.make_current(saved.pattern)
+            with ranks.together(f"replace {folder}"):
+                if leads:
+                    draft.copy_to_target()
+        else:
+            yield Save(folder, mark, leads)
+        with ranks.together(what):  # the script finds no hidden file when any rank returns
+            if leads and replaces:
+                draft.remove()
+            locks.close()
+
+
+def _draft_of(folder: Path, mark: int, inside: bool) -> drafts.Draft:
+    """Return the draft of a folder, on the same disk, and create the folder that will hold it."""
+    if folder.is_dir():
+        inside |= os.path.ismount(folder) or not os.access(folder.parent, os.W_OK)
+    home, name = (folder, "") if inside else (folder.parent, folder.name)
+    with suppress(FileExistsError):
+        home.mkdir(parents=True)
+    return drafts.Draft(home, name, mark)
+
+
+def _prepare(draft: drafts.Draft, saved: re.Pattern[str]) -> bool:
+    """Clear what killed saves have left, and tell whether the folder holds an earlier one."""
+    folder = draft.target
+    interrupted_saves.clear(folder)
+    drafts.clear_killed_saves(draft)
+    folder.mkdir(exist_ok=True)
+    earlier = list(copies.walk(drafts.current(folder), saved))
+    for each in folder, *earlier:
+        if each.exists() and not os.access(each, os.W_OK):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(each))
+    return bool(earlier)
+
+
+@contextmanager
+def _discarding(draft: drafts.Draft) -> Iterator[None]:
+    """Remove the draft if the block fails on all ranks: it may have filled the disk."""
+    try:
+        yield
+    except PeerError:  # the ranks that this one has lost may go on with the draft
+        raise
+    except Exception:
+        with suppress(OSError):
+            draft.remove()
+        raise
