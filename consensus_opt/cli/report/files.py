@@ -6,17 +6,12 @@ counted. What a record lacks, and what is not finite, is NaN or an empty text.
 
 from __future__ import annotations
 
-import codecs
 import glob
 import gzip
-import io
 import json
-import re
 import sys
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -39,11 +34,6 @@ _NUMBERS = (
 )
 _TEXTS = "distance_source", "method", "limit", "new_method", "decision"
 _COLUMNS = np.dtype([*((name, float) for name in _NUMBERS), *((name, object) for name in _TEXTS)])
-_IN_FOLDERS = "*.jsonl*", "*.ndjson*", "*rounds*.json"
-_FLAT_OBJECT = re.compile(r"\{[^{}]*\}")
-_DECODER = json.JSONDecoder(parse_int=float)
-_PATIENCE = 1 << 20
-"""A file is left after so many characters without a record: it may be a checkpoint."""
 _HOW_TO_RECORD = (
     'A run writes them with telemetry=JsonLines("rounds.jsonl") in ConsensusOptimizer, or with '
     '"telemetry": "rounds.jsonl" in the "consensus" block of a JSON, from its first round on.'
@@ -66,8 +56,8 @@ def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
     for path in paths.values():
         try:
             file = read(path)
-        except OSError as error:
-            unused.append(f"{path} ({error.strerror or error})")
+        except (OSError, EOFError, zlib.error) as error:
+            unused.append(f"{path} ({error})")
             continue
         if len(file.table):
             files.append(file)
@@ -89,7 +79,7 @@ def _find(given: str) -> list[Path]:
     matches = [path] if path.exists() else [*map(Path, glob.glob(str(path), recursive=True))]
     found = [each for each in matches if not each.is_dir()]
     for folder in filter(Path.is_dir, matches):
-        found += [each for name in _IN_FOLDERS for each in folder.rglob(name) if each.is_file()]
+        found += [each for each in folder.rglob("*.jsonl*") if each.is_file()]
     if not found:
         what = "has no *.jsonl file" if matches else "matches no file"
         raise ValueError(
@@ -100,11 +90,10 @@ def _find(given: str) -> list[Path]:
 
 
 def read(path: Path) -> File:
-    """Read a file in UTF-8 or UTF-16, which may be compressed with gzip."""
+    """Read a file, which is compressed if its name ends in .gz."""
     skipped: list[int] = []
-    with open(path, "rb") as raw:
-        data: Any = gzip.GzipFile(fileobj=raw) if raw.peek(2)[:2] == b"\x1f\x8b" else raw
-        table = np.fromiter(_rows(_lines(data), skipped), _COLUMNS)
+    with (gzip.open if path.suffix == ".gz" else open)(path, "rb") as lines:
+        table = np.fromiter(_rows(lines, skipped), _COLUMNS)
     for name in _NUMBERS:
         table[name][np.isinf(table[name])] = np.nan
     table["bytes_sent"] += np.nan_to_num(table["gradient_bytes"])  # they crossed the link too
@@ -112,55 +101,21 @@ def read(path: Path) -> File:
     return File(str(path), table, skipped)
 
 
-def _lines(data: Any) -> Iterator[str]:
-    with suppress(EOFError, zlib.error):  # an archive that was cut short
-        is_wide = data.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-        with io.TextIOWrapper(data, "utf-16" if is_wide else "utf-8-sig", "replace") as text:
-            yield from _while_promising(text)
+def _rows(lines: Iterable[bytes], skipped: list[int]) -> Iterator[tuple[Any, ...]]:
+    """Yield the records, also one that a resumed job has appended to a torn line."""
+    for number, line in enumerate(lines, 1):
+        row = _row(line)
+        if row is None and line.strip():
+            skipped.append(number)
+            row = _row(line[line.rfind(b"{") :])
+        if row is not None:
+            yield row
 
 
-def _while_promising(text: io.TextIOBase) -> Iterator[str]:
-    """Yield all lines if a record comes soon, and otherwise only the first ones."""
-    unread = _PATIENCE
-    while unread and (line := text.readline(unread)):
-        if '"bytes_sent"' in line:
-            yield line if line.endswith("\n") else line + text.readline()
-            yield from text
-            return
-        unread -= len(line)
-        yield line
-
-
-def _rows(lines: Iterable[str], skipped: list[int]) -> Iterator[tuple[Any, ...]]:
-    """Yield the records; also those behind a torn line or a prefix, and those of a JSON array."""
-    parsed = ((_row(line), number, line) for number, line in enumerate(lines, 1))
-    for are_records, group in groupby(parsed, key=lambda each: each[0] is not None):
-        if are_records:
-            yield from (row for row, _, _ in group if row)
-        else:
-            _, numbers, texts = zip(*group, strict=True)
-            yield from _salvage("".join(texts), numbers[0], skipped)
-
-
-def _salvage(text: str, first_line: int, skipped: list[int]) -> list[tuple[Any, ...]]:
-    rows = []
-
-    def take(match: re.Match[str]) -> str:
-        if (row := _row(match[0])) is None:
-            return match[0]
-        rows.append(row)
-        return "\n" * match[0].count("\n")
-
-    left = enumerate(_FLAT_OBJECT.sub(take, text).split("\n"), first_line)
-    skipped += [number for number, line in left if line.strip("[], \t\ufeff")]
-    return rows
-
-
-def _row(text: str) -> tuple[Any, ...] | None:
+def _row(line: bytes) -> tuple[Any, ...] | None:
     try:
-        record = _DECODER.decode(text)
-        values = map(record.get, _NUMBERS)  # a tool that rewrites logs may have quoted them
-        numbers = [float(each) if isinstance(each, str) else each for each in values]
+        record = json.loads(line, parse_int=float)
+        numbers = [record.get(name) for name in _NUMBERS]
         is_record = all(0 <= value < 1e18 for value in numbers[: len(_REQUIRED)])
     except (ValueError, AttributeError, TypeError, RecursionError):
         return None

@@ -32,12 +32,6 @@ PLAN = "plan --params 25.6M --nodes 64 --bandwidth 10Gbit --latency 50us --step-
         ("25557032", 25_557_032),
         ("25_557_032", 25_557_032),
         ("1e6", 1_000_000),
-        ("25,6M", 25_600_000),
-        ("\ufeff350\u00a0m\r", 350_000_000),
-        ("7b", 7_000_000_000),
-        ("25,557,032", 25_557_032),
-        ("350.000", 350_000),
-        ("1", 1),
     ],
 )
 def test_counts(text: str, value: int) -> None:
@@ -57,11 +51,6 @@ def test_counts(text: str, value: int) -> None:
         ("1GiB/s", 2.0**30),
         ("1Kibit", 128.0),
         ("8bit", 1.0),
-        ("100mbps", 12.5e6),
-        ("2,5 GBit/s", 2.5e9 / 8),
-        ("1,000Mbit", 125e6),
-        ("10GbE", 1.25e9),
-        ("1GBps", 1e9),
     ],
 )
 def test_bandwidths_tell_bits_from_bytes(text: str, value: float) -> None:
@@ -77,9 +66,6 @@ def test_bandwidths_tell_bits_from_bytes(text: str, value: float) -> None:
         ("0.25", 0.25),
         (".25s", 0.25),
         ("3ns", 3e-9),
-        ("0,250s", 0.25),
-        ("250MS", 0.25),
-        ("2min", 120),
     ],
 )
 def test_durations(text: str, value: float) -> None:
@@ -92,9 +78,9 @@ def test_durations(text: str, value: float) -> None:
         (units.count, ["", "x", "0", "-1", "3 apples", "nan", "inf", "1e300"], "25.6M"),
         (units.bandwidth, ["", "10", "10G", "0Gbit", "Gbit", "10Gbitt", "10ms", "-1bit"], "10Gbit"),
         (units.duration, ["", "fast", "10us us", "-1s", "10Mbit", "nan"], "50us"),
-        (units.count, ["1,300M", "25.6", "100MB"], "25.6M"),
-        (units.bandwidth, ["10gb/s", "10GBPS"], "10Gbit"),
-        (units.duration, ["2m", "1,250s"], "50us"),
+        (units.count, ["1,300M", "25,6M", "25.6", "350m", "100MB"], "25.6M"),
+        (units.bandwidth, ["10gb/s", "10GBPS", "100mbps", "2,5Gbit"], "10Gbit"),
+        (units.duration, ["2m", "2min", "1,250s", "0,25"], "50us"),
     ],
 )
 def test_other_texts_are_refused_with_an_example(

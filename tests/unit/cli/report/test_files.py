@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import json
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import chain
@@ -18,14 +16,8 @@ TEN = range(1, 11)
 OLD = (SAMPLES / "0.2.0" / "local_sgd" / "rounds-0.jsonl").read_text().splitlines(keepends=True)
 FORMS: dict[str, Callable[[str], bytes]] = {
     "bom and crlf": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-    "utf-16": lambda text: text.encode("utf-16"),
-    "gzip": lambda text: gzip.compress(text.encode()),
-    "gzip without its end": lambda text: gzip.compress(text.encode())[:-8],
     "blank lines": lambda text: text.replace("\n", "\n \n").encode(),
-    "no line ends": lambda text: text.replace("\n", "").encode(),
-    "array": lambda text: json.dumps([*map(json.loads, text.splitlines())], indent=2).encode(),
     "more keys": lambda text: text.replace("}", ', "mine": {"loss": NaN}}').encode(),
-    "quoted numbers": lambda text: re.sub(r'": (\d[\d.e+-]*)', r'": "\1"', text).encode(),
     "infinity": lambda text: text.replace('"target": null', '"target": Infinity').encode(),
 }
 
@@ -35,6 +27,14 @@ def test_the_form_of_a_file_changes_nothing(form: str, tmp_path: Path) -> None:
     plain = write(tmp_path / "plain.jsonl", by_formula(TEN, idle=0.2))
     (other := tmp_path / "other").write_bytes(FORMS[form](plain.read_text()))
     assert said(other) == said(plain)
+
+
+def test_a_compressed_file_is_read_and_a_cut_one_is_named(tmp_path: Path) -> None:
+    plain = write(tmp_path / "plain.jsonl", by_formula(TEN))
+    (packed := tmp_path / "rounds.jsonl.gz").write_bytes(gzip.compress(plain.read_bytes()))
+    assert said(packed) == said(plain)
+    packed.write_bytes(packed.read_bytes()[:-20])
+    assert f"No records are in {packed} (Compressed file ended" in said(plain, packed)
 
 
 def test_folders_and_patterns_find_each_file_once(tmp_path: Path) -> None:
