@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import psutil
 import torch
 import torch.distributed as dist
 
@@ -109,8 +110,6 @@ def _own_address(*hosts: str) -> str:
 
 
 def _addresses(hosts: Sequence[str]) -> Iterator[str]:
-    import psutil  # it comes with Horovod
-
     interfaces = psutil.net_if_addrs()
     for variable in INTERFACE_VARIABLES:
         name = os.getenv(variable, "").split(",")[0]

@@ -100,9 +100,8 @@ class Rendezvous:
         """Return an empty store that no backend waits on, or None if there is none; collective."""
         store = self._store
         if store is None:
-            with suppress(ImportError):  # several nodes need psutil to choose its address
-                meeting = meet(world, range(world.size))
-                store = None if meeting.problem else meeting.store
+            meeting = meet(world, range(world.size))
+            store = None if meeting.problem else meeting.store
         name, *_ = gather_texts(world, f"spare/{time.time()}")  # torchrun's outlives a restart
         return store and _TORCH.PrefixStore(name, store)
 

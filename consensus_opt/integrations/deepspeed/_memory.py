@@ -6,11 +6,10 @@ Activations and temporary buffers are left out, so a job whose estimate is too l
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, NamedTuple
 
+from consensus_opt.backends.main_memory import main_memory
 from consensus_opt.backends.stores import machine
 from consensus_opt.integrations.autopatch.block import at
 from consensus_opt.integrations.deepspeed import _config as configuration
@@ -18,7 +17,6 @@ from consensus_opt.integrations.deepspeed._library import all_gather, import_dee
 from consensus_opt.methods import Method
 
 _FP32_BYTES = 4
-_CONTAINER_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 class Memory(NamedTuple):
@@ -90,7 +88,7 @@ def method_copies(method: Method, workers: int) -> float:
         return copies + 3
     if method.adds_differences:
         return copies + (1 if method.topology is None else 2)
-    return copies + (2 if method.delay > 1 else int(method.overlap or method.delay))
+    return copies + (2 if method.overlap or method.delay else 0)
 
 
 def smallest_room() -> Memory:
@@ -98,24 +96,12 @@ def smallest_room() -> Memory:
     accelerator = import_deepspeed().get_accelerator()
     machines = all_gather(machine())
     gpu = 0 if accelerator.device_name() == "cpu" else _gpu_memory(accelerator)
-    rooms = all_gather(Memory(gpu, host=_main_memory() / machines.count(machine())), Memory)
+    rooms = all_gather(Memory(gpu, host=main_memory().total / machines.count(machine())), Memory)
     return Memory(gpu=min(each.gpu for each in rooms), host=min(each.host for each in rooms))
 
 
 def _gpu_memory(accelerator: Any) -> int:
     return int(accelerator.total_memory(accelerator.current_device()))
-
-
-def _main_memory() -> int:
-    from deepspeed.accelerator.cpu_accelerator import CPU_Accelerator
-
-    accelerator = import_deepspeed().get_accelerator()
-    cpu = accelerator if accelerator.device_name() == "cpu" else CPU_Accelerator()
-    limits = [int(cpu.total_memory())]
-    for file in _CONTAINER_LIMITS:
-        with suppress(OSError, ValueError):  # without a limit, the file is missing or says "max"
-            limits.append(int(Path(file).read_text()))
-    return min(limits)
 
 
 def _size(parameter: Any) -> int:
