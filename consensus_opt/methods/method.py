@@ -54,9 +54,9 @@ class Method:
             too. "quasi_global" and "control_variates" are corrections for non-IID data.
         mix_first: Run a due round before the local update: ``x <- mix(x) - update(x)``.
         overlap: Run that round while the step's gradients are computed, with the same result. It
-            takes the memory of one more model, or of two in nodes of several ranks.
+            takes the memory of two more models.
         delay: Keep a round in flight for this many local steps, at most the period, and then add
-            the change that it computed. Above 1, it takes the memory of two more models.
+            the change that it computed. It takes the memory of two more models.
         compress: Send "bf16", "fp16", "int8" or, with ``parts``, "1bit" instead of fp32. Over a
             graph, workers then agree only up to the rounding error. ``controlled_streaming()``
             also takes "low_rank".

@@ -97,11 +97,6 @@ class RoundKeeper(Keeper):
             with self.workers.applying(self._flight.context.transport):
                 self._flight.gather_in_node()
 
-    def accept_writes(self) -> None:
-        """Tell the background round that ``averaged()`` has restored the parameters."""
-        if self._flight is not None:
-            self._flight.write_back.accept_writes()
-
     def common_values(self) -> CommonValues:
         context = self.context
         method = context.method

@@ -25,7 +25,7 @@ from consensus_opt.rounds.probes import Searched
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
-from consensus_opt.rounds.write_back import AddChange, KeepWrites, Overwrite, WriteBack
+from consensus_opt.rounds.write_back import AddChange, KeepWrites, WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
 from consensus_opt.transports.tensors import addresses, distinct, layout
@@ -123,9 +123,7 @@ class Context:
             return AddDecoded if model_compressor(self.method.compress) else AddDifference
         if not background:
             return WriteBack
-        if self.method.delay > 1:
-            return AddChange
-        return KeepWrites if self.ranks_per_node > 1 else Overwrite
+        return AddChange if self.method.delay > 1 else KeepWrites
 
     @cached_property
     def ranks_per_node(self) -> int:

@@ -211,9 +211,6 @@ class Keeper(ABC):
         """Return what all workers have in common while their own parameters differ."""
         return CommonValues(self.context.participants(self.state.moved).x, lambda: None)
 
-    def accept_writes(self) -> None:
-        """Take note that ``averaged()`` has restored the parameters."""
-
     def apply_flight(self, before_step: bool = False) -> None:
         """Apply the round in flight now, if there is one; a collective call."""
 

@@ -292,7 +292,6 @@ class Rounds(RoundKeeper):
             return
         self._flight = None
         self.assign(launched=None)
-        flight.write_back.check_unchanged(flight.plan.clock, self.context.transport)
         with self._in_round():
             flight.wait()
             self._apply(flight, before_step)

@@ -98,12 +98,6 @@ class WriteBack:
         """Close the gate if any rank of these transports has closed its own; collective."""
         self.gate = common_gate(levels, self.gate, self.parameters.device)
 
-    def accept_writes(self) -> None:
-        """Treat the parameters as unchanged: ``averaged()`` has restored their values."""
-
-    def check_unchanged(self, clock: int, transport: Transport) -> None:
-        """Make all ranks raise if the result would overwrite what the script has written."""
-
     @contextmanager
     def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
         """Call ``finish``, run the block, which may change ``x``, then update ``parameters``."""
@@ -119,8 +113,8 @@ class WriteBack:
         """Write the result, unless it was computed in place."""
 
 
-class Overwrite(WriteBack):
-    """Averages a copy, which then replaces the parameters: for ``overlap`` and ``delay=1``."""
+class _OnCopy(WriteBack):
+    """Averages a copy of the parameters in the background."""
 
     in_background = True
 
@@ -135,28 +129,12 @@ class Overwrite(WriteBack):
             self.x.copy_(source)
         else:
             self.x = self.scratch.copy_of("", source)
-        self.accept_writes()
-
-    def accept_writes(self) -> None:
-        self._versions = [tensor._version for tensor in self.parameters.tensors]
-
-    def check_unchanged(self, clock: int, transport: Transport) -> None:
-        if self._versions != [tensor._version for tensor in self.parameters.tensors]:
-            transport.give_up(
-                f"parameters were changed after step {clock - 1}, while a round was in flight that "
-                "would overwrite them; load models before optimizer.step(), or use a delay of 2 "
-                "in place of overlap, which adds what a round has changed"
-            )
-
-    def _update(self, parameters: Buckets) -> None:
-        parameters.copy_(self.x)
 
 
-class KeepWrites(Overwrite):
-    """The same in a node of several ranks, where it adds what the script has written meanwhile.
+class KeepWrites(_OnCopy):
+    """For ``overlap`` and ``delay=1``: the result replaces the parameters.
 
-    No rank can know whether the others have written, so none may drop the round or raise. Without
-    a write the result is bitwise that of ``Overwrite``. Memory: one more model.
+    What the script has written meanwhile is added to it, which takes the memory of one more model.
     """
 
     def stage(self, staging: Staging) -> None:
@@ -164,9 +142,6 @@ class KeepWrites(Overwrite):
         self._sent = self.scratch.flat("sent", [[row] for row in self.parameters.rows])
         if self._sent.views:
             torch._foreach_copy_(self._sent.views, self.parameters.rows)
-
-    def check_unchanged(self, clock: int, transport: Transport) -> None:
-        """Allow writes."""
 
     def _update(self, parameters: Buckets) -> None:
         if not parameters.rows:
@@ -178,11 +153,8 @@ class KeepWrites(Overwrite):
         torch._foreach_sub_(parameters.rows, self._sent.views)
 
 
-class AddChange(Overwrite):
+class AddChange(_OnCopy):
     """Averages a snapshot, and computes ``x <- (x - snapshot) + result``: for a longer delay."""
-
-    def check_unchanged(self, clock: int, transport: Transport) -> None:
-        """Allow writes: local steps go on, and nothing is overwritten."""
 
     @contextmanager
     def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:

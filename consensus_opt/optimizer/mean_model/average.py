@@ -237,7 +237,6 @@ class MeanModel:
             return
         modes.restore(in_training.restore, at_first.restore)
         self._keeper.context.refresh()
-        self._keeper.accept_writes()
 
     # ------------------------------------------------------------------ what is averaged
 

@@ -111,18 +111,17 @@ def a_mask_of_infinities_stays() -> None:
     assert node.train(3).model[0].bias[0] == -torch.inf
 
 
-def all_raise_where_a_worker_of_one_rank_would_lose_its_write() -> None:
+def a_worker_of_one_rank_keeps_its_write() -> None:
     model = mlp()
     method = gossip_sgd("ring", overlap=True)
-    optimizer = ConsensusOptimizer(SGD(model.parameters()), method, timeout=30)
+    optimizer = ConsensusOptimizer(SGD(model.parameters(), lr=0.0), method, timeout=30)
     train(model, optimizer, range(2), dist.get_rank())
-    optimizer.connect()
-    dist.barrier()
+    before = model[0].bias.detach().clone()
     if dist.get_rank() == 0:
-        nn.init.zeros_(model[0].bias)
-    with pytest.raises(RuntimeError, match=r"changed after step 2.*delay of 2"):
-        train(model, optimizer, range(2, 8), dist.get_rank())
-    dist.barrier()
+        model[0].bias.data += dist.get_world_size()
+    train(model, optimizer, range(2, 8), dist.get_rank())
+    optimizer.synchronize()
+    torch.testing.assert_close(model[0].bias.detach(), before + 1)
 
 
 def a_replicated_tensor_stays_the_same_on_all_shards(method: Any) -> None:
@@ -158,7 +157,7 @@ def run_cases(rank: int) -> None:
     for method in controlled_streaming(share=1), streaming(1):
         a_replicated_tensor_stays_the_same_on_all_shards(method)
     a_mask_of_infinities_stays()
-    all_raise_where_a_worker_of_one_rank_would_lose_its_write()
+    a_worker_of_one_rank_keeps_its_write()
 
 
 def test_R260_a_write_on_one_rank_splits_no_node() -> None:

@@ -158,15 +158,21 @@ def test_all_are_equal_after_synchronize_and_one_step() -> None:
     train(gossip_sgd("ring", overlap=True), visit=visit)
 
 
-def test_models_that_are_loaded_while_a_round_travels_are_not_lost() -> None:
-    def visit(step: int, optimizer: Any) -> None:
-        if step == 4:
-            with torch.no_grad():
-                optimizer.param_groups[0]["params"][0].copy_(ROWS)
+@pytest.mark.parametrize("travel", [{"overlap": True}, {"delay": 1}, {"delay": 2}], ids=str)
+def test_what_is_written_while_a_round_travels_is_kept(travel: dict[str, Any]) -> None:
+    """Also through ``data``, which leaves no trace in the tensor's version."""
 
-    with pytest.raises(RuntimeError, match=r"changed after step 5.*in flight.*delay of 2"):
-        train(local_sgd(3, overlap=True), visit=visit)
-    train(local_sgd(3, delay=2), visit=visit)
+    def ends_at(written: float) -> torch.Tensor:
+        x = torch.nn.Parameter(ROWS.clone())
+        options: dict[str, Any] = {"transport": StackedTransport(N), "broadcast": False}
+        optimizer = ConsensusOptimizer(torch.optim.SGD([x]), local_sgd(2, **travel), **options)
+        for _ in range(8):
+            x.grad = torch.zeros_like(x)
+            optimizer.step()
+            x.data[0] += written
+        return x.detach().mean(0)
+
+    torch.testing.assert_close(ends_at(1.0), ends_at(0.0) + 8 / N)
 
 
 @pytest.mark.parametrize("travel", [{"overlap": True}, {"delay": 1}, {"delay": 2}], ids=str)
