@@ -99,7 +99,7 @@ def measure(cell: Cell, steps: int | None = None) -> Run:
         with runs.without_denormals():
             run = runs.train_with(training, cell.workers, runs.recipe(method), SEED)
         found[name] = {key: run[key] for key in ("loss", "accuracy") if key in run}
-    return found | {"warned": any("data differ" in each["text"] for each in run["warnings"])}
+    return found
 
 
 def table(found: Sequence[Run]) -> str:
@@ -112,7 +112,6 @@ def table(found: Sequence[Run]) -> str:
                 gap += f"; {streamed['accuracy'] - exact['accuracy']:+.1f} points"
             name = cell.task + " (chose the threshold)" * (cell in CHOOSING)
             mean = f"{fmean(run['cosines']):.2f}"
-            warned = "yes" if run["warned"] else "no"
-            rows.append([name, str(cell.workers), f"{cell.own:g}", mean, gap, warned])
-    headings = "task", "workers", "own share", "cosine", "streaming minus DDP", "it warns"
+            rows.append([name, str(cell.workers), f"{cell.own:g}", mean, gap])
+    headings = "task", "workers", "own share", "cosine", "streaming minus DDP"
     return report.markdown(headings, rows)

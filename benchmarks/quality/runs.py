@@ -21,6 +21,7 @@ from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
+from consensus_opt.patching import patched
 from consensus_opt.quantized._exchange import Exchange
 
 DDP, LINE = "DDP", "controlled_streaming()"
@@ -100,7 +101,8 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
         workers = Stacked(training, model, n)
         places = ({"transport": StackedTransport(n)} for _ in training.optimizers)
     optimizers = zip(workers.optimizers(), places, strict=True)
-    with Warnings().listening() as heard:
+    # These runs show where streaming loses, which is why it falls back in a user's job.
+    with Warnings().listening() as heard, patched(ConsensusOptimizer, _falls_back=False):
         wrapped = [wrap(each, method, **place) for each, place in optimizers]
         workers.is_averaged_later = lambda: wrapped[0].method.keeps_workers_identical
         try:

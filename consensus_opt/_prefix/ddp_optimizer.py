@@ -6,6 +6,7 @@ one all-reduce, but a script whose updates we cannot take over never trains with
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
@@ -76,6 +77,7 @@ class _Route(Route):
         self._engine = engine
         self._group = group
         self._exchange: Exchange | None = None
+        self._has_taken_local_steps = False
 
     def add(self, found: list[PrefixedHook]) -> None:
         """Give these hooks the present setting too."""
@@ -111,10 +113,13 @@ class _Route(Route):
     def obstacle(self) -> str:
         return JOINS if any(each.ddp() and each.is_in_join for each in self.hooks) else ""
 
+    def after_step(self, spare_steps: Callable[[], int]) -> None:
+        self._has_taken_local_steps = True
+
     def end_first_step(self) -> bool:
-        for hook in filter(lambda each: not each.obstacle, self.hooks):
-            hook.end_first_step()
-        return True  # where our setting was not in time, DDP itself has averaged the gradients
+        """Before any local step, DDP itself has averaged the gradients that our setting missed."""
+        have_run = [hook.end_first_step() for hook in self.hooks if not hook.obstacle]
+        return any(have_run) or not (have_run and self._has_taken_local_steps)
 
 
 class _Engine(Engine):

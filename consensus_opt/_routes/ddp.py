@@ -90,6 +90,7 @@ class DDPRoute(Route):
 
     def _route_within(self, found: DDP, owner: Any) -> None:
         """Route a DDP within this worker, unless a plain optimizer may rely on its averaging."""
+        self._refuse_subgroup(found)
         self._release(found)
         wrapped = _WRAPPED.setdefault(found, set())
         wrapped |= trained_ids(self._finder.held())
@@ -99,6 +100,11 @@ class DDPRoute(Route):
             ddp.route_to_worker(found, owner, self._group)
         elif found.process_group.size() == self._ranks and not ddp.is_routed(found):
             ddp.route_within(found, owner, self._group)
+
+    def _refuse_subgroup(self, found: DDP) -> None:
+        """Raise if a DDP shows that some of these workers hold other parameters than this one."""
+        if self._sets_up_ddp and self._inventory.named(found.parameters()):
+            ddp.refuse_subgroup(found, self._group)
 
     def _release(self, found: nn.Module) -> None:
         if (hook := find_hook(found)) is not None:
@@ -188,6 +194,8 @@ class DDPRoute(Route):
         """Call back for each DDP. Identical workers also route those that are made in training."""
         self.watch = self._finder
         self._finder.search(WeakHook(on_found), never_ends=self._exchange is not None)
+        for each in self._finder.constructed():  # before the optimizer broadcasts their weights
+            self._refuse_subgroup(each)
         self._warn_of_parameters_outside()
         if self._is_changed:
             self.mark_rank_local()

@@ -77,7 +77,6 @@ def between_workers(
 
 def route_to_worker(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
     """Let a DDP average gradients over this worker's ``group``, which is None for one rank."""
-    _warn_of_subgroup(ddp, group)
     if group is not None:
         route_within(ddp, owner, group)
     elif not is_routed(ddp) and ddp.process_group.size() == dist.get_world_size():
@@ -132,16 +131,16 @@ def _mark_ignored(found: dict[DDP, Any]) -> None:
                 vars(tensor)["_ddp_ignored"] = True
 
 
-def _warn_of_subgroup(ddp: DDP, group: dist.ProcessGroup | None) -> None:
-    """Warn if DDP's process group is neither the whole job nor this worker."""
+def refuse_subgroup(ddp: DDP, group: dist.ProcessGroup | None) -> None:
+    """Raise ``ValueError`` if DDP's process group is neither the whole job nor this worker."""
     ranks = dist.get_process_group_ranks(ddp.process_group)
     if len(ranks) < dist.get_world_size() and ranks != ranks_of_worker(group):
-        warn(
-            f"DistributedDataParallel spans only the ranks {ranks}, and rounds average over all "
-            "ranks. If the others hold other parts of the model (tensor or pipeline parallelism), "
-            "write local_gradients(model) and transport=TorchTransport(that group); if these "
-            f"ranks are one worker, write replica_size={len(ranks)}",
-            stacklevel=2,
+        raise ValueError(
+            f"DistributedDataParallel spans only the ranks {ranks}, and the method averages over "
+            "all ranks. If the others hold other parts of the model (tensor or pipeline "
+            "parallelism), write transport=TorchTransport(that group), and for local steps "
+            "local_gradients(model). If all hold the same model, leave process_group= out, and "
+            f"write replica_size={len(ranks)} to make these ranks one worker"
         )
 
 

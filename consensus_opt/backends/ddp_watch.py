@@ -113,6 +113,10 @@ class DDPWatch:
         """Whether a DDP is known, even if it has yet to run."""
         return bool(self.found or self._pending)
 
+    def constructed(self) -> list[DDP]:
+        """Return the DDPs that the search has met, also those that have yet to run."""
+        return [each for each in (*self.found, *self._pending) if isinstance(each, DDP)]
+
     def _known(self) -> dict[DDP, Any]:
         known = {each: None if owner is None else owner() for each, owner in self.found.items()}
         return known | self.given()

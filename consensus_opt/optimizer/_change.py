@@ -1,6 +1,7 @@
 """Changes the method of a running job: by ``set_method()``, or by loading a job that called it.
 
-``auto()`` makes its changes in the same way, at the end of a step.
+``auto()`` makes its changes in the same way, at the end of a step, and so does a streaming method
+that falls back on identical workers.
 
 A change makes a keeper for the new method, which takes over the clock, the transports, the log and
 the gradient route of the old one. That sends no message, so a load can do it. What is collective
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -25,13 +27,16 @@ from consensus_opt.optimizer.collectives import Collectives
 from consensus_opt.optimizer.grad_scaler import scalers_of
 from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.schedulers import progress_of_schedulers
+from consensus_opt.optimizer.side_by_side import Member
 from consensus_opt.quantized._identical import make_identical
 from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.monitoring.risks import WORDING, Risk
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state_dict.format import METHOD
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 
 def keeper_for(
@@ -51,6 +56,18 @@ def _as_set_later(choice: Method) -> Method:
     return replace(choice, auto=replace(choice.auto, decision=decision))
 
 
+def _shrink_second_moments(keeper: Keeper) -> None:
+    """Give Adam the scale of the mean gradient, if it has seen only the workers' biased ones.
+
+    Those are far longer, and would shorten the updates for hundreds of steps.
+    """
+    for state in keeper.context.engine.state.values():
+        if isinstance(state, dict) and {"step", "exp_avg_sq"} <= state.keys():
+            share = keeper.monitor.data_skew.mean_share(int(state["step"]))
+            for name in {"exp_avg_sq", "max_exp_avg_sq"} & state.keys():
+                state[name].mul_(share)
+
+
 class MethodChanges(Collectives):
     """``set_method()``, and all else that depends on the method outside of its keeper."""
 
@@ -61,7 +78,12 @@ class MethodChanges(Collectives):
     _scalers: Sequence[ref[Any]] | None = None
     _loads: Loads | None = None
     _tuner: Tuner | None = None
+    _member: Member | None = None
     _has_model = False  # whether the constructor got one
+    _falls_back = True
+    """``verify``, tests and benchmarks turn it off, to study streaming where it loses."""
+    _on_risk: Callable[[str], None] | None = None
+    """Under ``consensus-opt run``, it takes the reason and lets the whole job fall back."""
 
     @property
     def _forwards_methods(self) -> bool:  # type: ignore[override]
@@ -86,6 +108,7 @@ class MethodChanges(Collectives):
         assert optimizer is not None
         optimizer._set_method(method)
         optimizer._tuner = None
+        optimizer._member = None
 
     def _set_method(self, method: Method) -> None:
         self._check_between_steps()
@@ -141,6 +164,70 @@ class MethodChanges(Collectives):
         except (TypeError, ValueError, RuntimeError):
             return False
         return True
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _heed_risks(self) -> None:
+        """Under a streaming method, follow a step, and fall back after it if that is due."""
+        if self._falls_back and self._keeper.context.has_rounds:
+            self._member = self._member or Member(self._keeper.context)
+            if risk := self._member.note_step(self._keeper.monitor.risk):
+                self._defer(partial(self._fall_back, risk, self._member))
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _fall_back(self, risk: Risk, member: Member) -> None:
+        """Go on with identical workers, or raise on all ranks; collective.
+
+        It waits for a later step while ranks are in ``hvd.join()``, or after an overflow on any
+        rank, whose loss scale is yet to fall.
+        """
+        method = recipes.quantized_gradients()
+        # This leaves no message in flight, and ends the wait of the ranks in optimizer.join().
+        agreed = self.workers.atomically(partial(self.workers.handshake, Call.ASK))
+        if agreed.ended and self._keeper.context.join is None:
+            return
+        try:
+            self._check_between_steps()
+            self._checked_keeper(method)
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise self._refusal(risk, str(error).partition(";")[0]) from None
+        if self._has_any_rank_skipped():
+            return
+        if risk is Risk.DATA:
+            _shrink_second_moments(self._keeper)
+        reason, _ = WORDING[risk]
+        if self._on_risk is not None:
+            self._on_risk(reason)
+            return
+        if member.is_first_to_announce():
+            self._keeper.monitor.log.reason_for_change = reason
+        self._set_method(method)
+
+    def _has_any_rank_skipped(self) -> bool:
+        context = self._keeper.context
+        has_skipped = not self.step_applied
+        with context.guard.hold():
+            for level in *context.transport.levels(), context.shards:
+                has_skipped = bool(gather_numbers(level, [has_skipped]).any())
+        return has_skipped
+
+    def _answer_others(self) -> None:
+        super()._answer_others()
+        if self._member is not None and (risk := self._keeper.monitor.risk):
+            raise self._refusal(risk, "")
+
+    def _refusal(self, risk: Risk, obstacle: str) -> ValueError:
+        context = self._keeper.context
+        if context.is_elastic:
+            obstacle = "this job is elastic"
+        elif context.join is not None:
+            obstacle = "optimizer.join() lets its ranks take different numbers of steps"
+        reason, remedy = WORDING[risk]
+        return ValueError(
+            f"{reason}, so streaming would lose accuracy. It stops after step {self.workers.clock}"
+            f", because it cannot change to identical workers: {obstacle}. Remove that obstacle, "
+            f"or {remedy}. Methods such as local_sgd and diloco run on as they are named, at the "
+            "same risk"
+        )
 
     def _check_between_steps(self) -> None:
         self._keeper.workers.check(Call.SET_METHOD)

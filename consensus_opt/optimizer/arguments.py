@@ -74,17 +74,6 @@ def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
         )
 
 
-def warn_of_tensor_parallelism(parameters: Iterable[Tensor]) -> None:
-    """Warn of tensor-parallel shards, if the default transport over all ranks is used."""
-    if any(getattr(parameter, "tensor_model_parallel", False) for parameter in parameters):
-        warn(
-            "parameters are marked tensor_model_parallel, and rounds span all ranks: shards of a "
-            "weight would be averaged with its other shards; write transport=TorchTransport("
-            "data_parallel_group), shards=TorchTransport(tensor_parallel_group)",
-            stacklevel=3,
-        )
-
-
 def warn_of_lost_state(context: Context, worker: int | None) -> None:
     """Warn where an optimizer was loaded before it was wrapped, and so lacks some state.
 

@@ -22,18 +22,16 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer._change import MethodChanges, keeper_for
-from consensus_opt.optimizer.arguments import (
-    check_kinds,
-    warn_of_lost_state,
-    warn_of_tensor_parallelism,
-)
+from consensus_opt.optimizer.arguments import check_kinds, warn_of_lost_state
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.snapshot import Overwritten
+from consensus_opt.optimizer.split_models import refuse_split_model, taken_for_replicas
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
 from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.monitoring.risks import may_fall_back
 from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import can_be_averaged
@@ -81,7 +79,8 @@ class ConsensusOptimizer(MethodChanges):
             as its moving average. Before the first step, appending also broadcasts a module.
 
     Raises:
-        ValueError: If the method does not fit the number of workers.
+        ValueError: If the method does not fit the number of workers, or if the model is split over
+            ranks and ``transport`` does not say how.
         RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
 
@@ -128,7 +127,7 @@ class ConsensusOptimizer(MethodChanges):
         if self._shards > 1 or (holds_only_private and self._keeper.route.watch is None):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
-            warn_of_tensor_parallelism(context.engine.parameters())
+            refuse_split_model(taken_for_replicas(self._keeper))
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         self._has_model = model is not None
         self._follow_method()
@@ -288,6 +287,8 @@ class ConsensusOptimizer(MethodChanges):
         self._keeper.after_update(step)
         if self._keeper.context.method.auto is not None:
             self._tune()
+        elif may_fall_back(self._keeper.context.method):
+            self._heed_risks()
         if self._keeper.context.timer.is_exposure_due:
             self._keeper.expose()
         return loss

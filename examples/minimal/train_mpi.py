@@ -6,11 +6,11 @@ $ mpirun -n 2 python train_mpi.py
 import torch
 from mpi4py import MPI
 
-from consensus_opt import ConsensusOptimizer, controlled_streaming
+from consensus_opt import ConsensusOptimizer, auto
 
 model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-optimizer = ConsensusOptimizer(optimizer, controlled_streaming(), model=model)
+optimizer = ConsensusOptimizer(optimizer, auto(), model=model)
 for x in torch.randn(100, 32, 64):
     optimizer.zero_grad()
     (model(x) - x).square().mean().backward()

@@ -42,7 +42,7 @@ def test_a_script_saves_a_model_that_has_learned(launcher: str, tmp_path: Path) 
     port = free_port()
     command = re.sub("^deepspeed", f"deepspeed --master_port {port}", command)
     output = shell(f"cd {shlex.quote(str(tmp_path))} && {command}", port=port).checked().output
-    assert "with controlled_streaming" in output
+    assert "with auto" in output
     weight = torch.load(tmp_path / "model.pt")["weight"]
     assert weight.dist(torch.eye(64)) < 4  # 9 at the start
 

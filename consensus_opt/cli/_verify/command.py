@@ -7,6 +7,8 @@ import click
 from consensus_opt._auto.estimates import BASELINES
 from consensus_opt.cli import units
 from consensus_opt.errors import positive
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.patching import patched
 
 
 @click.command("verify", short_help="Check that training computes the right numbers on a cluster.")
@@ -34,6 +36,7 @@ def verify(engine: str | None, only: tuple[str, ...], timeout: str) -> int:
 
     seconds = positive(units.duration(timeout), "--timeout", "--timeout 60s")
     selected = rows.select(only)
-    with job.connect(engine, seconds) as connected:
+    # Some rows give each rank other targets on purpose, and compare streaming with its reference.
+    with patched(ConsensusOptimizer, _falls_back=False), job.connect(engine, seconds) as connected:
         has_passed = table.run(connected, selected)
     return 0 if has_passed else 1

@@ -130,8 +130,6 @@ def connect(engine: str | None, timeout: float) -> Iterator[VerifyJob]:
             import_module(_MODULES[chosen])  # a script imports the adapter before hvd.init()
     # DeepSpeed calls deprecated collectives, about which torch warns in each step.
     warnings.filterwarnings("ignore", category=FutureWarning, module="torch.distributed")
-    # Some rows give each rank other targets on purpose, and the user's data play no part.
-    warnings.filterwarnings("ignore", "the workers' data differ")
     torch.set_num_threads(1)  # all ranks of a node compute their references at the same time
     _allow_more_sockets()
     if launch.mpi and launch.rank == 0:  # if MPI crashes or keeps the GIL, this is all that shows

@@ -20,6 +20,7 @@ from consensus_opt._log import warn
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch.block import BLOCK, OFF, at
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.split_models import how_split
 
 LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "LOCAL_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE")
 """The variables that set the default replica size. Reading those of more launchers would change
@@ -180,6 +181,11 @@ def check_model(model: Any, mpu: Any, mesh_param: Any) -> None:
         raise ValueError(
             f"model is a PipelineModule, whose stages are on several ranks, and here {_ONE_MODEL}"
             + advice("; write torch.nn.Sequential(*layers), and save memory with ZeRO stage 3")
+        )
+    if sign := how_split(model.parameters()):
+        raise ValueError(
+            f"{sign}, and here {_ONE_MODEL}"
+            + advice("; give each rank the whole model, and save memory with ZeRO stage 3")
         )
     # tp_model_init() only records its arguments, which every later initialize() applies.
     recorder = sys.modules.get("deepspeed.runtime.tensor_parallel.init_utils")

@@ -23,6 +23,7 @@ from consensus_opt.integrations.horovod._state import broadcast_parameters, broa
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
+from consensus_opt.optimizer.split_models import refuse_split_model
 from consensus_opt.patching import find_caller
 from consensus_opt.transports import Transport
 from consensus_opt.transports.pipeline import finish_rounds
@@ -116,6 +117,8 @@ class DistributedOptimizer(ConsensusOptimizer):
         if isinstance(transport, Transport):
             options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
         else:
+            if self._is_scripts_own and process_set is hvd.global_process_set and hvd.size() > 1:
+                refuse_split_model(engine.parameters(), "HorovodTransport")
             default: Literal["gloo"] | None = "gloo" if is_quantized(method) else None
             transport = transport or default
             transport = engine.first_transport(process_set, timeout, replica_size, transport)

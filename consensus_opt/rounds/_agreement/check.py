@@ -124,6 +124,7 @@ class Check:
             is_launch=is_launch or is_ahead,
             is_ahead=is_ahead,
             notes=diagnostics.notes[1],
+            risk=max(diagnostics.risks),
             parts=self.part.size,
             bits=self.part.bits,
             is_resent=is_step and state.launched is not None and context.method.adds_differences,
@@ -236,7 +237,8 @@ class Check:
         if self._measurement is not None:
             shape = self._context.shards.size, -1, len(workers), WIDTH
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
-            agreed = agreed._replace(measurements=rows.double().numpy())
+            risk = int(max(header.risk for header in self.headers))
+            agreed = agreed._replace(measurements=rows.double().numpy(), risk=risk)
         if self._timed is not None:
             agreed = agreed._replace(link=self._link_sample())
         are_finite = not any(header.not_finite for header in self.headers)

@@ -72,6 +72,7 @@ class Header(NamedTuple):
         bits: The bits per parameter of that payload.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
+        risk: The worst ``Risk`` that the rank has found.
         header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
     """
 
@@ -91,6 +92,7 @@ class Header(NamedTuple):
     bits: int = 1
     is_resent: bool = False
     is_launch: bool = False
+    risk: int = 0
     header_seconds: float = 0.0
     payload_seconds: float = 0.0
     payload_bytes: float = 0.0
@@ -117,6 +119,7 @@ class Agreement(NamedTuple):
         is_resent_alone: Whether it is void because only some workers have loaded a state.
         measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
         link: The times of the round before, if the method needs them.
+        risk: The worst ``Risk`` that any rank has found.
     """
 
     call: Call
@@ -130,6 +133,7 @@ class Agreement(NamedTuple):
     is_resent_alone: bool = False
     measurements: Matrix | None = None
     link: LinkSample | None = None
+    risk: int = 0
 
 
 class Difference(NamedTuple):

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt._advice import UNDER_PREFIX, identical_workers
+from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt.rounds.engine import has_setting
 from consensus_opt.rounds.extensions.linearity import is_dense, residual, sample
 from consensus_opt.topology.mixing_matrix import Matrix
@@ -66,7 +66,6 @@ class TrustRatio:
     """Examines an optimizer, together with the wrappers around it and inside it.
 
     Attributes:
-        name: The class that the user knows the optimizer by.
         is_found: Whether it scales its updates by a trust ratio; None while that is open.
     """
 
@@ -76,7 +75,6 @@ class TrustRatio:
         is_adaptive = _is_adaptive(optimizer) or any(map(_is_adaptive_of_torch, self._parts))
         named = [each for each in self._parts if _is_named(each) and not is_adaptive]
         own = [each for each in self._parts if not _is_known(each)]
-        self.name = type([*named, *own, optimizer][0]).__name__
         self.is_found: bool | None = None
         if named or has_setting(optimizer, "trust_coef"):
             self.is_found = True
@@ -140,15 +138,6 @@ class TrustRatio:
         ]
         small = [value for value in values if 0 < value <= _LARGEST_COEFFICIENT]
         return bool(scaled) and any(all(_has_share(s, value) for s in scaled) for value in small)
-
-
-def warning(name: str) -> str:
-    """Return what to tell the user of such an optimizer."""
-    return (
-        f"{name} scales its updates by a trust ratio, as LARS does, and diverges if its rate is "
-        "raised. So the workers' mean moves less than DDP's model, and may end worse. Use "
-        f"{identical_workers()}, which keeps all workers identical, or SGD with momentum"
-    )
 
 
 # ---------------------------------------------------------------------- by name

@@ -27,10 +27,12 @@ class Step:
         has_gradients: Whether gradients are final before the update: no closure, no loss scale.
         is_applied: Whether the update changes parameters; after an overflow it does not.
         is_compiled: Whether ``torch.compile`` traces the update, and so recompiles new settings.
+        rate: The factor by which the update multiplies the learning rate.
     """
 
     has_gradients = is_applied = True
     is_compiled = False
+    rate = 1.0
 
     def __init__(self, update: Callable[..., Any]) -> None:
         self.update = update

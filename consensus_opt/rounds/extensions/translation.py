@@ -32,10 +32,10 @@ from consensus_opt._log import LOG
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_second_moment
-from consensus_opt.rounds.extensions._trust_ratio import TrustRatio, warning
 from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
 from consensus_opt.rounds.extensions.linearity import Linearity
 from consensus_opt.rounds.monitoring._rescaled import listed
+from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.state import Changes, State
 from consensus_opt.rounds.streaming import parts
 
@@ -58,29 +58,20 @@ class Translation(Extension):
         self._factors: Factors | None = None  # those of the running step
         self._noted: Factors | None = None
         self._linearity = Linearity()
-        self._trust_ratio: TrustRatio | None = None
 
     def _measures(self, context: Context, state: State) -> bool:
         is_open = state.normalizes is None and not self._linearity.has_given_up
         return is_open and context.transport.size > 1
 
-    @property
-    def _has_trust_ratio(self) -> bool:
-        return self._trust_ratio is not None and bool(self._trust_ratio.is_found)
-
     def before_update(self, context: Context, state: State, step: Step) -> None:
         workers = context.transport.size
-        if self._trust_ratio is None and workers > 1:
-            self._trust_ratio = TrustRatio(context.engine.base_optimizer)
         if self._measures(context, state):
             where = context.engine.optimizer, context.transport.batch
             note = partial(self._linearity.note_gradients, *where, state.clock == 1)
             sample_gradients(step, note)
-        if self._trust_ratio is not None and self._trust_ratio.is_found is None:
-            note = partial(self._trust_ratio.note_gradients, context.transport.batch)
-            sample_gradients(step, note)
         self._factors = self.factors(context, state, step.is_compiled) if workers > 1 else None
         if self._factors is not None:
+            step.rate = self._factors.rate
             change = partial(_rescaled, workers, self._factors)
             step.update = partial(
                 _inside, partial(context.engine.around_update, change), step.update
@@ -89,13 +80,8 @@ class Translation(Extension):
     def after_update(self, context: Context, state: State, step: Step) -> Changes:
         if self._measures(context, state):
             state = state._replace(normalizes=self._linearity.normalizes())
-        if (trust_ratio := self._trust_ratio) is not None:
-            if trust_ratio.is_found is None:
-                trust_ratio.judge(self._factors.rate if self._factors else 1.0)
-            if trust_ratio.is_found:
-                state = state._replace(normalizes=False)
-            if trust_ratio.is_found and context.is_rank_0:
-                context.diagnostics.warn_once("trust ratio", warning(trust_ratio.name))
+        if _has_trust_ratio(context):
+            state = state._replace(normalizes=False)
         if not self._measures(context, state):
             self.log_rule(context, state)
         self.log_changes(context, state)
@@ -140,7 +126,7 @@ class Translation(Extension):
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""
         agreed = state.steering.normalizes
         is_adaptive = parts.normalizes(context, state) if agreed is None else agreed
-        if self._has_trust_ratio or not is_adaptive:
+        if _has_trust_ratio(context) or not is_adaptive:
             return None
         workers = context.transport.size
         peak = state.peak_lr
@@ -157,11 +143,15 @@ class Translation(Extension):
     def describe(self, context: Context, state: State) -> str:
         """Say what the optimizer does now, in a sentence that follows its name."""
         how = "as measured" if state.normalizes is not None else "to judge by its settings"
-        if self._has_trust_ratio:
+        if _has_trust_ratio(context):
             return "is treated as SGD is, and its learning rate is never raised"
         if parts.normalizes(context, state):
             return f"normalizes its updates, {how}, and {_describe_changes(context)}"
         return f"is linear in the gradients, {how}, and keeps its settings"
+
+
+def _has_trust_ratio(context: Context) -> bool:
+    return Risk.TRUST_RATIO in context.diagnostics.risks
 
 
 def blocking_cap(lr: float, peak_lr: float) -> float:

@@ -6,6 +6,10 @@ of the bias in their squared norm.
 
 Local steps hide a bias after a while, because each worker drifts to where its own gradient is
 small. So a verdict needs few steps, and it is most reliable while the workers are identical.
+
+Noise may lie in a single direction, as it does under a loss of one output. Two workers then deviate
+to the same side in eight steps by chance. But such noise also moves each worker's gradient along
+that direction from step to step, and a bias does not. ``is_certain`` asks for that too.
 """
 
 from __future__ import annotations
@@ -20,7 +24,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt._advice import identical_workers
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.tensors import start_copy_to_device
 
@@ -30,10 +33,15 @@ STEPS = 8
 """The cosine is the mean over all pairs of so many successive steps."""
 THRESHOLD = 0.4
 """Tuned in ``benchmarks.auto``: streaming lost nothing at a cosine of 0.3, and 5 points at 0.5."""
-LATE_THRESHOLD = 0.6
-"""Set: a harmless bias grows as the noise of the gradients falls, so later warnings need this."""
-_SAMPLE = 256
-"""About so many evenly spaced values of each gradient enter a sketch."""
+_RUNS = 12, 32
+"""``is_certain`` looks at so many steps: few for a bias that drift hides, more for a small one."""
+_STANDARD_ERRORS = 14
+"""Two workers with their own classes reach 18 to 50 in eight steps. Noise in a single direction
+passes this once in 50,000 runs of eight steps, and far less often in runs of twelve."""
+_EARLY_ERRORS, _EARLY_COMPARISONS = 35, 21
+"""Many workers can tell before ``STEPS``, by a wider margin: eight of them after four steps."""
+_SAMPLE, _TOTAL_SAMPLE = 256, 8192
+"""About so many evenly spaced values enter a sketch: of each gradient, and at least of all."""
 
 
 class GradientSketch:
@@ -43,14 +51,19 @@ class GradientSketch:
         self._sum: Tensor | None = None
 
     @torch.no_grad()
-    def add(self, gradients: Mapping[str, Tensor]) -> None:
-        """Add flat gradients of the shape ``batch + (size,)``, which all workers name alike."""
+    def add(self, gradients: Mapping[str, Tensor], of_all: int = _TOTAL_SAMPLE) -> None:
+        """Add flat gradients of the shape ``batch + (size,)``, which all workers name alike.
+
+        ``of_all`` is the number of the model's tensors; ZeRO may have flattened them into one.
+        """
         sizes = tuple((name, each.shape[-1]) for name, each in gradients.items())
         if not any(size for _, size in sizes):
             return
         device = next(iter(gradients.values())).device
-        samples = [each[..., :: _stride(each.shape[-1])].to(device) for each in gradients.values()]
-        weights, places = _projection(sizes, device)
+        count = max(_SAMPLE, _TOTAL_SAMPLE // of_all)
+        strided = (each[..., :: _stride(each.shape[-1], count)] for each in gradients.values())
+        samples = [each.to(device) for each in strided]
+        weights, places = _projection(sizes, count, device)
         weighted = torch.cat(samples, -1).float() * weights
         sketch = weighted.new_zeros(*weighted.shape[:-1], WIDTH).index_add_(-1, places, weighted)
         self._sum = sketch if self._sum is None else self._sum + sketch.to(self._sum)
@@ -63,20 +76,22 @@ class GradientSketch:
 
 
 @lru_cache(maxsize=1024)
-def _stride(size: int) -> int:
+def _stride(size: int, sample: int) -> int:
     """Return a stride that meets all columns of a matrix, whatever its shape."""
-    stride = max(1, size // _SAMPLE)
+    stride = max(1, size // sample)
     while math.gcd(stride, size) > 1:
         stride += 1
     return stride
 
 
 @lru_cache(maxsize=256)
-def _projection(sizes: tuple[tuple[str, int], ...], device: torch.device) -> tuple[Tensor, Tensor]:
+def _projection(
+    sizes: tuple[tuple[str, int], ...], sample: int, device: torch.device
+) -> tuple[Tensor, Tensor]:
     """Return the signed weight of each sampled value, and its place in the sketch."""
     weights, places = [], []
     for name, size in sizes:
-        stride = _stride(size)
+        stride = _stride(size, sample)
         random = np.random.RandomState(zlib.crc32(name.encode()))
         count = math.ceil(size / stride)
         weights.append(math.sqrt(stride) * random.choice([-1, 1], count))
@@ -88,10 +103,10 @@ def _projection(sizes: tuple[tuple[str, int], ...], device: torch.device) -> tup
 
 
 class DataSkew:
-    """Holds the directions in which the workers' gradients have deviated in the latest steps."""
+    """Holds the directions of the workers' gradients in the latest steps."""
 
     def __init__(self) -> None:
-        self._directions: deque[Matrix] = deque(maxlen=STEPS)
+        self._units: deque[Matrix] = deque(maxlen=max(_RUNS))
 
     def add(self, sketches: Matrix) -> None:
         """Add a step, given each worker's sketch; one that some worker lacks is left out.
@@ -102,38 +117,61 @@ class DataSkew:
         if not (np.isfinite(norms).all() and norms.all()):
             return
         units = sketches / norms
-        deviations = units - units.mean(0)
-        if self._directions and self._directions[0].shape != deviations.shape:
-            self._directions.clear()
+        if self._units and self._units[0].shape != units.shape:
+            self._units.clear()
         if not (units == units[0]).all():  # otherwise the script has averaged them
-            self._directions.append(deviations / np.linalg.norm(deviations))
+            self._units.append(units)
 
     @property
     def steps(self) -> int:
-        """The number of steps that it holds."""
-        return len(self._directions)
+        """The number of latest steps that ``cosine`` is of."""
+        return min(len(self._units), STEPS)
 
     @property
     def cosine(self) -> float:
         """The mean cosine between two of these steps, in two digits; 0 without a pair."""
-        steps = self.steps
-        if steps < 2:
-            return 0.0
-        squared = float(np.square(np.sum(self._directions, 0)).sum())
-        return round((squared - steps) / (steps * (steps - 1)), 2)
+        return round(_cosine(np.array(self._units)[-STEPS:]), 2) if self.steps >= 2 else 0.0
 
     @property
     def is_found(self) -> bool:
         """Whether a full number of steps shows that the data differ."""
         return self.steps == STEPS and self.cosine > THRESHOLD
 
+    @property
+    def is_certain(self) -> bool:
+        """Whether the latest steps show that so clearly that a job can ask in every step."""
+        steps = self.steps
+        comparisons = (len(self._units[0]) - 1) * (steps - 1) if steps > 2 else 0
+        if steps < STEPS and comparisons < _EARLY_COMPARISONS:
+            return False
+        units = np.array(self._units)
+        least = _STANDARD_ERRORS if steps == STEPS else _EARLY_ERRORS
+        runs = (units[-length:] for length in _RUNS)
+        return any(_cosine(run) > THRESHOLD and _exceeds_errors(run, least) for run in runs)
 
-def warning(cosine: float, step: int) -> str:
-    """Return what to tell the user."""
-    return (
-        f"the workers' data differ: in the {STEPS} steps up to step {step}, each one's gradients "
-        f"have deviated in a direction of its own (a cosine of {cosine:.2f}), and the model may "
-        "end far worse than DDP's. Shuffle the samples among all nodes, as "
-        "DistributedSampler(shuffle=True) does. If the data cannot move, use "
-        f"{identical_workers()}, which keeps all workers identical"
-    )
+    def mean_share(self, steps: int) -> float:
+        """Return the square of the mean gradient over that of a worker's, and at least 1 / n.
+
+        It is 1 unless this holds so many steps, but for the two whose headers may be in flight.
+        """
+        if not self._units or len(self._units) + 2 < steps:
+            return 1.0
+        units = np.array(self._units)
+        return max(float(np.square(units.mean(1)).sum(-1).mean()), 1 / len(units[0]))
+
+
+def _cosine(units: Matrix) -> float:
+    """Return the mean cosine between the deviations, for ``(steps, workers, WIDTH)`` values."""
+    steps = len(units)
+    deviations = (units - units.mean(1, keepdims=True)).reshape(steps, -1)
+    directions = deviations / np.linalg.norm(deviations, axis=1, keepdims=True)
+    return float((np.square(directions.sum(0)).sum() - steps) / (steps * (steps - 1)))
+
+
+def _exceeds_errors(units: Matrix, least: float) -> bool:
+    """Compare the workers' biases with how much their gradients scatter along those biases."""
+    means = units.mean(0)
+    biases = means - means.mean(0)
+    along = (units * biases).sum(-1)
+    standard_error = math.sqrt(along.var(0, ddof=1).sum() / len(units))
+    return bool(np.square(biases).sum() > least * standard_error)

@@ -18,6 +18,7 @@ from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.rounds.monitoring._rescaled import Rescaled
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
+from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
@@ -47,6 +48,7 @@ class Diagnostics:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
         gradients: Samples the gradients, which workers compare once their parameters differ.
         gradient_sketch: What the next header tells of the gradients, to find data that differ.
+        risks: The reasons against streaming that this rank has found; its headers name the worst.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
@@ -60,6 +62,7 @@ class Diagnostics:
         self.watched: int | None = None
         self.gradients = GradientSample()
         self.gradient_sketch = GradientSketch()
+        self.risks = {Risk.NONE}
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
         self.has_gradient: dict[str, bool] = {}

@@ -10,6 +10,7 @@ import torch
 
 from consensus_opt.backends._route import Route
 from consensus_opt.methods.control import KeepBelow
+from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
@@ -17,24 +18,22 @@ from consensus_opt.rounds.monitoring import (
     _data_skew,
     gradient_sample,
     idle_settings,
-    known_gaps,
     unaveraged,
 )
 from consensus_opt.rounds.monitoring._link_log import LinkLog
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
+from consensus_opt.rounds.monitoring.risks import Risk, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
+from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.rounds.streaming.parts import repeats
-from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import in_memory_order
 
 _PATIENCE = 20
-"""Steps for which a limit keeps the distance above its target before the warning."""
-_SKETCHED_STEPS, _SKETCH_PERIOD = 2 * _data_skew.STEPS, 256
-"""For the warning of data that differ, it suffices to look at the first steps of such periods."""
+"""Steps for which a limit keeps the distance above its target before that counts."""
 
 
 class Monitor:
@@ -47,6 +46,7 @@ class Monitor:
         waited: Seconds that the current round has blocked in the foreground.
         reading: What the latest streamed round has measured.
         data_skew: What the latest streamed rounds show of the workers' data.
+        risk: The worst reason to fall back on identical workers that a round has told all ranks.
         checks_unaveraged: Whether it warns of tensors that change and are in no round.
     """
 
@@ -58,12 +58,11 @@ class Monitor:
         self.expected_steps: int | None = None
         self.reading: Reading | None = None
         self.data_skew = _data_skew.DataSkew()
+        self.risk = Risk.NONE
         self.checks_unaveraged = True
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
-        self._steps = 0  # of the present method
-        self._has_named_gaps = False
         self._link_log = LinkLog()
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
@@ -74,12 +73,6 @@ class Monitor:
         self.log.rescaled = context.diagnostics.rescaled
         self._limited = state.steering.limited
         self.start_log(context, state)
-        steering = context.method.steering
-        is_users_choice = context.method.auto is None
-        if steering and is_users_choice:
-            if not self._has_named_gaps:  # a load does not repeat the advice
-                known_gaps.check(context, steering.tolerance)
-            self._has_named_gaps = True
         idle_settings.check_workers(context)
         self.saves.start(context)
         idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
@@ -101,9 +94,8 @@ class Monitor:
         """Go on under a new method, and forget what was measured of the old one."""
         self.waited = 0.0
         self._first = None
-        self._steps = 0
-        self._has_named_gaps = False
         self.data_skew = _data_skew.DataSkew()
+        self.risk = Risk.NONE
         self._link_log = LinkLog()
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
@@ -128,12 +120,9 @@ class Monitor:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
     def sketch_gradients(self, context: Context, route: Route) -> None:
-        """Sketch a step's gradients: in each step for ``auto()``, and otherwise only at times."""
+        """Sketch the gradients of every step, because local steps soon hide data that differ."""
         method = context.method
-        if method.steering is None or not context.has_rounds:
-            return
-        self._steps += 1
-        if method.auto is None and self._steps % _SKETCH_PERIOD > _SKETCHED_STEPS:
+        if not (context.has_rounds and (method.auto is not None or may_fall_back(method))):
             return
         batch = context.transport.batch
         found = {name: p.grad for name, p in context.inventory.shared().items()}
@@ -141,7 +130,7 @@ class Monitor:
         if all(each is None for each in found.values()):  # ZeRO keeps them elsewhere
             dense = {str(i): g for i, g in enumerate(route.gradients(context.engine.parameters()))}
         flat = {name: in_memory_order(g, batch).reshape(*batch, -1) for name, g in dense.items()}
-        context.diagnostics.gradient_sketch.add(flat)
+        context.diagnostics.gradient_sketch.add(flat, of_all=max(len(found), len(flat)))
 
     def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
         """Record a step of identical workers."""
@@ -156,7 +145,7 @@ class Monitor:
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
         if flight.plan.measured is not None:
-            self._judge_data(context, state, flight.plan.measured.gradients)
+            self._look_for_risks(context, state, flight.plan.measured)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
         self._first = record if repeats(context, state) else None
@@ -175,15 +164,16 @@ class Monitor:
         self.saves.check(context)
         self.saves.are_workers_equal = self.log.are_workers_equal
 
-    def _judge_data(self, context: Context, state: State, sketches: Matrix) -> None:
-        """Warn if the workers' data differ; ``auto()`` changes the method instead."""
-        found = self.data_skew
-        is_first_verdict = found.steps < _data_skew.STEPS
-        found.add(sketches)
-        is_clear = is_first_verdict or found.cosine > _data_skew.LATE_THRESHOLD
-        if context.is_rank_0 and context.method.auto is None and found.is_found and is_clear:
-            text = _data_skew.warning(found.cosine, state.clock)
-            context.diagnostics.warn_once("heterogeneity", text)
+    def _look_for_risks(self, context: Context, state: State, measured: Measured) -> None:
+        """Take note of what all ranks have agreed on, and of what the next header has to say."""
+        self.data_skew.add(measured.gradients)
+        if not may_fall_back(context.method):
+            return
+        self.risk = max(self.risk, measured.risk)
+        if self.data_skew.is_certain:
+            context.diagnostics.risks.add(Risk.DATA)
+        if state.steering.limited >= _PATIENCE and _has_default_limit(context):
+            context.diagnostics.risks.add(Risk.DISTANCE)
 
     def _report_limits(self, context: Context, state: State, record: RoundRecord) -> None:
         """Say so if a limit keeps the distance above its target."""
@@ -193,9 +183,14 @@ class Monitor:
         if steering and steering.follows_link and self.reading and link.is_known:
             is_by_link = steering.is_capped_by_bytes(self.reading, link)
             self._link_log.note(record, steering, link, self.reading)
-        is_users_limit = context.method.auto is None and not is_by_link
-        if state.steering.limited == _PATIENCE and is_users_limit:
+        is_users_limit = context.method.auto is None and not _has_default_limit(context)
+        if state.steering.limited == _PATIENCE and is_users_limit and not is_by_link:
             context.diagnostics.warn_once("limited", _above_target(context, record))
+
+
+def _has_default_limit(context: Context) -> bool:
+    """Tell whether streaming has the default control, which sends up to 4 bits in a step."""
+    return context.method.steering == Steering()
 
 
 def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:

@@ -74,6 +74,7 @@ class RunLog:
         self._awaits_push = False
         # Changes of its method.
         self.change_bytes = 0  # of the averages that have made the workers identical
+        self.reason_for_change = ""  # if the next change is a fall back
         self._changes = 0
         self._changed_at = 0.0
         self._new_method: str | None = None  # for the next record
@@ -176,8 +177,10 @@ class RunLog:
         self._are_averaged = False
         self._local_ddp_bytes = self._ddp_bytes - self._gradient_bytes
         if job.method.auto is None or job.method.auto.decision is None:  # else it has its line
-            text = f"After step {clock}, training goes on with {self._new_method}."
-            self._print(logging.INFO, text)
+            because = self.reason_for_change and f", because {self.reason_for_change}"
+            self.reason_for_change = ""
+            text = f"After step {clock}, training goes on with {self._new_method}{because}."
+            self._print(logging.WARNING if because else logging.INFO, text)
 
     def note_decision(self, line: str, choice: str = "") -> None:
         """Print a line of ``auto()``; the next record gets it, and the summary the ``choice``."""

@@ -27,7 +27,7 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
     """
     if plan.measured is None or not state.has_averaged:  # the workers have changed since its launch
         return state, None
-    reading, _, is_written, is_split, _ = plan.measured
+    reading, _, is_written, is_split, *_ = plan.measured
     state = _steered(context, state, plan)
     cost = writes.interval(context.method, plan.part)
     is_stale = is_written and writes.are_rare(state.steering, cost)

@@ -76,7 +76,7 @@ def group_by_node(rank: int) -> None:
 
 def nest_all(rank: int, names: list[str]) -> dict[str, Any]:
     group, _ = torch.distributed.new_subgroups(2)
-    with pytest.warns(UserWarning, match="spans only the ranks .* write replica_size=2"):
+    with pytest.raises(ValueError, match=r"spans only the ranks .* write replica_size=2"):
         wrap(DDP(mlp(), process_group=group))
     group_by_node(rank)
     return {name: nest(rank, name) for name in names}

@@ -28,6 +28,7 @@ from consensus_opt import (
 )
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, Transport
+from tests.support.as_named import as_named
 from tests.support.harness import RankFailed, run_ranks
 from tests.support.problems import random_rows
 from tests.support.thoroughness import crossed, time_limit
@@ -196,6 +197,7 @@ CASES: list[Callable[[Job], None]] = [
 ]
 
 
+@as_named()
 def run_cases(rank: int) -> None:
     warnings.simplefilter("ignore")
     for (layout, compress), case in crossed(LAYOUTS, CASES, whole=3):

@@ -102,7 +102,7 @@ def what_all_pieces_hold_whole_counts_once(rank: int) -> None:
         piece, bias = nn.Parameter(values + rank % 2), nn.Parameter(values)
         if is_marked:
             piece.tensor_model_parallel = True
-            with pytest.warns(UserWarning, match="shards of a weight would be averaged"):
+            with pytest.raises(ValueError, match="marked tensor_model_parallel"):
                 wrap([piece], broadcast=False)
         optimizer = wrap([piece, bias], broadcast=False, **ways)
         assert optimizer.consensus_distance() == pytest.approx(6**0.5)

@@ -10,12 +10,14 @@ from torch import Tensor
 from consensus_opt import ConsensusOptimizer, StackedTransport, Transport, streaming
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
+from tests.support.as_named import as_named
 from tests.support.harness import run_ranks
 from tests.support.problems import random_rows
 
 TARGETS, KINDS = random_rows(4, 1003), ("fp16", "bf16", "int8", None)
 
 
+@as_named()
 def train(transport: Transport, compress: str | None) -> Tensor:
     """Buckets of 2,000 bytes hold 500 values, so that the last of a part holds one or two."""
     target = TARGETS[: transport.size] if transport.batch else TARGETS[transport.rank]

@@ -176,8 +176,8 @@ def test_set_method_begins_and_ends_it() -> None:
     assert job.train(9).streams
     assert job.resumed(quantized_gradients()).streams
     job.optimizer.set_method(controlled_streaming())
-    with pytest.warns(UserWarning, match="data differ"):
-        assert job.train(20, is_sorted=True).streams
+    assert job.train(20).streams
+    assert job.optimizer.method.auto is None
 
 
 def test_optimizers_that_train_side_by_side_share_the_safer_choice(log: Any) -> None:

@@ -1,9 +1,8 @@
-"""The default control: it measures the optimizer, divides the bits, and finds data that differ."""
+"""The default control: it measures the optimizer, and divides the bits."""
 
 from __future__ import annotations
 
 import logging
-import warnings
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -222,69 +221,6 @@ def test_each_further_bit_leaves_less() -> None:
         errors.append(float((signs.decode(message, bits) - values).square().mean()))
     assert errors[0] == pytest.approx(1 - 2 / np.pi, rel=0.05)
     assert all(after < 0.45 * before for before, after in pairwise(errors))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("inner", [ADAM, SGD])
-def test_data_that_differ_are_found_and_noise_or_a_mild_bias_is_not(inner: Any) -> None:
-    bias = 1.5 * torch.randn(4, 4000, generator=torch.Generator().manual_seed(1))
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        Run(controlled_streaming(), 4, inner).train(80)
-        Run(controlled_streaming(), 4, inner).train(30, lambda x, _: x.grad.add_(bias / 3))
-    with pytest.warns(UserWarning, match=r"data differ.*Shuffle.*quantized_gradients"):
-        Run(controlled_streaming(), 4, inner).train(60, lambda weight, _: weight.grad.add_(bias))
-
-
-@pytest.mark.parametrize("tolerance", [0.7, 1, 2])
-def test_lars_keeps_its_rate_and_is_warned_of(tolerance: float) -> None:
-    def lars(parameters: Any) -> Signs:
-        return Signs([{"params": parameters, "trust_coefficient": 0.001}], lr=1e-4)
-
-    run, rates = Run(controlled_streaming(tolerance=tolerance), 4, lars), []
-    run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
-    with pytest.warns(UserWarning, match="trust ratio.*may end worse.*quantized_gradients"):
-        run.train(20)
-    assert max(rates) <= 1e-4
-
-
-class WithoutRate(optim.Optimizer):
-    """Chooses the length of its steps itself, as Adafactor does with ``relative_step``."""
-
-    def __init__(self, parameters: Any) -> None:
-        super().__init__(parameters, {"lr": None})
-
-    def step(self, closure: Any = None) -> None:
-        for p in self.param_groups[0]["params"]:
-            p.data.sub_(p.grad.sign(), alpha=0.01)
-
-
-@pytest.mark.parametrize("tolerance", [0.7, 1, 2])
-def test_an_optimizer_without_a_learning_rate_is_warned_of(tolerance: float) -> None:
-    with pytest.warns(UserWarning, match="WithoutRate has no learning rate.*2 times less"):
-        Run(controlled_streaming(tolerance=tolerance), 4, WithoutRate).train(3)
-
-
-@pytest.mark.parametrize("inner", [ADAM, SGD], ids=["Adam", "SGD"])
-@pytest.mark.parametrize(("tolerance", "lines"), [(0.7, 0), (1, 1), (2, 1)])
-def test_one_line_names_the_cost_in_accuracy_unless_the_user_has_lowered_the_tolerance(
-    inner: Any, tolerance: float, lines: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    with caplog.at_level(logging.INFO, "consensus_opt"):
-        run = Run(controlled_streaming(tolerance=tolerance), 2, inner).train(2)
-        run.optimizer.load_state_dict(run.optimizer.state_dict())
-        run.train(2)
-    assert caplog.text.count("lower accuracy than DDP") == lines
-
-
-def test_many_workers_are_warned_of_unless_the_user_has_lowered_the_tolerance() -> None:
-    for tolerance in 1, 2:
-        with pytest.warns(UserWarning, match="64 workers may.*quantized_gradients.*replica_size"):
-            Run(controlled_streaming(tolerance=tolerance), 64).train(1)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        Run(controlled_streaming(tolerance=0.7), 64).train(1)
-        Run(controlled_streaming(), 32).train(1)
 
 
 def test_sparse_gradients_count_as_the_all_gather_that_ddp_makes() -> None:

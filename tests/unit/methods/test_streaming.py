@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW
 
 from consensus_opt import ConsensusOptimizer, Method, Parts, StackedTransport, dppf, streaming
+from tests.support.as_named import as_named
 from tests.support.problems import random_rows, same
 from tests.support.thoroughness import crossed
 
@@ -28,6 +30,13 @@ exact = partial(streaming, compress=None)
 
 class Unknown(AdamW):
     """An optimizer of somebody else."""
+
+
+@pytest.fixture(autouse=True)
+def keeps_streaming() -> Iterator[None]:
+    """Each worker has a target of its own."""
+    with as_named():
+        yield
 
 
 def start(method: Method, inner: Any = ADAMW, rows: Tensor = START) -> ConsensusOptimizer:

@@ -25,6 +25,7 @@ from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import finite, reference
 from consensus_opt.transports import SoloTransport
 from consensus_opt.transports.tensors import checksum, searched_views
+from tests.support.as_named import as_named
 from tests.support.problems import random_rows, same, stacked
 
 START, OPTIMA = (random_rows(4, 30, seed, torch.float64) for seed in (0, 1))
@@ -38,6 +39,7 @@ def by_reference(run_round: Any, steps: int) -> Tensor:
     return torch.stack(reference.train(list(START), update, run_round, 3, steps))
 
 
+@as_named()
 def descend(x: Tensor, optimizer: ConsensusOptimizer, steps: int) -> Tensor:
     for _ in range(steps):
         x.grad = x.detach() - OPTIMA

@@ -1,0 +1,52 @@
+"""Refuses a model that is split over ranks, where the workers would average its different parts.
+
+``_routes/ddp.py`` refuses a DDP over some of the ranks, and ``rounds/context.py`` DTensors.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+
+from torch import Tensor
+
+from consensus_opt.patching import instances
+from consensus_opt.rounds.keeper import Keeper
+
+
+def how_split(parameters: Iterable[Tensor]) -> str:
+    """Say what shows that other ranks hold other parts of this model; empty if nothing does."""
+    held = {id(each): each for each in parameters}
+    if any(getattr(each, "tensor_model_parallel", False) for each in held.values()):
+        return "parameters are marked tensor_model_parallel"
+    pipelining = sys.modules.get("torch.distributed.pipelining.stage")
+    for stage in instances(pipelining._PipelineStageBase) if pipelining else ():
+        if stage.group_size > 1 and any(id(each) in held for each in stage.submod.parameters()):
+            return f"the model is one stage of a pipeline over {stage.group_size} ranks"
+    return ""
+
+
+def taken_for_replicas(keeper: Keeper) -> list[Tensor]:
+    """Return what the method would average or broadcast, outside of a DDP over all ranks."""
+    context = keeper.context
+    watch = keeper.route.watch
+    if watch is not None and not watch.has_any:  # no DDP has yet told which are rank-local
+        return [each for each in watch.held() if not context.engine.is_private(each)]
+    ranks = context.transport.size * context.ranks_per_node
+    wrappers = [] if watch is None else watch.constructed()
+    whole = {
+        id(p) for ddp in wrappers if ddp.process_group.size() == ranks for p in ddp.parameters()
+    }
+    held = *context.inventory.shared().values(), *context.inventory.untrained().values()
+    return [each for each in held if id(each) not in whole]
+
+
+def refuse_split_model(parameters: Iterable[Tensor], transport: str = "TorchTransport") -> None:
+    """Raise ``ValueError`` if these parameters, which all ranks would average, are such a part."""
+    if sign := how_split(parameters):
+        raise ValueError(
+            f"{sign}, and all ranks would average their different parts of it. Say which ranks "
+            f"hold the same part: write transport={transport}(data_parallel_group), and under "
+            f"tensor parallelism also shards={transport}(tensor_parallel_group). If every rank "
+            f"holds the whole model, write transport={transport}()"
+        )

@@ -1,0 +1,58 @@
+"""The reasons for which a streaming method falls back on identical workers.
+
+With each of them, streaming has ended above DDP's loss (docs/results.md). A rank that finds one
+names it in its next header, so all ranks learn of it in the same round.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from consensus_opt.methods import Method
+
+MANY_WORKERS = 48
+"""Between 32 workers, which end at DDP's loss, and 64, which do not."""
+
+
+class Risk(IntEnum):
+    """From the least to the worst."""
+
+    NONE = 0
+    WORKERS = 1
+    NO_RATE = 2
+    DISTANCE = 3
+    TRUST_RATIO = 4
+    DATA = 5
+
+
+WORDING = {
+    Risk.WORKERS: (
+        f"there are {MANY_WORKERS} or more workers",
+        "form fewer workers, or use controlled_streaming(tolerance=0.7)",
+    ),
+    Risk.NO_RATE: (
+        "the optimizer has no learning rate to rescale",
+        "give it a number as lr (for Adafactor: relative_step=False, lr=0.01)",
+    ),
+    Risk.DISTANCE: (
+        "control cannot hold the consensus distance",
+        "lower the learning rate, or use controlled_streaming(max_exchanges=8)",
+    ),
+    Risk.TRUST_RATIO: (
+        "the optimizer scales its updates by a trust ratio, as LARS does",
+        "train with SGD or AdamW",
+    ),
+    Risk.DATA: (
+        "the workers' data differ",
+        "shuffle the samples among all nodes, as DistributedSampler(shuffle=True) does",
+    ),
+}
+"""Why streaming would lose accuracy, and what removes that reason."""
+
+
+def may_fall_back(method: Method) -> bool:
+    """Tell whether these risks end a method.
+
+    ``auto()`` weighs them itself, and the methods of papers, such as DPPF, run as they are named.
+    """
+    return method.adds_differences and not method.pushes and method.auto is None

@@ -1,0 +1,35 @@
+"""An elastic job cannot change to identical workers, so it stops where streaming would lose."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import consensus_opt as co
+from benchmarks.elastic.nodes import Node, Site
+from tests.elastic.training import SILENCE
+from tests.prefix.auto_applications import loss_of, network, stepping
+
+
+def train_on_own_classes(node: Node) -> None:
+    model = network()
+    inner = torch.optim.AdamW(model.parameters())
+    optimizer = co.ConsensusOptimizer(inner, co.controlled_streaming(), model=model)
+
+    def train() -> None:
+        for step in optimizer.steps(40):
+            stepping(optimizer)(loss_of(model, node.number, step, classes_of=node.number))
+
+    with pytest.raises(ValueError, match=r"data differ.*this job is elastic.*shuffle.*diloco"):
+        train()
+    node.say("end", step=optimizer.clock)
+
+
+def test_all_nodes_raise_in_one_step() -> None:
+    with Site() as site:
+        site.start_store(2, SILENCE)
+        for _ in range(2):
+            site.start(train_on_own_classes)
+        site.finish()
+        first, second = site.events("end")
+        assert first["step"] == second["step"]

@@ -1,0 +1,16 @@
+"""For tests of streaming's arithmetic whose workers have optima of their own on purpose."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from consensus_opt import ConsensusOptimizer
+from consensus_opt.patching import patched
+
+
+@contextmanager
+def as_named() -> Iterator[None]:
+    """Keep streaming from falling back on identical workers; it also decorates a function."""
+    with patched(ConsensusOptimizer, _falls_back=False):
+        yield
