@@ -54,13 +54,6 @@ def extend(instance: Any, ours: type) -> None:
         instance.__class__ = type(theirs.__name__, (ours, theirs), {})
 
 
-def save_all_workers(accelerator: Accelerator, folder: Any) -> None:
-    """Call ``save_workers``, leaving out the tensors that the framework's checkpoint holds."""
-    # A subclass may override save_workers(folder), so that method cannot take another argument.
-    with patched(accelerator, _write_workers=worker_checkpoints.save_all):
-        accelerator.save_workers(folder)
-
-
 class Accelerator(accelerate.Accelerator):
     """An ``accelerate.Accelerator`` that wraps each prepared optimizer with a consensus method.
 
@@ -81,7 +74,6 @@ class Accelerator(accelerate.Accelerator):
     consensus: dict[str, Any]
     _replicas: Replicas
     _given_models: Sequence[nn.Module] = ()
-    _write_workers = staticmethod(worker_checkpoints.save)
 
     def __init__(
         self,
@@ -238,7 +230,7 @@ class Accelerator(accelerate.Accelerator):
             worker_checkpoints.begin_save(differing)
             with averaged([] if deepspeed_config(self) else differing):
                 folder = super().save_state(output_dir, *args, **kwargs)
-            save_all_workers(self, folder)
+            self.save_workers(folder)
         if differing:
             self.wait_for_everyone()
         return folder
@@ -254,11 +246,11 @@ class Accelerator(accelerate.Accelerator):
             self.load_workers(folders[0], reader=reader)
 
     def save_workers(self, folder: Any) -> None:
-        """Save this worker's models, optimizers and scaler; collective only after ``eval()``."""
+        """Save what the framework's files lack of each worker; collective if workers differ."""
         if self._optimizers and not deepspeed_config(self):
             with self._local_models("save_state()"):
                 transport = self.consensus_optimizers[0].connect()
-                self._write_workers(folder, transport, self._stateful())
+                worker_checkpoints.save_all(folder, transport, self._stateful())
 
     def load_workers(self, folder: Any, **options: Any) -> bool:
         """Load this worker's file, and return whether there is one."""

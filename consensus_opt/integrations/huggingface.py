@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from consensus_opt.checkpoint.files import allowing_numpy
-from consensus_opt.integrations.accelerate import Accelerator, extend, save_all_workers
+from consensus_opt.integrations.accelerate import Accelerator, extend
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
 from consensus_opt.integrations.from_json import MethodLike
 from consensus_opt.integrations.replicas import averaged, end_training, metrics
@@ -112,7 +112,7 @@ class ConsensusTrainer(Trainer):
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
-        save_all_workers(self.accelerator, output_dir)
+        self.accelerator.save_workers(output_dir)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         with allowing_numpy():

@@ -101,12 +101,6 @@ def begin_save(optimizers: Sequence[ConsensusOptimizer]) -> None:
         optimizer.workers.handshake(Call.SAVE)
 
 
-def save(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
-    """Write this worker's file atomically, without communication."""
-    state = {key: part.state_dict() for key, part in parts.items()}
-    _write(folder, own_file(transport, parts.values()), state)
-
-
 def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful]) -> None:
     """Write each worker's file, without tensors that all share; collective if workers differ."""
     optimizers = [part for part in parts.values() if isinstance(part, ConsensusOptimizer)]

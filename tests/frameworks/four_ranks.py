@@ -280,16 +280,6 @@ def quantized_vit(folder: Path) -> dict[str, Any]:
     return {"whole": whole, "again": train(folder, str(saved)), "sizes": sizes}
 
 
-@CHECKS.add
-def one_worker_saves(folder: Path) -> list[str]:
-    accelerator, model = Accelerator(cpu=True, method=local_sgd(PERIOD)), Net()
-    accelerator.prepare(model, sgd(model)[0])
-    if dist.get_rank() == 1:
-        accelerator.save_workers(folder)
-    dist.barrier()
-    return [file.name for file in folder.iterdir()]
-
-
 def zero_lora(stage: int, folder: Path) -> dict[str, Any]:
     """Adapters in bf16, by ``streaming`` with Trainer's own AdamW."""
     from peft import LoraConfig, get_peft_model

@@ -36,7 +36,7 @@ RUNS = [*FRAMEWORKS, "one_trainer", *(pytest.param(n, marks=pytest.mark.deepspee
 def four(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> dict[str, list[Any]]:
-    checks = [*FRAMEWORKS, "one_trainer", "one_worker_saves", *(f"streams_{n}" for n in FRAMEWORKS)]
+    checks = [*FRAMEWORKS, "one_trainer", *(f"streams_{n}" for n in FRAMEWORKS)]
     checks += [f"{kind}_{name}" for kind in ("node", "one_bit") for name in FRAMEWORKS]
     checks += ["dropped_names", *(f"quantized_{name}_{size}" for name, size in QUANTIZED)]
     checks += ["quantized_vit"]
@@ -179,11 +179,6 @@ def test_a_patch_whose_target_is_gone_matters_only_with_the_block(four: Any) -> 
     assert set(plain.values()) == {"Trainer"}
     for path, found in with_block.items():
         assert_explained(path, found)
-
-
-@needs("one_worker_saves")
-def test_save_workers_needs_no_other_rank(four: Any) -> None:
-    assert results(four, "one_worker_saves")[0] == ["worker-1-of-4.pt"]
 
 
 @pytest.mark.deepspeed

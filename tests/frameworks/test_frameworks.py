@@ -400,7 +400,7 @@ def test_a_script_with_replica_size_runs_on_one_rank(size: Any) -> None:
 
 
 def test_a_run_of_another_size_starts_from_the_mean_and_says_so(tmp_path: Path) -> None:
-    worker_checkpoints.save(tmp_path, StackedTransport(4), {"model": mlp(1)})
+    worker_checkpoints.save_all(tmp_path, StackedTransport(4), {"model": mlp(1)})
     model = mlp(0)
     with pytest.warns(UserWarning, match="worker-0-of-2.pt.*starts from the mean model"):
         worker_checkpoints.load(tmp_path, StackedTransport(2), {"model": model})
